@@ -136,7 +136,7 @@ impl Api {
             Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
         });
         call.permit = None;
-        let mut finished = call.finish(self, result);
+        let finished = call.finish(self, result);
         if let Some(pending) = audit::end(self, audit_event, &finished, client) {
             Box::pin(pending.finish()).await;
         }
@@ -145,7 +145,7 @@ impl Api {
             metrics.refused(*what);
         }
         if let Some(timer) = timer {
-            request_log::finish_timer(timer, &mut finished, took);
+            request_log::finish_timer(timer, &finished, took);
         }
         metrics.answered(route.map(|route| route as usize), finished.method(), finished.response.status(), took);
         request_log::log(self.log_throttle(), route, finished, took)

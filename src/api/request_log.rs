@@ -9,7 +9,7 @@ use axum::response::Response;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method};
 
-use super::call::CompletedRequest;
+use super::call::{CompletedRequest, REQUEST_ID};
 use super::routes::Route;
 use crate::clock::Instant;
 use crate::node::Protocol;
@@ -36,9 +36,11 @@ pub(super) fn start_timer<'a>(
 }
 
 /// Records a timed request that got a response.
-pub(super) fn finish_timer(timer: RequestTimer<'_>, finished: &mut CompletedRequest, took: Duration) {
+pub(super) fn finish_timer(timer: RequestTimer<'_>, finished: &CompletedRequest, took: Duration) {
     let status = finished.response.status().as_u16();
-    timer.finish(took, (&status, status), || finished.call.request_id().to_str().ok().map(str::to_owned));
+    // Only an id that the client knows is of use.
+    let request_id = || finished.response.headers().get(REQUEST_ID)?.to_str().ok().map(str::to_owned);
+    timer.finish(took, (&status, status), request_id);
 }
 
 /// Logs a request and returns its response.

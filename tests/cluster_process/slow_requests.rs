@@ -84,14 +84,14 @@ async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_th
     // Far slower than the leader's, so that the leader's disk is done first.
     (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncDelay(3 * DELAY_MS)));
     disks[leader].set(Fault::SyncDelay(DELAY_MS));
-    let response = put(follower, 1).header("quorate-timeout", "60s").send().await.unwrap();
+    let response = put(follower, 1).header("x-request-id", "r1").header("quorate-timeout", "60s").send().await.unwrap();
     assert_eq!(response.status(), 200);
     let line = logged(follower, 1).await;
     assert_slow_in(&line, "fsync_ms");
     assert_slow_in(&line, "replication_ms");
     assert!(["queue_ms", "forwarding_ms", "apply_ms"].iter().all(|stage| line[stage].is_number()), "{line}");
     assert_eq!((&line["method"], &line["route"]), (&"PUT".into(), &"/v1/kv/{key}".into()));
-    assert_eq!(line["request_id"], response.headers()["x-request-id"].to_str().unwrap());
+    assert_eq!(line["request_id"], "r1");
 
     // The leader's times also come with its response that the outcome is unknown.
     disks[leader].clear(Fault::SyncDelay(0));

@@ -27,6 +27,8 @@ pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Re
         Consistency::Stale => raft.staleness(),
         Consistency::Bounded { max_staleness } => bounded(raft, max_staleness, &options).await?,
     };
+    // The replica may have been quarantined during a wait.
+    context.check_not_quarantined().map_err(ReadError::NotReady)?;
     let reader = raft.reader();
     let view = match options.at_revision {
         None => reader.view(),

@@ -79,7 +79,7 @@ mod tests {
         let cli = Cli::command();
         for argument in cli.find_subcommand("serve").unwrap().get_arguments() {
             let expected = match argument.get_value_names().map(|names| names[0].as_str()) {
-                Some("DURATION") => Some(Quantity::Duration),
+                Some("DURATION" | "DURATION|off") => Some(Quantity::Duration),
                 Some("SIZE") => Some(Quantity::Size),
                 Some("SIZE/s") => Some(Quantity::Rate),
                 Some("AGE|SIZE|COUNT|all") => Some(Quantity::Retention),

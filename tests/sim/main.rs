@@ -172,7 +172,7 @@ fn history_is_given_up_while_members_crash() {
         // Some while the order is carried out, some while versions are removed, or a copy is made.
         [(at, compact), (at + 15, Fault::Snapshot { place: other }), (at + 20 * (round % 5), crash)]
     });
-    let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
+    let plan = staged(16_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
     let Events { compactions, refused, compacted, installations, .. } = report.came_about;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
@@ -220,7 +220,7 @@ fn an_empty_store_takes_its_first_revision_while_members_crash() {
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
 #[test]
 fn quotas_count_what_is_there_while_members_crash() {
-    let rounds = (0..16).flat_map(|round| {
+    let rounds = (0..28).flat_map(|round| {
         let (at, place, prefix) = (1_500 + 500 * round, round as usize % 3, round as usize % 4);
         let limit = Some(200 + 150 * (round % 4));
         let quota = |limit| Fault::Quota { place, prefix, limit, force: true };

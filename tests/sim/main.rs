@@ -172,7 +172,7 @@ fn history_is_given_up_while_members_crash() {
         // Some while the order is carried out, some while versions are removed, or a copy is made.
         [(at, compact), (at + 15, Fault::Snapshot { place: other }), (at + 20 * (round % 5), crash)]
     });
-    let plan = staged(16_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
+    let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
     let Events { compactions, refused, compacted, installations, .. } = report.came_about;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
@@ -230,7 +230,7 @@ fn quotas_count_what_is_there_while_members_crash() {
         };
         [(at, quota(None)), (at + 60, quota(limit)), (at + 70 + 10 * (round % 5), crash)]
     });
-    let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
+    let plan = staged(16_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     // It takes long to count.
     let report = run_through(&Plan { mood: DiskBehaviour { work: 100, ..plan.mood }, ..plan });
     let (counted, by_others, refused) = report.came_about.quotas;

@@ -1,20 +1,31 @@
-# The image that docker-compose.yml builds: one binary on a slim base, run without privileges.
-# The base needs a C library, and bash for the health check; stores of backups are reached by TLS, for which it lacks the root
-# certificates. Without a registry: scripts/compose-smoke.
+# The container image, built from source, as docker-compose.yml does: one program on a slim base, run without privileges.
+# scripts/release uses the first stage only, and adds the program that it has built.
+#
+# The base needs a C library, and bash for health checks.
+ARG BASE=debian:bookworm-slim
 
-FROM rust:1-slim-bookworm AS build
-WORKDIR /src
-COPY Cargo.toml Cargo.lock ./
-COPY src src
-RUN cargo build --profile dist --locked --bin quorate
-
-FROM debian:bookworm-slim
-RUN useradd --system --uid 10001 --home-dir /var/lib/quorate --create-home quorate
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
-COPY --from=build /src/target/dist/quorate /usr/local/bin/quorate
-USER quorate
+FROM ${BASE} AS runtime
+# Object stores are reached by TLS.
+RUN [ -s /etc/ssl/certs/ca-certificates.crt ] || { \
+        apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*; }
+RUN groupadd --gid 10001 quorate \
+    && useradd --uid 10001 --gid 10001 --home-dir /var/lib/quorate --no-create-home --no-log-init quorate \
+    && install -d -o quorate -g quorate /var/lib/quorate
+# By number, so that Kubernetes can check runAsNonRoot.
+USER 10001:10001
 WORKDIR /var/lib/quorate
 VOLUME /var/lib/quorate
 # Clients; members.
 EXPOSE 7480 7481
 ENTRYPOINT ["quorate"]
+
+FROM rust:1-slim-bookworm AS build
+WORKDIR /src
+COPY Cargo.toml Cargo.lock ./
+COPY src src
+# For `quorate --version`.
+ARG QUORATE_COMMIT
+RUN cargo build --profile dist --locked --bin quorate
+
+FROM runtime
+COPY --from=build /src/target/dist/quorate /usr/local/bin/quorate

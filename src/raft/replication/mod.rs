@@ -9,4 +9,5 @@ pub(super) mod network;
 pub(super) mod pipeline;
 pub(super) mod rejections;
 pub(super) mod server;
+mod snapshot_handlers;
 pub(super) mod snapshot_transfer;

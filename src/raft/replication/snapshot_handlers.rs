@@ -1,0 +1,86 @@
+//! The handlers of the RPCs that begin and end a snapshot transfer.
+//!
+//! A snapshot is verified before it is installed. A broken connection does not abort an installation.
+
+use std::io;
+use std::sync::Arc;
+
+use openraft::raft::SnapshotResponse;
+use tokio::sync::OwnedMutexGuard;
+
+use super::messages::{Response, SnapshotOffer};
+use super::server::PeerServer;
+use super::snapshot_transfer::Receiver;
+use crate::raft::background;
+use crate::raft::store::snapshot_store::SnapshotStore;
+use crate::raft::store::state_store::StateStore;
+use crate::raft::types::{Snapshot, TypeConfig};
+use crate::types::LogPosition;
+
+impl PeerServer {
+    /// Whether this node is past the snapshot already, so that it needs no byte of it.
+    fn has_applied(&self, offer: &SnapshotOffer) -> bool {
+        let offered = offer.meta.last_log_id.map(LogPosition::from);
+        self.state.applied().borrow().position >= offered
+    }
+
+    pub(super) async fn begin_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
+        if self.has_applied(&offer) {
+            return Ok(Response::SnapshotProgress { received: offer.file_bytes });
+        }
+        let received = self.receiver.lock().await.begin(offer).await.map_err(io::Error::other)?;
+        Ok(Response::SnapshotProgress { received })
+    }
+
+    /// Has the state of the snapshot here when it returns, on the disk: the leader counts on that from then on. Entries that
+    /// came through the log meanwhile may be applied before they are flushed.
+    pub(super) async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
+        let response = self.adopt_snapshot(offer).await?;
+        self.log.sync().await.map_err(io::Error::other)?;
+        Ok(Response::SnapshotInstalled(response))
+    }
+
+    /// Installs the file that was received, unless this node is past it. In a task of its own: were it dropped half way because
+    /// the connection broke, the next transfer would write into a file that is being taken over.
+    async fn adopt_snapshot(&self, offer: SnapshotOffer) -> io::Result<SnapshotResponse<TypeConfig>> {
+        // Held all through: a second transfer waits until this one is installed, and then finds it applied.
+        let receiver = Arc::clone(&self.receiver).lock_owned().await;
+        if self.has_applied(&offer) {
+            let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;
+            return Ok(SnapshotResponse::new(vote));
+        }
+        let installation = install(self.raft.clone(), Arc::clone(&self.state.snapshots), receiver, offer);
+        let stopped = self.shutdown.clone();
+        let task = self.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                response = installation => response,
+                () = stopped.cancelled() => Err(io::Error::other("the node is stopping")),
+            }
+        });
+        task.await?
+    }
+}
+
+async fn install(
+    raft: openraft::Raft<TypeConfig, StateStore>,
+    snapshots: Arc<SnapshotStore>,
+    mut receiver: OwnedMutexGuard<Receiver>,
+    offer: SnapshotOffer,
+) -> io::Result<SnapshotResponse<TypeConfig>> {
+    let incoming = receiver.end(&offer).await.map_err(io::Error::other)?;
+    let (path, sha256) = (incoming.clone(), offer.sha256);
+    let handle = match background::run("snapshot-check", move || snapshots.adopt_copy(&path, sha256)).await? {
+        Ok(handle) => handle,
+        Err(error) => {
+            // Corrupted in transit or at its source. The next transfer must not resume from it.
+            tokio::fs::remove_file(&incoming).await.ok();
+            return Err(error.into());
+        }
+    };
+    tracing::info!(file = %handle.path().display(), bytes = handle.file_bytes(), "installing a snapshot from the leader");
+    let snapshot = Snapshot { meta: handle.raft_meta().clone(), snapshot: handle };
+    let response = raft.install_full_snapshot(offer.vote, snapshot).await.map_err(io::Error::other)?;
+    drop(receiver);
+    Ok(response)
+}

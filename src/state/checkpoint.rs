@@ -16,7 +16,8 @@ use bytes::Bytes;
 use super::history;
 use super::level::Level;
 use super::long_values::{UsageDeltas, ValueWriter};
-use super::overlay::{Layer, Version};
+use super::overlay::Layer;
+use super::record::Change;
 use super::rows::{FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
 use super::schema::{Applied, StorageKey};
 use super::store::{CheckpointSignal, FrozenLayer, Store};
@@ -216,45 +217,75 @@ impl From<LayerError> for Error {
 /// Writes the records of a layer whose long values are in `filed`. `chain` returns the existing version chain of a key,
 /// and is called once per key. Returns the new pointers by key. Write them after the records, so that a visible pointer
 /// never refers to a missing record.
-pub(super) fn write_records<'a>(
+fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,
     level: Level,
     mut chain: impl FnMut(&Bytes) -> Result<VersionChain, Error>,
     filed: &BTreeMap<RecordId, FileRef>,
 ) -> Result<Vec<(&'a Bytes, Vec<u8>)>, LayerError> {
-    let mut rows: Vec<(RecordId, &Bytes, &Version, VersionLinks)> = Vec::with_capacity(layer.len());
-    let mut pointers = Vec::new();
+    let (mut rows, mut pointers) = (Vec::with_capacity(layer.len()), Vec::new());
     for (key, versions) in layer.iter() {
         let mut chain = chain(key)?;
         for version in versions.as_slice() {
             let record_id = version.record_id();
-            if chain.newest().is_some_and(|newest| newest.revision >= record_id.revision) {
-                return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
-            }
-            rows.push((record_id, key, version, chain.append(record_id)));
+            rows.push(RecordRow::append_to(&mut chain, record_id, key, &version.change, filed.get(&record_id))?);
         }
         pointers.push((key, encode_pointer(&versions.newest().change, chain, level)));
     }
-    rows.sort_unstable_by_key(|row| row.0);
-    if let Some(twice) = rows.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        let (record_id, key, ..) = twice[1];
+    write_rows(writer, rows)?;
+    Ok(pointers)
+}
+
+/// A record that is ready to be encoded.
+pub(super) struct RecordRow<'a> {
+    record_id: RecordId,
+    key: &'a Bytes,
+    change: &'a Change,
+    links: VersionLinks,
+    /// The location of its value, if that is in a file.
+    filed: Option<&'a FileRef>,
+}
+
+impl<'a> RecordRow<'a> {
+    /// Adds a record to the version chain of its key.
+    pub(super) fn append_to(
+        chain: &mut VersionChain,
+        record_id: RecordId,
+        key: &'a Bytes,
+        change: &'a Change,
+        filed: Option<&'a FileRef>,
+    ) -> Result<Self, LayerError> {
+        if chain.newest().is_some_and(|newest| newest.revision >= record_id.revision) {
+            return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
+        }
+        Ok(Self { record_id, key, change, links: chain.append(record_id), filed })
+    }
+}
+
+/// Writes records in the order of their ids, after the parts of their values.
+pub(super) fn write_rows(
+    writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
+    mut rows: Vec<RecordRow<'_>>,
+) -> Result<(), LayerError> {
+    rows.sort_unstable_by_key(|row| row.record_id);
+    if let Some(twice) = rows.windows(2).find(|pair| pair[0].record_id == pair[1].record_id) {
+        let RecordRow { record_id, key, .. } = twice[1];
         return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
     }
-    for (record_id, key, version, _) in rows.iter().filter(|row| !filed.contains_key(&row.0)) {
-        for (part, bytes) in (0..).zip(parts(key, &version.change)) {
-            writer.put(StorageKey::Part { record_id: *record_id, part }, bytes)?;
+    for row in rows.iter().filter(|row| row.filed.is_none()) {
+        for (part, bytes) in (0..).zip(parts(row.key, row.change)) {
+            writer.put(StorageKey::Part { record_id: row.record_id, part }, bytes)?;
         }
     }
-    for (record_id, key, version, links) in rows {
-        let record = match filed.get(&record_id) {
-            Some(filed) => encode_with_file_ref(key, &version.change, links, *filed),
-            None => encode_record(key, &version.change, links),
+    for RecordRow { record_id, key, change, links, filed } in rows {
+        let record = match filed {
+            Some(filed) => encode_with_file_ref(key, change, links, *filed),
+            None => encode_record(key, change, links),
         };
         writer.put(StorageKey::Record(record_id), Bytes::from(record))?;
     }
-    writer.commit()?;
-    Ok(pointers)
+    Ok(writer.commit()?)
 }
 
 /// Writes pointers in separate batches. They must be sorted by key.

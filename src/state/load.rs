@@ -5,6 +5,7 @@
 //! for any state size.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::ops::Bound;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
@@ -12,23 +13,26 @@ use std::thread;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::checkpoint::{BatchWriter, LayerError, write_pointers, write_records};
+use super::checkpoint::{BatchWriter, LayerError, RecordRow, write_pointers, write_rows};
 use super::history;
 use super::internal;
 use super::level::Level;
 use super::long_values::{FileTable, UsageDeltas, ValueWriter};
 use super::machine::may_lack_newest_record;
-use super::overlay::Layer;
-use super::record::VersionedRecord;
-use super::rows::{FileRef, Pointer};
-use super::schema::{Applied, StorageKey};
+use super::record::{Change, HashedRecord, VersionedRecord};
+use super::rows::{FILE_VALUE_BYTES_MIN, FileRef, Pointer, encode_pointer};
+use super::schema::{Applied, StorageKey, owner};
+use super::snapshot::{SnapshotError, SnapshotReader};
 use super::version_chain::{RecordId, VersionChain};
 use crate::storage::{Batch, Engine, Error, Order, Scan, Section, Write};
 use crate::types::Revision;
 
-/// The estimated memory of the records that are sorted and written together. It is small, so that they stay in the CPU
+/// The estimated memory of the records that are written together. It is small, so that they stay in the CPU
 /// cache and all threads have work from the start.
 const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
+
+/// The memory of a record in a chunk, in addition to its key and value, including that to encode it.
+const RECORD_EXTRA_BYTES: usize = 320;
 
 /// The capacity of each of the two queues of chunks between threads.
 const CHUNKS_WAITING: usize = 8;
@@ -120,14 +124,36 @@ pub fn fill<E>(
     applied: &Applied,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
+    let hashed = |record: VersionedRecord| {
+        let hash = record.hash();
+        (record, hash)
+    };
+    fill_hashed(engine, applied, records.map(|record| record.map(hashed)))
+}
+
+/// Like [`fill`], with the state in a snapshot. Each record is hashed only once.
+pub(crate) fn fill_from(
+    engine: &dyn Engine,
+    reader: &mut SnapshotReader<impl Read>,
+) -> Result<(), LoadError<SnapshotError>> {
+    let applied = reader.meta().applied();
+    fill_hashed(engine, &applied, std::iter::from_fn(|| reader.next_hashed()))
+}
+
+fn fill_hashed<E>(
+    engine: &dyn Engine,
+    applied: &Applied,
+    records: impl Iterator<Item = Result<HashedRecord, E>>,
+) -> Result<(), LoadError<E>> {
     let all = Scan { start: Bound::Unbounded, end: Bound::Unbounded, order: Order::Ascending, limit: 1, bytes_max: 1 };
     if !engine.scan(all)?.is_empty() {
         return Err(LoadError::NotEmpty);
     }
     let section = Section::new(engine, internal::SECTION);
     let mut records = records.peekable();
-    let mut next =
-        |is_internal| records.next_if(|next| next.as_ref().map_or(true, |record| record.is_internal() == is_internal));
+    let mut next = |is_internal| {
+        records.next_if(|next| next.as_ref().map_or(true, |(record, _)| record.is_internal() == is_internal))
+    };
     let (users, added) = fill_space(engine, applied.level, std::iter::from_fn(|| next(false)))?;
     let internal = match next(true) {
         Some(first) => {
@@ -137,7 +163,7 @@ pub fn fill<E>(
         None => SpaceTotals::default(),
     };
     if let Some(record) = records.next() {
-        let key = record.map_err(LoadError::Records)?.key;
+        let key = record.map_err(LoadError::Records)?.0.key;
         return Err(LoadError::OutOfOrder(format!("{key} comes after the internal records")));
     }
     let hash = applied.removed_hash().wrapping_add(users.hash).wrapping_add(internal.hash);
@@ -176,7 +202,7 @@ struct SpaceTotals {
 fn fill_space<E>(
     engine: &dyn Engine,
     level: Level,
-    records: impl Iterator<Item = Result<VersionedRecord, E>>,
+    records: impl Iterator<Item = Result<HashedRecord, E>>,
 ) -> Result<(SpaceTotals, UsageDeltas), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
@@ -199,39 +225,69 @@ fn joined<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Sorts records into chunks and sends them on, until the records end or the receiver is gone.
-fn read<E>(
-    records: impl Iterator<Item = Result<VersionedRecord, E>>,
-    ready: &SyncSender<Layer>,
-) -> Result<SpaceTotals, LoadError<E>> {
-    let (mut layer, mut sum) = (Layer::default(), SpaceTotals::default());
-    for record in records {
-        let record = record.map_err(LoadError::Records)?;
-        let hash = record.hash();
-        sum.hash = sum.hash.wrapping_add(hash);
-        sum.newest = sum.newest.max(record.revision);
-        layer.insert(record, hash);
-        if layer.bytes() >= CHUNK_BYTES && ready.send(std::mem::take(&mut layer)).is_err() {
-            // The writing thread reports the reason.
-            return Ok(sum);
-        }
-    }
-    let _ = ready.send(layer);
-    Ok(sum)
+/// A record on its way to the engine.
+struct LoadedRecord {
+    record: VersionedRecord,
+    hash: u128,
+    /// The location of its value, once that was written to a file.
+    filed: Option<FileRef>,
 }
 
-/// A chunk with the locations of its long values.
-type ChunkWithRefs = (Layer, BTreeMap<RecordId, FileRef>);
+/// Records in the order in which they were read.
+type Chunk = Vec<LoadedRecord>;
+
+impl LoadedRecord {
+    fn id(&self) -> RecordId {
+        RecordId { revision: self.record.revision, sub: self.record.sub }
+    }
+
+    /// Its value, if that is long enough for a file.
+    fn long_value(&self) -> Option<&Bytes> {
+        match &self.record.change {
+            Change::Put { value, .. } => (value.len() >= FILE_VALUE_BYTES_MIN).then_some(value),
+            Change::Delete => None,
+        }
+    }
+}
+
+/// Groups records into chunks and sends them on, until the records end or the receiver is gone.
+fn read<E>(
+    records: impl Iterator<Item = Result<HashedRecord, E>>,
+    ready: &SyncSender<Chunk>,
+) -> Result<SpaceTotals, LoadError<E>> {
+    let (mut chunk, mut bytes, mut sum) = (Chunk::new(), 0, SpaceTotals::default());
+    for record in records {
+        let (record, hash) = record.map_err(LoadError::Records)?;
+        sum.hash = sum.hash.wrapping_add(hash);
+        sum.newest = sum.newest.max(record.revision);
+        bytes += record.payload_len() + RECORD_EXTRA_BYTES;
+        chunk.push(LoadedRecord { record, hash, filed: None });
+        if bytes >= CHUNK_BYTES {
+            let next = Chunk::with_capacity(chunk.len());
+            if ready.send(std::mem::replace(&mut chunk, next)).is_err() {
+                // The writing thread reports the reason.
+                return Ok(sum);
+            }
+            bytes = 0;
+        }
+    }
+    let _ = ready.send(chunk);
+    Ok(sum)
+}
 
 /// Writes the long values of chunks to files, until the receiver is gone. Returns the usage added.
 fn file(
     mut value_writer: ValueWriter<'_>,
-    chunks: &Receiver<Layer>,
-    ready: &SyncSender<ChunkWithRefs>,
+    chunks: &Receiver<Chunk>,
+    ready: &SyncSender<Chunk>,
 ) -> Result<UsageDeltas, Error> {
-    for chunk in chunks {
-        let filed = value_writer.file(chunk.long_values())?;
-        if ready.send((chunk, filed)).is_err() {
+    for mut chunk in chunks {
+        let long = chunk.iter().filter_map(|loaded| Some((owner(loaded.id()), loaded.long_value()?.clone())));
+        let locations = value_writer.append(&long.collect::<Vec<_>>())?;
+        for (location, loaded) in locations.into_iter().zip(chunk.iter_mut().filter(|one| one.long_value().is_some())) {
+            loaded.filed = Some(FileRef { location, hash: loaded.hash });
+        }
+        if ready.send(chunk).is_err() {
             break;
         }
     }
@@ -251,20 +307,20 @@ enum WriterMessage {
 fn make_rows(
     engine: &dyn Engine,
     level: Level,
-    chunks: &Receiver<ChunkWithRefs>,
+    chunks: &Receiver<Chunk>,
     full: &SyncSender<WriterMessage>,
 ) -> Result<(), LayerError> {
     // The writing thread reports why it stopped.
     let stopped = || Error::Damaged("the row writer has stopped".into());
     let hand_on = |rows| full.send(rows).map_err(|_| stopped());
     let mut writer = BatchWriter::new(|batch| hand_on(WriterMessage::Batch(batch)));
-    let (mut pointers, mut seen) = (PendingPointers::default(), KeyFilter::default());
-    for (chunk, filed) in chunks {
-        let chain =
-            |key: &Bytes| if seen.insert(xxh3_64(key)) { Ok(VersionChain::default()) } else { pointers.chain(key) };
-        for (key, row) in write_records(&mut writer, &chunk, level, chain, &filed)? {
-            pointers.hold(key, row);
+    let mut pointers = PendingPointers::default();
+    for chunk in chunks {
+        let mut rows = Vec::with_capacity(chunk.len());
+        for loaded in &chunk {
+            rows.push(pointers.add(loaded, level)?);
         }
+        write_rows(&mut writer, rows)?;
         hand_on(WriterMessage::Chunk)?;
         if pointers.bytes >= POINTERS_BYTES {
             write_pointers(&mut writer, pointers.take())?;
@@ -285,6 +341,7 @@ struct PendingPointers<'a> {
     /// The keys are copies, because a record's key keeps its whole block in memory.
     held: BTreeMap<Box<[u8]>, Vec<u8>>,
     bytes: usize,
+    seen: KeyFilter,
 }
 
 /// A Bloom filter of the keys so far. Most keys occur once, and a lookup of a missing key may read a page of the
@@ -309,21 +366,26 @@ impl KeyFilter {
 }
 
 impl PendingPointers<'_> {
-    /// The version chain of a key so far.
-    fn chain(&self, key: &Bytes) -> Result<VersionChain, Error> {
-        match (self.held.get(&key[..]), self.others) {
-            (Some(row), _) => Ok(Pointer::decode(row)?.chain),
-            (None, Some(engine)) => history::chain_at(engine, key, Revision::new(u64::MAX)),
-            (None, None) => Ok(VersionChain::default()),
+    /// Makes a record the newest version of its key, and returns its row.
+    fn add<'r>(&mut self, loaded: &'r LoadedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
+        let (key, change) = (loaded.record.key.as_bytes(), &loaded.record.change);
+        let is_new = self.seen.insert(xxh3_64(key));
+        let held = if is_new { None } else { self.held.get_mut(&key[..]) };
+        let mut chain = match (&held, self.others) {
+            (Some(pointer), _) => Pointer::decode(pointer)?.chain,
+            (None, Some(engine)) if !is_new => history::chain_at(engine, key, Revision::new(u64::MAX))?,
+            (None, _) => VersionChain::default(),
+        };
+        let row = RecordRow::append_to(&mut chain, loaded.id(), key, change, loaded.filed.as_ref())?;
+        let pointer = encode_pointer(change, chain, level);
+        self.bytes += pointer.len();
+        if let Some(held) = held {
+            self.bytes -= std::mem::replace(held, pointer).len();
+        } else {
+            self.bytes += key.len() + POINTER_EXTRA_BYTES;
+            self.held.insert(key[..].into(), pointer);
         }
-    }
-
-    fn hold(&mut self, key: &Bytes, row: Vec<u8>) {
-        self.bytes += row.len();
-        match self.held.insert(key[..].into(), row) {
-            Some(before) => self.bytes -= before.len(),
-            None => self.bytes += key.len() + POINTER_EXTRA_BYTES,
-        }
+        Ok(row)
     }
 
     fn take(&mut self) -> impl Iterator<Item = (Box<[u8]>, Vec<u8>)> + use<> {

@@ -224,6 +224,15 @@ impl<'a> ValueWriter<'a> {
         filed.values().for_each(|filed| self.changes.add(&filed.location));
         Ok(filed)
     }
+
+    /// Writes values that are not in the log, and returns their locations in order. Returns none if this state has no
+    /// value files.
+    pub(super) fn append(&mut self, long: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
+        let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(Vec::new()) };
+        let locations = values.append(long)?;
+        locations.iter().for_each(|location| self.changes.add(location));
+        Ok(locations)
+    }
 }
 
 fn file_ref_at((long, location): (&LongValue, Location)) -> (RecordId, FileRef) {

@@ -76,6 +76,7 @@ pub use internal::{InternalKey, InternalMark};
 pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};
 pub use leases::Lease;
 pub use level::Level;
+pub(crate) use load::fill_from;
 pub use load::{LoadError, fill, load};
 pub use log_entry::{LogContent, LogEntry};
 pub use machine::{StateConfig, StateMachine};

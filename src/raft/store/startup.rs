@@ -23,7 +23,7 @@ use crate::raft::log_store::LogStore;
 use crate::raft::types::LogId;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
-use crate::storage;
+use crate::storage::{self, Engine as _};
 use crate::types::LogPosition;
 
 /// Opening the engine may take this long; beyond it, rebuilding is the better bet.
@@ -277,9 +277,9 @@ pub(in crate::raft) fn load_from(
     reader: &mut SnapshotReader,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let applied = reader.meta().applied();
     let generation = home.open_fresh().map_err(LoadError::Engine)?;
-    state::load(&*generation, &applied, reader)?;
+    state::fill_from(&*generation, reader)?;
+    generation.flush()?;
     let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;
     Ok(StartedMachine { machine, generation })
 }

@@ -22,6 +22,7 @@ use crate::codec::framed::{self, FrameError};
 use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
+use crate::state::record::HashedRecord;
 
 /// Bytes read from a file at once, at least. Less than a block of records, so that most of that is read in place; no less than is
 /// decrypted at once.
@@ -43,7 +44,7 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     blocks: u64,
     chain: u32,
     /// The newest record; held back until it is known whether it is the last.
-    held: Option<VersionedRecord>,
+    held: Option<HashedRecord>,
     /// The new file that receives the blocks of records once they are verified.
     draft: Option<Draft>,
     is_over: bool,
@@ -171,8 +172,28 @@ impl<R: Read> SnapshotReader<R> {
         self.summary.ok_or_else(|| SnapshotError::damaged(at_byte, "reading stopped here at an earlier error"))
     }
 
+    /// Like [`Iterator::next`], with the hash that was computed to verify the record.
+    pub(in crate::state) fn next_hashed(&mut self) -> Option<Result<HashedRecord, SnapshotError>> {
+        while !self.is_over {
+            match self.read_record() {
+                Ok(Some(record)) => {
+                    if let Some(before) = self.held.replace(record) {
+                        return Some(Ok(before));
+                    }
+                }
+                Ok(None) => self.is_over = true,
+                Err(error) => {
+                    self.is_over = true;
+                    self.held = None;
+                    return Some(Err(error));
+                }
+            }
+        }
+        self.held.take().map(Ok)
+    }
+
     /// The next record of the file, or `None` once the footer has been verified.
-    fn read_record(&mut self) -> Result<Option<VersionedRecord>, SnapshotError> {
+    fn read_record(&mut self) -> Result<Option<HashedRecord>, SnapshotError> {
         while self.block.left == 0 {
             if !self.next_block()? {
                 return Ok(None);
@@ -196,8 +217,9 @@ impl<R: Read> SnapshotReader<R> {
                 format!("a record has revision {}, the snapshot only revision {}", record.revision, self.meta.revision);
             return Err(SnapshotError::damaged(at_byte, what));
         }
-        self.totals.add(&record).map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
-        Ok(Some(record))
+        let hash =
+            self.totals.add(&record).map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
+        Ok(Some((record, hash)))
     }
 
     /// The head of the next block, its bytes, and where it begins.
@@ -331,22 +353,7 @@ impl<R: Read> Iterator for SnapshotReader<R> {
     type Item = Result<VersionedRecord, SnapshotError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.is_over {
-            match self.read_record() {
-                Ok(Some(record)) => {
-                    if let Some(before) = self.held.replace(record) {
-                        return Some(Ok(before));
-                    }
-                }
-                Ok(None) => self.is_over = true,
-                Err(error) => {
-                    self.is_over = true;
-                    self.held = None;
-                    return Some(Err(error));
-                }
-            }
-        }
-        self.held.take().map(Ok)
+        self.next_hashed().map(|next| next.map(|(record, _)| record))
     }
 }
 

@@ -69,8 +69,8 @@ impl RecordTotals {
         self.order
     }
 
-    /// Counts a record, or gives back the one before if the two are not in order.
-    pub(super) fn add(&mut self, record: &VersionedRecord) -> Result<(), LastRecord> {
+    /// Counts a record and returns its hash. If it is out of order, the error is the record before it.
+    pub(super) fn add(&mut self, record: &VersionedRecord) -> Result<u128, LastRecord> {
         if let Some(last) = self.internal.last.as_ref().or(self.last.as_ref()) {
             let rises = match self.order {
                 RecordOrder::Key => (&last.key, last.revision) < (&record.key, record.revision),
@@ -82,20 +82,21 @@ impl RecordTotals {
         }
         let is_put = matches!(record.change, Change::Put { .. });
         let this = LastRecord { key: record.key.clone(), revision: record.revision, sub: record.sub, is_put };
+        let hash = record.hash();
         if record.is_internal() {
-            self.internal.hash = self.internal.hash.wrapping_add(record.hash());
+            self.internal.hash = self.internal.hash.wrapping_add(hash);
             self.internal.last = Some(this);
-            return Ok(());
+            return Ok(hash);
         }
         // What a key's last version is, is only known once the next key begins.
         if self.last.as_ref().is_some_and(|last| last.is_put && last.key != record.key) {
             self.keys_before += 1;
         }
         self.records += 1;
-        self.hash = self.hash.wrapping_add(record.hash());
+        self.hash = self.hash.wrapping_add(hash);
         self.greatest = self.greatest.max(record.revision);
         self.last = Some(this);
-        Ok(())
+        Ok(hash)
     }
 
     /// The live keys among the records so far; `None` if their order does not allow counting them.

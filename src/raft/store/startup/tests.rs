@@ -26,7 +26,7 @@ use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Entry, LeaderId, Payload, TypeConfig};
 use crate::raft::{Fatal, RaftConfig, RaftIdentity, RaftNode};
 use crate::state::{Batch, Command, Operation, Principal, Txn, TxnOp};
-use crate::storage::{Engine as _, Order, Scan, Write};
+use crate::storage::{Order, Scan, Write};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 use crate::types::{ClusterId, Key, LeaseId, NodeId, Revision, Term, WallTime};

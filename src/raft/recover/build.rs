@@ -54,7 +54,9 @@ pub async fn recover(
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let source = OpenSource::open(&survey.source, config.clone()).await?;
+    // The survey has verified the snapshot, and loading verifies it again.
+    let verified = survey.snapshot.as_ref().map(|file| file.path.clone());
+    let source = OpenSource::open(&survey.source, verified, config.clone()).await?;
     if source.last != survey.last {
         return Err(RecoverError::Changed);
     }

@@ -33,7 +33,7 @@ pub(super) struct OpenSource {
 /// # Errors
 /// [`RecoverError`].
 pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
-    let opened = OpenSource::open(&source, config).await?;
+    let opened = OpenSource::open(&source, None, config).await?;
     let mut committed = opened.snapshot.as_ref().and_then(|file| file.meta().position);
     let mut term = opened.last.term;
     if let Some(log) = &opened.log {
@@ -129,14 +129,19 @@ pub(super) fn unreadable(index: u64, error: &dyn std::fmt::Display) -> RecoverEr
 }
 
 impl OpenSource {
-    pub(super) async fn open(source: &DataSource, config: LogConfig) -> Result<Self, RecoverError> {
+    /// Reads the starting snapshot to its end, unless it is the file `verified`.
+    pub(super) async fn open(
+        source: &DataSource,
+        verified: Option<PathBuf>,
+        config: LogConfig,
+    ) -> Result<Self, RecoverError> {
         match source.clone() {
             DataSource::File(path) => {
                 let file = blocking(move || {
                     let open = || -> Result<SnapshotHandle, SnapshotStoreError> {
                         let cluster = snapshot::inspect(&path)?.cluster_id;
                         let file = SnapshotHandle::open(path.clone(), cluster)?;
-                        file.verify_again()?;
+                        verify_unless(&file, verified.as_deref())?;
                         Ok(file)
                     };
                     open().map_err(|error| unusable(&path, error))
@@ -148,7 +153,7 @@ impl OpenSource {
             DataSource::Member { dir, cluster } => {
                 let opening = move || {
                     let (log, lost_end) = LogStore::open_rest(&dir.join("log"), config)?;
-                    let snapshot = snapshot_for(&dir, cluster, &log)?;
+                    let snapshot = snapshot_for(&dir, cluster, &log, verified.as_deref())?;
                     Ok((log, lost_end, snapshot))
                 };
                 let (mut log, lost_end, snapshot) = blocking(opening).await?;
@@ -186,8 +191,17 @@ impl OpenSource {
     }
 }
 
+fn verify_unless(file: &SnapshotHandle, verified: Option<&Path>) -> Result<(), SnapshotError> {
+    if verified == Some(file.path()) { Ok(()) } else { file.verify_again() }
+}
+
 /// Finds the newest whole snapshot of a member that its log continues.
-fn snapshot_for(dir: &Path, cluster: ClusterId, log: &LogStore) -> Result<Option<SnapshotHandle>, RecoverError> {
+fn snapshot_for(
+    dir: &Path,
+    cluster: ClusterId,
+    log: &LogStore,
+    verified: Option<&Path>,
+) -> Result<Option<SnapshotHandle>, RecoverError> {
     let purged = log.purged();
     let (mut candidates, mut warn_unreadable) = (Vec::new(), None::<RecoverError>);
     let mut mark_if_corrupt =
@@ -203,7 +217,7 @@ fn snapshot_for(dir: &Path, cluster: ClusterId, log: &LogStore) -> Result<Option
     }
     candidates.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
     for file in candidates {
-        match file.verify_again() {
+        match verify_unless(&file, verified) {
             Ok(()) => return Ok(Some(file)),
             Err(error) => mark_if_corrupt(unusable(file.path(), error.into())),
         }

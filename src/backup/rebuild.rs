@@ -4,6 +4,7 @@
 //! commands is applied only up to the restore point. Not reaching the point is an error. Membership entries are
 //! skipped, because they describe the old cluster. `stage` supplies the files.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -165,19 +166,35 @@ pub fn load(
     snapshot: &Path,
     copy: Option<Draft>,
 ) -> Result<(StateMachine, Option<Draft>), RebuildError> {
-    let path = || snapshot.to_owned();
-    let failed = |source| RebuildError::Snapshot { path: path(), source: Box::new(source) };
-    let mut reader =
-        SnapshotReader::open(snapshot).map_err(|error| failed(LoadError::Records(error)))?.without_sha256();
+    let reader = SnapshotReader::open(snapshot).map_err(|error| unloadable(snapshot, LoadError::Records(error)))?;
+    load_from(engine, config, cluster, (reader, snapshot), copy)
+}
+
+fn unloadable(snapshot: &Path, source: LoadError<SnapshotError>) -> RebuildError {
+    RebuildError::Snapshot { path: snapshot.to_owned(), source: Box::new(source) }
+}
+
+/// Like [`load`], from an open snapshot. Its path is used only in errors.
+pub(crate) fn load_from(
+    engine: Arc<dyn Engine>,
+    config: StateConfig,
+    cluster: ClusterId,
+    (reader, snapshot): (SnapshotReader<impl Read>, &Path),
+    copy: Option<Draft>,
+) -> Result<(StateMachine, Option<Draft>), RebuildError> {
+    let mut reader = reader.without_sha256();
     let meta = reader.meta();
     if meta.cluster_id != cluster {
-        return Err(RebuildError::OtherCluster { path: path(), expected: cluster, found: meta.cluster_id });
+        return Err(RebuildError::OtherCluster {
+            path: snapshot.to_owned(),
+            expected: cluster,
+            found: meta.cluster_id,
+        });
     }
-    let applied = meta.applied();
     if let Some(draft) = copy {
         reader.copy_to(draft);
     }
-    state::fill(&*engine, &applied, &mut reader).map_err(failed)?;
+    state::fill_from(&*engine, &mut reader).map_err(|error| unloadable(snapshot, error))?;
     Ok((StateMachine::open(engine, config)?, reader.into_draft()))
 }
 

@@ -1,8 +1,9 @@
 //! The staging directory of a restore: downloads, unpacks and checks the objects of a plan, several at a time.
 //!
 //! A file gets its final name only when it is complete. Files from an earlier attempt are checked in full before use,
-//! and downloaded again if they are corrupt. Files that are not in the plan are removed. Memory use does not depend on
-//! object size. Insufficient disk space is reported before the first download.
+//! and downloaded again if they are corrupt. So they are not fsynced, and many are removed before they reach the disk.
+//! Files that are not in the plan are removed. Memory use does not depend on object size. Insufficient disk space is
+//! reported before the first download.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use backon::{ExponentialBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 
 use super::manifest::Object;
 use super::plan::{Plan, RestorePoint};
@@ -20,10 +22,11 @@ use super::rebuild::Step;
 use super::repository::Repository;
 use super::seal::Identities;
 use super::segment::{SegmentError, SegmentReader};
-use super::transfer::{FetchError, fetch};
+use super::transfer::{Destination, FetchError, fetch_to};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
 use crate::state::snapshot;
+use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
 /// Objects that are fetched at a time.
@@ -147,9 +150,22 @@ impl Stage {
         identities: &Identities,
         seen: impl Fn(Progress),
     ) -> Result<StagedFiles, StageError> {
+        self.fill_and_share(repository, plan, identities, None, seen).await
+    }
+
+    /// Like [`Self::fill`], and shares the snapshot through `snapshot` while it is downloaded. That is aborted if the
+    /// first attempt fails, or if the snapshot is already here.
+    pub(crate) async fn fill_and_share(
+        &self,
+        repository: &Repository,
+        plan: &Plan,
+        identities: &Identities,
+        snapshot: Option<GrowingFile>,
+        seen: impl Fn(Progress),
+    ) -> Result<StagedFiles, StageError> {
         let missing = self.remove_unneeded(plan)?;
         self.check_free_space(plan, &missing)?;
-        let (seen, cluster) = (&seen, plan.cluster);
+        let (seen, cluster, snapshot) = (&seen, plan.cluster, &Mutex::new(snapshot));
         let bring = |object: Object| async move {
             let path = self.local_path(&object);
             if path.exists() && kept(&object, &path, cluster).await? {
@@ -157,7 +173,9 @@ impl Stage {
                 return Ok(());
             }
             let attempt = || async {
-                fetch(repository, &object, identities, &path, |bytes| seen(Progress::Fetched(bytes))).await
+                let growing = snapshot.lock().take_if(|_| object.name == plan.full.name);
+                let to = Destination { path: path.clone(), is_synced: false, growing };
+                fetch_to(repository, &object, identities, to, |bytes| seen(Progress::Fetched(bytes))).await
             };
             let pauses = ExponentialBuilder::default().with_min_delay(PAUSE_MIN).with_max_delay(PAUSE_MAX);
             attempt

@@ -6,7 +6,9 @@
 
 use std::fs;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
@@ -24,6 +26,7 @@ use crate::encryption::DataFile;
 use crate::host;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
+use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, LogPosition};
 
 /// Parts that may wait between the thread that packs and the one that sends.
@@ -35,7 +38,7 @@ const OPENING_BYTES: usize = 64 * 1024;
 /// An object that no key opens is read to its end, to tell a wrong key from damage, if it is not larger, in bytes.
 const HASHED_BEHIND_WRONG_KEY_MAX: u64 = 64 * 1024 * 1024;
 
-/// So much is unpacked at a time, in bytes: a block of zstd. What has half of it is written without a further copy.
+/// So much is unpacked and written at a time, in bytes: a block of zstd, and two blocks of an encrypted file.
 const UNPACKED_BYTES: usize = 128 * 1024;
 
 /// Why an object was not stored.
@@ -285,6 +288,33 @@ pub async fn fetch(
     path: &Path,
     seen: impl Fn(usize),
 ) -> Result<(), FetchError> {
+    fetch_to(
+        repository,
+        object,
+        identities,
+        Destination { path: path.to_owned(), is_synced: true, growing: None },
+        seen,
+    )
+    .await
+}
+
+/// The file that an object is unpacked to.
+pub(super) struct Destination {
+    pub(super) path: PathBuf,
+    /// Whether the file is fsynced before it gets its name.
+    pub(super) is_synced: bool,
+    /// Lets another thread read the file during the download. It is completed only if the object matches the manifest.
+    pub(super) growing: Option<GrowingFile>,
+}
+
+/// Like [`fetch`], with a choice of how the file is written.
+pub(super) async fn fetch_to(
+    repository: &Repository,
+    object: &Object,
+    identities: &Identities,
+    to: Destination,
+    seen: impl Fn(usize),
+) -> Result<(), FetchError> {
     let (bytes, mut stream) = repository.stream(&object.name).await?;
     if bytes != object.bytes {
         return Err(damaged(object, format!("it has {bytes} bytes, not {}", object.bytes)));
@@ -292,8 +322,8 @@ pub async fn fetch(
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
     let (hashed, sha256) = oneshot::channel();
     let arriving = DownloadReader { parts: arrived, rest: Bytes::new(), sha256 };
-    let (what, keys, to) = (object.clone(), identities.clone(), path.to_owned());
-    let unpacking = host::blocking(move || unpack(&what, arriving, &keys, &to));
+    let (what, keys, path) = (object.clone(), identities.clone(), to.path.clone());
+    let unpacking = host::blocking(move || unpack(&what, arriving, &keys, to));
     // Here, beside the thread that unpacks: on some processors it takes longer than all that one does.
     let mut hash = Sha256::new();
     let received = async {
@@ -310,7 +340,7 @@ pub async fn fetch(
     drop(parts);
     // Who no longer listens has failed, and tells why.
     let _ = hashed.send(Sha(hash.finalize()));
-    let unpacked = unpacking.await.map_err(|error| local(path)(io::Error::other(error)));
+    let unpacked = unpacking.await.map_err(|error| local(&path)(io::Error::other(error)));
     // What the store says explains a file that ends early.
     received?;
     unpacked?
@@ -346,14 +376,13 @@ fn unpack(
     object: &Object,
     mut arriving: DownloadReader,
     identities: &Identities,
-    path: &Path,
+    Destination { path, is_synced, growing }: Destination,
 ) -> Result<(), FetchError> {
     let name = || object.name.clone();
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
     let temporary = PathBuf::from(temporary);
-    let mut out =
-        BufWriter::with_capacity(UNPACKED_BYTES / 2, DataFile::create(&temporary).map_err(local(&temporary))?);
+    let file = Arc::new(DataFile::create(&temporary).map_err(local(&temporary))?);
     let opened = OpenReader::new(&mut arriving, is_encrypted(&object.name), identities);
     if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
         drop(opened);
@@ -364,7 +393,7 @@ fn unpack(
     let mut reader = opened.map_err(|source| FetchError::Open { name: name(), source })?;
     let (mut buffer, mut unpacked) = (vec![0; UNPACKED_BYTES], 0_u64);
     loop {
-        let read = reader.read(&mut buffer).map_err(|error| damaged(object, error.to_string()))?;
+        let read = read_fully(&mut reader, &mut buffer).map_err(|error| damaged(object, error.to_string()))?;
         unpacked += read as u64;
         // Before it is written: a few bytes can unpack to more than any disk holds.
         if unpacked > object.plain_bytes || (read == 0 && unpacked < object.plain_bytes) {
@@ -373,13 +402,29 @@ fn unpack(
         if read == 0 {
             break;
         }
-        out.write_all(&buffer[..read]).map_err(local(&temporary))?;
+        file.write_all_at(&buffer[..read], unpacked - read as u64).map_err(local(&temporary))?;
+        growing.iter().for_each(|growing| growing.extend_to(&file, unpacked));
     }
     drop(reader);
     is_whole(object, arriving)?;
-    let file = out.into_inner().map_err(|error| local(&temporary)(error.into_error()))?;
-    file.sync_all().map_err(local(&temporary))?;
-    fs::rename(&temporary, path).map_err(local(path))
+    if is_synced {
+        file.sync_all().map_err(local(&temporary))?;
+    }
+    fs::rename(&temporary, &path).map_err(local(&path))?;
+    growing.into_iter().for_each(GrowingFile::complete);
+    Ok(())
+}
+
+/// Reads until the buffer is full or the input ends. Returns the number of bytes read.
+fn read_fully(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match reader.read(&mut buffer[filled..])? {
+            0 => break,
+            read => filled += read,
+        }
+    }
+    Ok(filled)
 }
 
 /// Reads what is left, and looks whether it is what the manifest tells of: what the packed formats did not need to read belongs

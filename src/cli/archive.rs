@@ -22,6 +22,7 @@ use crate::backup::target;
 use crate::backup::transfer::FetchError;
 use crate::config::{StoreOptions, credentials};
 use crate::node::RestoreError;
+use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, WallTime};
 
 /// How a store is reached, beside its URL.
@@ -300,6 +301,17 @@ pub(super) async fn fetch(
     identities: &Identities,
     folder: &Path,
 ) -> Result<StagedFiles, Failure> {
+    fetch_and_share(repository, plan, identities, folder, None).await
+}
+
+/// Like [`fetch`], and shares the snapshot through `snapshot` while it is downloaded.
+pub(super) async fn fetch_and_share(
+    repository: &Repository,
+    plan: &Plan,
+    identities: &Identities,
+    folder: &Path,
+    snapshot: Option<GrowingFile>,
+) -> Result<StagedFiles, Failure> {
     let failed = |error| stage_failure(repository, &error);
     let bar = bytes_bar("fetching", plan.bytes());
     let stage = Stage::open(folder).map_err(failed)?;
@@ -307,7 +319,7 @@ pub(super) async fn fetch(
         Progress::Fetched(bytes) => bar.inc(bytes as u64),
         Progress::Kept(bytes) => bar.inc(bytes),
     };
-    let staged = stage.fill(repository, plan, identities, seen).await.map_err(failed)?;
+    let staged = stage.fill_and_share(repository, plan, identities, snapshot, seen).await.map_err(failed)?;
     bar.finish_and_clear();
     Ok(staged)
 }

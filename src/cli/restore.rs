@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch, restore_failure};
+use super::archive::{self, ClusterArg, KeyArgs, StoreArgs, fetch_and_share, restore_failure};
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
 use super::fields::{self, Field, size, time};
@@ -28,7 +28,7 @@ use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, Restorable, RestoreDirectory, RestoredCluster};
+use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
 use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
@@ -184,12 +184,20 @@ impl Restore {
         self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
-        let staged = fetch(&repository, &plan, &identities, &emptied.stage()).await?;
+        let stage = emptied.stage();
+        let (restore, snapshot) = OverlappedRestore::begin(emptied, plan.cluster).map_err(restore_failure)?;
+        let staged = match fetch_and_share(&repository, &plan, &identities, &stage, Some(snapshot)).await {
+            Ok(staged) => staged,
+            Err(failure) => {
+                restore.abandon().await;
+                return Err(failure);
+            }
+        };
         let fetched = started.elapsed();
         let bar = archive::bytes_bar("applying", staged.log_bytes());
         let (counted, raise) = (bar.clone(), self.raise(&plan));
         let restored =
-            emptied.restore(staged, plan.target, node.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
+            restore.finish(staged, plan.target, node.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
         let restored = restored.await.map_err(restore_failure)?;
         bar.finish_and_clear();
         let founded = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };

@@ -62,8 +62,8 @@ pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
-pub(crate) use lifecycle::restore::ClusterBuilder;
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
+pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
 pub use lifecycle::start::{NodeConfig, Origin, StartError};
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,

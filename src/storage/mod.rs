@@ -10,6 +10,7 @@
 pub mod conformance;
 mod encrypted;
 mod engine;
+pub(crate) mod growing_file;
 mod memory;
 mod section;
 mod sled;

@@ -39,6 +39,9 @@ const FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// Values are written and fsynced in steps of this size, because the log's fsyncs on the same disk wait for them.
 const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
 
+/// The step between fsyncs during a bulk load. With small steps, the disk and the writer wait for each other in turn.
+const BULK_SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
+
 const HEAD: usize = HEAD_BYTES as usize;
 type ValueHead = [u8; HEAD];
 
@@ -75,6 +78,8 @@ struct WriterState {
     unsynced: Vec<Arc<File>>,
     /// The error of an intermediate fsync, which the system reports only once.
     failed: Option<io::ErrorKind>,
+    /// The bytes between two intermediate fsyncs.
+    sync_every: u64,
 }
 
 /// The file that values are appended to.
@@ -82,15 +87,21 @@ struct CurrentFile {
     number: u64,
     file: Arc<File>,
     end: u64,
-    /// The length at which the file is fsynced before it takes more.
-    sync_at: u64,
+    /// Its length at the last intermediate fsync.
+    synced: u64,
 }
 
 impl ValueFiles {
     /// Those in the directory of a store, which this process has locked.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
-        let writing =
-            Mutex::new(WriterState { next: 1, current: None, link: None, unsynced: Vec::new(), failed: None });
+        let writing = Mutex::new(WriterState {
+            next: 1,
+            current: None,
+            link: None,
+            unsynced: Vec::new(),
+            failed: None,
+            sync_every: SYNC_EVERY_BYTES,
+        });
         let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
         linked::remove_orphaned_heads(&files.directory)
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
@@ -146,7 +157,7 @@ impl ValueFiles {
         let mut file = File::create_new(self.path(number))?;
         file.write_all(&PREAMBLE)?;
         File::open(&self.directory)?.sync_all()?;
-        Ok(CurrentFile { number, file: Arc::new(file), end: PREAMBLE_BYTES, sync_at: SYNC_EVERY_BYTES })
+        Ok(CurrentFile { number, file: Arc::new(file), end: PREAMBLE_BYTES, synced: 0 })
     }
 }
 
@@ -229,16 +240,20 @@ impl Values for ValueFiles {
             if writing.unsynced.last().is_none_or(|last| !Arc::ptr_eq(last, &current.file)) {
                 writing.unsynced.push(Arc::clone(&current.file));
             }
-            if current.end >= current.sync_at {
+            if current.end - current.synced >= writing.sync_every {
                 let synced = current.file.sync_data().inspect_err(|error| writing.failed = Some(error.kind()));
                 synced.map_err(|source| self.error("sync", current.number, source))?;
-                current.sync_at = current.end + SYNC_EVERY_BYTES;
+                current.synced = current.end;
             }
             let written = WriterState::write(&mut current, &values[locations.len()..]);
             locations.extend(written.map_err(|source| self.error("write to", current.number, source))?);
             writing.current = Some(current);
         }
         Ok(locations)
+    }
+
+    fn begin_bulk_load(&self) {
+        self.writing.lock().sync_every = BULK_SYNC_EVERY_BYTES;
     }
 
     fn link(&self, chunk: &LogChunk, values: &[LoggedValue<'_>]) -> Result<Vec<Location>, Error> {

@@ -113,6 +113,10 @@ pub trait Values: Send + Sync {
     /// [`Error`], local and fatal.
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error>;
 
+    /// A hint that this engine is being loaded and serves nothing until it is opened again. Values may then be fsynced
+    /// in larger steps. [`Self::append`] keeps its guarantee.
+    fn begin_bulk_load(&self) {}
+
     /// Like [`Self::append`], without writing the values again: the chunk becomes a value file, which grows while the
     /// log writes to it. The values must be sorted by offset. It links a prefix of them, possibly empty, and the caller
     /// appends the rest.

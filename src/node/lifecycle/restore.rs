@@ -7,6 +7,7 @@
 //! restore. An interrupted restore reuses what it has downloaded.
 
 mod builder;
+mod overlapped;
 
 use std::fmt;
 use std::fs;
@@ -16,17 +17,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use builder::ClusterBuilder;
+pub(crate) use overlapped::OverlappedRestore;
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
 use crate::node::datadir::directory::{Directory, DirectoryError, Identity, RESTORE_STAGE, write_identity};
-use crate::node::datadir::swap::{self, Swap};
+use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
 use crate::state::snapshot::Draft;
 use crate::state::{Level, StateConfig, StateMachine};
-use crate::storage::{self, SledConfig};
+use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, Member};
 
 /// Memory for building a state, in bytes.
@@ -48,6 +50,12 @@ impl BuildMemory {
 
     /// Beside a node that serves.
     pub const SPARING: Self = Self { read: 16 << 20, written: 64 << 20, overlay: 64 << 20, values: 8 << 20 };
+
+    /// Creates the engine to build a state in.
+    fn open_engine(self, folder: &Path) -> Result<(Arc<dyn Engine>, StateConfig), storage::Error> {
+        let config = SledConfig { cache_bytes: self.read, pinned_bytes: self.written, ..SledConfig::default() };
+        Ok((Arc::from(storage::open(folder, &config)?), StateConfig::new(self.overlay, self.values)))
+    }
 }
 
 /// Why nothing was restored.
@@ -157,18 +165,30 @@ impl RestoreDirectory {
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
-        let note = Request::new(staged.cluster, target, &member.name).encode();
+        let request = Request::new(staged.cluster, target, &member.name);
         let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
+        let made = make(memory, staged, target, &founder, raise, &preparation.path(), seen).await;
+        self.conclude(preparation, &request, founder, made)
+    }
+
+    /// Adds the identity to the new data and swaps it in, or removes the data if building it failed.
+    fn conclude(
+        &self,
+        preparation: Preparation,
+        request: &Request,
+        founder: InitialMember,
+        made: Result<(Recovered, ReplaySummary), RestoreError>,
+    ) -> Result<RestoredCluster, RestoreError> {
         let place = preparation.path();
-        let made = make(memory, staged, target, &founder, raise, &place, seen).await.inspect_err(|_| {
+        let made = made.inspect_err(|_| {
             // Only to free the space: the next attempt does it, too.
             let _ = fs::remove_dir_all(&place);
         });
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
         write_identity(&place, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
-        preparation.write_note(&note)?;
+        preparation.write_note(&request.encode())?;
         self.take_place(&preparation.complete()?)?;
         Ok(RestoredCluster { founder, made, reached })
     }
@@ -282,9 +302,7 @@ fn build(
     draft: Option<Draft>,
     seen: impl Fn(usize),
 ) -> Result<(StateMachine, Option<Draft>, ReplaySummary), RestoreError> {
-    let config = SledConfig { cache_bytes: memory.read, pinned_bytes: memory.written, ..SledConfig::default() };
-    let engine = Arc::from(storage::open(folder, &config)?);
-    let state = StateConfig::new(memory.overlay, memory.values);
+    let (engine, state) = memory.open_engine(folder)?;
     let (mut machine, draft) = rebuild::load(engine, state, staged.cluster, &staged.snapshot, draft)?;
     let reached = rebuild::replay(&mut machine, staged.steps(), target, seen)?;
     Ok((machine, draft, reached))

@@ -30,6 +30,7 @@ use crate::raft::replication::snapshot_transfer::{
     LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
 };
 use crate::raft::store::generations::Generations;
+use crate::raft::store::preload::Preloader;
 use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
 use crate::raft::store::startup::{StartupError, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
@@ -132,7 +133,7 @@ impl RaftNode {
             read_index: source,
             state: state.clone(),
             log: log.clone(),
-            receiver: receiver(&state, &log, transfers),
+            receiver: receiver(&state, &log, transfers, Preloader::new(generations(config), &tasks, &shutdown)),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
             leadership: leadership.clone(),
@@ -194,10 +195,14 @@ async fn open_state(
     fatal: &Fatal,
 ) -> Result<(StateStore, StateAccess), OpenError> {
     let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
-    let home = Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone());
+    let home = generations(config);
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
+}
+
+fn generations(config: &RaftConfig) -> Generations {
+    Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone())
 }
 
 /// Registers the log's metrics and those collected at each scrape. Call it after every step that may find lost data,
@@ -266,9 +271,14 @@ fn leader_transfer(
 }
 
 /// The receiver of snapshots from the leader, which knows the last entry that this node already has.
-fn receiver(state: &StateAccess, log: &LogStore, transfers: SnapshotTransferMetrics) -> Arc<Mutex<Receiver>> {
+fn receiver(
+    state: &StateAccess,
+    log: &LogStore,
+    transfers: SnapshotTransferMetrics,
+    preloader: Option<Preloader>,
+) -> Arc<Mutex<Receiver>> {
     let found = log.last().max(state.applied().borrow().position);
-    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers)))
+    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers).with_preloader(preloader)))
 }
 
 /// Counts what other members have forwarded. Closed, which only means that it can be waited for whenever it is empty.

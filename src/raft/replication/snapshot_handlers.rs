@@ -10,7 +10,8 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::messages::{Response, SnapshotOffer};
 use super::server::PeerServer;
-use super::snapshot_transfer::Receiver;
+use super::snapshot_transfer::{ReceivedFile, Receiver};
+use crate::host;
 use crate::raft::background;
 use crate::raft::store::snapshot_store::SnapshotStore;
 use crate::raft::store::state_store::StateStore;
@@ -68,9 +69,17 @@ async fn install(
     mut receiver: OwnedMutexGuard<Receiver>,
     offer: SnapshotOffer,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let incoming = receiver.end(&offer).await.map_err(io::Error::other)?;
-    let (path, sha256) = (incoming.clone(), offer.sha256);
-    let handle = match background::run("snapshot-check", move || snapshots.adopt_copy(&path, sha256)).await? {
+    let ReceivedFile { path: incoming, preload } = receiver.end(&offer).await.map_err(io::Error::other)?;
+    let preloaded = match preload {
+        Some(preload) => preload.finish().await,
+        None => None,
+    };
+    let (path, sha256, is_preloaded) = (incoming.clone(), offer.sha256, preloaded.is_some());
+    let adopt = move || match preloaded {
+        Some(state) => snapshots.adopt_preloaded(&path, sha256, state),
+        None => snapshots.adopt_copy(&path, sha256),
+    };
+    let handle = match background::run("snapshot-check", adopt).await? {
         Ok(handle) => handle,
         Err(error) => {
             // Corrupted in transit or at its source. The next transfer must not resume from it.
@@ -78,9 +87,13 @@ async fn install(
             return Err(error.into());
         }
     };
-    tracing::info!(file = %handle.path().display(), bytes = handle.file_bytes(), "installing a snapshot from the leader");
-    let snapshot = Snapshot { meta: handle.raft_meta().clone(), snapshot: handle };
+    tracing::info!(file = %handle.path().display(), bytes = handle.file_bytes(), preloaded = is_preloaded, "installing a snapshot from the leader");
+    let snapshot = Snapshot { meta: handle.raft_meta().clone(), snapshot: handle.clone() };
     let response = raft.install_full_snapshot(offer.vote, snapshot).await.map_err(io::Error::other)?;
+    // Raft ignores a snapshot from a deposed leader, and one that the log has overtaken.
+    if let Some(unused) = handle.take_preloaded() {
+        host::blocking(move || drop(unused)).await?;
+    }
     drop(receiver);
     Ok(response)
 }

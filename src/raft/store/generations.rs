@@ -5,6 +5,8 @@
 //!
 //! A generation without a durable applied marker (an interrupted load) is never served. A generation that turned out to
 //! be corrupt, or hung in a call, is not opened again.
+//!
+//! `state/<random number>.tmp/` holds a snapshot that is loaded before it is verified (`preload`). Startup removes it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -16,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use crate::encryption;
+use crate::host;
 use crate::storage::{
     self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SledConfig,
     ValueOwner, Values,
@@ -30,6 +33,9 @@ const WRITTEN_MIN: u64 = 64 * 1024 * 1024;
 
 /// The suffix, after a generation's number, of the file that says why it must not be opened again.
 const CORRUPTION_MARKER: &str = ".condemned";
+
+/// The extension of a directory that is not a generation yet.
+const TEMPORARY: &str = "tmp";
 
 /// The exit code for corrupt data, which is part of the command line's contract.
 const EXIT_DAMAGED: i32 = 4;
@@ -65,6 +71,16 @@ pub(in crate::raft) struct Generation {
     /// Taken when this is dropped, and not before.
     engine: Option<Box<dyn Engine>>,
     engines: Engines,
+}
+
+/// The directory of a state that is not a generation yet. It is removed when this is dropped, so close its engine first.
+#[derive(Debug)]
+pub(super) struct TemporaryState(PathBuf);
+
+impl Drop for TemporaryState {
+    fn drop(&mut self) {
+        remove(&self.0, &Engines::Sled);
+    }
 }
 
 impl Generations {
@@ -104,7 +120,32 @@ impl Generations {
 
     /// Creates the next generation, empty.
     pub(in crate::raft) fn open_fresh(&self) -> Result<Arc<Generation>, storage::Error> {
-        self.open(self.numbers()?.first().map_or(1, |newest| newest + 1))
+        self.open(self.next_number()?)
+    }
+
+    fn next_number(&self) -> Result<u64, storage::Error> {
+        Ok(self.numbers()?.first().map_or(1, |newest| newest + 1))
+    }
+
+    /// Whether the engines keep their data in their directories, so that [`Self::promote`] works.
+    pub(super) fn is_on_disk(&self) -> bool {
+        matches!(self.engines, Engines::Sled)
+    }
+
+    /// Creates an empty engine in a directory that startup never opens.
+    pub(super) fn open_temporary(&self) -> Result<(TemporaryState, Box<dyn Engine>), storage::Error> {
+        let directory = TemporaryState(self.dir.join(format!("{}.{TEMPORARY}", host::random())));
+        let engine = self.engine_at(&directory.0)?;
+        Ok((directory, engine))
+    }
+
+    /// Makes a temporary state the next generation, and opens it. Its engine must be closed.
+    pub(super) fn promote(&self, state: &TemporaryState) -> Result<Arc<Generation>, storage::Error> {
+        let number = self.next_number()?;
+        let renamed = std::fs::rename(&state.0, self.dir.join(number.to_string()));
+        renamed.map_err(|source| self.error("rename a loaded state in", source))?;
+        // Opening makes the new name durable.
+        self.open(number)
     }
 
     fn open(&self, number: u64) -> Result<Arc<Generation>, storage::Error> {
@@ -142,11 +183,17 @@ impl Generations {
         }
     }
 
-    /// Removes all other generations that are not open, which earlier runs left behind.
+    /// Removes the other generations and the temporary states that earlier runs left behind.
     pub(in crate::raft) fn remove_others(&self, keep: &Generation) {
         let Ok(numbers) = self.numbers() else { return };
         for number in numbers.into_iter().filter(|number| *number != keep.number) {
             remove(&self.dir.join(number.to_string()), &self.engines);
+        }
+        for path in std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            let is_numbered = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()).is_some();
+            if is_numbered && path.extension().is_some_and(|extension| extension == TEMPORARY) {
+                remove(&path, &self.engines);
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 pub(super) mod checkpoint;
 pub(super) mod generations;
 pub(super) mod membership;
+pub(super) mod preload;
 pub(super) mod retention;
 pub(super) mod snapshot_store;
 pub(super) mod startup;

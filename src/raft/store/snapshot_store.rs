@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::membership::{MembershipError, decode_membership};
+use super::preload::PreloadedState;
 use super::retention::is_outgrown;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
@@ -110,6 +111,8 @@ struct SnapshotFile {
     damaged: AtomicBool,
     /// Whether the next snapshot replaces it even at the same log position.
     outgrown: AtomicBool,
+    /// The state that was loaded while this file was received, until it is installed.
+    preloaded: Mutex<Option<PreloadedState>>,
 }
 
 impl SnapshotHandle {
@@ -138,7 +141,8 @@ impl SnapshotHandle {
         let raft_meta = SnapshotMeta { last_log_id: meta.position.map(Into::into), last_membership };
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
         let (damaged, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
-        Ok(Self(Arc::new(SnapshotFile { path, meta, raft_meta, file_bytes, sha256, damaged, outgrown })))
+        let preloaded = Mutex::default();
+        Ok(Self(Arc::new(SnapshotFile { path, meta, raft_meta, file_bytes, sha256, damaged, outgrown, preloaded })))
     }
 
     /// Where it lies.
@@ -186,6 +190,11 @@ impl SnapshotHandle {
         let is_free = Arc::strong_count(&self.0) <= 2;
         self.0.outgrown.fetch_or(is_free, Ordering::AcqRel);
         is_free
+    }
+
+    /// Takes the state that was loaded while this file was received.
+    pub(in crate::raft) fn take_preloaded(&self) -> Option<PreloadedState> {
+        self.0.preloaded.lock().take()
     }
 
     fn is_damaged(&self) -> bool {
@@ -361,6 +370,19 @@ impl SnapshotStore {
     ) -> Result<SnapshotHandle, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
         self.adopt_with(incoming, snapshot::inspect(incoming)?, digest_of(incoming).map_err(io)?, sha256)
+    }
+
+    /// Like [`Self::adopt`], for a file that was verified while it was loaded. The handle holds the loaded state.
+    pub(in crate::raft) fn adopt_preloaded(
+        &self,
+        incoming: &Path,
+        sha256: [u8; 32],
+        state: PreloadedState,
+    ) -> Result<SnapshotHandle, SnapshotStoreError> {
+        let found = state.summary();
+        let handle = self.adopt_with(incoming, found.meta.clone(), (found.file_bytes, found.sha256), sha256)?;
+        *handle.0.preloaded.lock() = Some(state);
+        Ok(handle)
     }
 
     /// Like [`Self::adopt_copy`], and moves all files that are not newer to the folder `quarantine`.

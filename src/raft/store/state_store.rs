@@ -316,7 +316,8 @@ impl StateStore {
         let snapshots = self.snapshots.clone();
         let loaded = background::run("snapshot-load", move || {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
-            load_snapshot(&home, &snapshot, &config).map_err(io::Error::other)
+            let preloaded = snapshot.take_preloaded().and_then(|state| state.open(&home, &config));
+            preloaded.map_or_else(|| load_snapshot(&home, &snapshot, &config).map_err(io::Error::other), Ok)
         });
         self.replace(loaded.await??, None).await
     }

@@ -360,6 +360,10 @@ impl Values for EncryptedEngine {
         self.value_files().append(&values.iter().map(encrypt).collect::<Vec<_>>())
     }
 
+    fn begin_bulk_load(&self) {
+        self.value_files().begin_bulk_load();
+    }
+
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let Some(stored) = self.value_files().read(owner, at)? else { return Ok(None) };
         let damaged = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));

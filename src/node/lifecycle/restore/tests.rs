@@ -1,6 +1,8 @@
 //! Tests that a restored directory becomes a serving member, and that an unfinished restore never starts and can be
 //! resumed.
 
+mod overlapped;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -129,6 +129,43 @@ async fn a_transfer_that_was_cut_goes_on_where_it_was() {
     cluster.stop_all().await;
 }
 
+/// The inodes of the state directories of a member whose names end with `suffix`.
+fn states(cluster: &Cluster, id: u64, suffix: &str) -> Vec<u64> {
+    let entries = std::fs::read_dir(cluster.config(id).data_dir.join("state")).unwrap().map(Result::unwrap);
+    let named = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
+    named.map(|entry| std::os::unix::fs::DirEntryExt::ino(&entry)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resumed_transfer_is_loaded_while_it_arrives_and_that_state_is_installed() {
+    let cluster = Cluster::start_limited(3, u64::MAX, 2 * 1024 * 1024, steady()).await;
+    let (mut cluster, behind, file) = one_behind_in(cluster, 1).await;
+    let leader = cluster.leader().await;
+    for is_resumed in [false, true] {
+        cluster.network.cut(&address(leader), &address(behind));
+        cluster.open(behind).await;
+        cluster.gate(behind).hold_behind(Channel::Snapshot, 6);
+        cluster.network.heal(&address(leader), &address(behind));
+        until("the load has started", || !states(&cluster, behind, ".tmp").is_empty()).await;
+        assert!(cluster.node(behind).applied().borrow().position < file.meta().position);
+        if !is_resumed {
+            cluster.network.cut(&address(leader), &address(behind));
+            cluster.gate(behind).release();
+            cluster.stop(behind).await;
+            assert!(states(&cluster, behind, ".tmp").is_empty());
+        }
+    }
+    // Held open, so that no other directory can get its inode.
+    let state = std::fs::read_dir(cluster.config(behind).data_dir.join("state")).unwrap();
+    let _held: Vec<_> = state.map(|entry| std::fs::File::open(entry.unwrap().path())).collect();
+    let loading = states(&cluster, behind, ".tmp");
+    cluster.gate(behind).release();
+    caught_up(&cluster, behind).await;
+    until("only the preloaded state is left", || states(&cluster, behind, "") == loading).await;
+    assert!(states(&cluster, behind, ".tmp").is_empty());
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
     const SET: u64 = 2 * 1024 * 1024;

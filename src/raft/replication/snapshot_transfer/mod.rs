@@ -5,6 +5,7 @@
 //! - A transfer keeps its file when newer snapshots appear, as long as the log continues that file.
 //! - All transfers of a node share one bandwidth limit.
 //! - Parts use their own channel, and are read, checksummed and written off the serving threads.
+//! - The receiver loads the file while it arrives (`store::preload`).
 //! - A file is installed only if its SHA-256 matches that of the file the sender verified.
 //!
 //! Parts are not compressed, because the file already consists of zstd frames (`state::snapshot`). The test
@@ -18,7 +19,7 @@ mod throttle;
 
 pub(in crate::raft) use holds::LogHolds;
 pub(in crate::raft) use metrics::TransferMetrics;
-pub(in crate::raft) use receiver::Receiver;
+pub(in crate::raft) use receiver::{ReceivedFile, Receiver};
 pub(in crate::raft) use sender::send;
 
 use throttle::Throttle;

@@ -1,4 +1,4 @@
-//! Receives a snapshot file from the leader. `server` then verifies and installs it.
+//! Receives a snapshot file from the leader. `snapshot_handlers` then verifies and installs it.
 //!
 //! Each part is checked before it is stored. A partial file is kept if the same snapshot is offered again, even across
 //! a restart. If a power loss corrupted it, the final SHA-256 check fails.
@@ -12,6 +12,7 @@ use super::TransferMetrics;
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
+use crate::raft::store::preload::{Preload, Preloader};
 use crate::types::LogPosition;
 
 /// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
@@ -44,6 +45,7 @@ pub(in crate::raft) struct Receiver {
     /// Whether nothing lies in the folder that is not of the current one.
     swept: bool,
     metrics: TransferMetrics,
+    preloader: Option<Preloader>,
 }
 
 struct Incoming {
@@ -52,6 +54,14 @@ struct Incoming {
     file: Arc<DataFile>,
     received: u64,
     synced: u64,
+    /// Starts with the first part that is stored, and is aborted with the transfer.
+    preload: Option<Preload>,
+}
+
+/// A complete file that is on disk, and not verified yet.
+pub(in crate::raft) struct ReceivedFile {
+    pub(in crate::raft) path: PathBuf,
+    pub(in crate::raft) preload: Option<Preload>,
 }
 
 /// The name of a file that is being received. It contains the SHA-256, so that an interrupted transfer can resume.
@@ -73,7 +83,12 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 impl Receiver {
     /// `found` is the last entry that this node had when it started.
     pub(in crate::raft) fn new(dir: &Path, found: Option<LogPosition>, metrics: TransferMetrics) -> Self {
-        Self { dir: dir.to_owned(), current: None, found, swept: false, metrics }
+        Self { dir: dir.to_owned(), current: None, found, swept: false, metrics, preloader: None }
+    }
+
+    /// Loads each snapshot while it is received.
+    pub(in crate::raft) fn with_preloader(self, preloader: Option<Preloader>) -> Self {
+        Self { preloader, ..self }
     }
 
     /// Removes partial snapshots that will not be resumed: those that end no later than `applied`. For files from
@@ -116,7 +131,7 @@ impl Receiver {
             Ok((path, file, received))
         };
         let (path, file, received) = run_blocking(open).await?;
-        self.current = Some(Incoming { offer, path, file: Arc::new(file), received, synced: 0 });
+        self.current = Some(Incoming { offer, path, file: Arc::new(file), received, synced: 0, preload: None });
         Ok(received)
     }
 
@@ -157,12 +172,16 @@ impl Receiver {
             current.received = end;
             current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
+            if let Some(preloader) = &self.preloader {
+                let Incoming { preload, file, offer, .. } = current;
+                preload.get_or_insert_with(|| preloader.start(file, offer.file_bytes, offer.sha256)).extend_to(end);
+            }
         }
         Ok(current.received)
     }
 
     /// Ends the transfer: the file is on disk and handed over, to be verified by the caller.
-    pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<PathBuf, ReceiveError> {
+    pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<ReceivedFile, ReceiveError> {
         let complete =
             |current: &Incoming| current.offer.sha256 == offer.sha256 && current.received == current.offer.file_bytes;
         let Some(current) = self.current.take_if(|current| complete(current)) else {
@@ -170,7 +189,7 @@ impl Receiver {
         };
         let file = current.file;
         run_blocking(move || file.sync_all()).await?;
-        Ok(current.path)
+        Ok(ReceivedFile { path: current.path, preload: current.preload })
     }
 }
 
@@ -231,7 +250,7 @@ mod tests {
         let mut receiver = receiver(dir.path());
         assert_eq!(receiver.begin(offer(&bytes, 1)).await.unwrap(), at as u64 + 500);
         receiver.part(part(&bytes, 1, at + 500, bytes.len())).await.unwrap();
-        let path = receiver.end(&offer(&bytes, 1)).await.unwrap();
+        let path = receiver.end(&offer(&bytes, 1)).await.unwrap().path;
         assert_eq!(std::fs::read(path).unwrap(), bytes);
     }
 

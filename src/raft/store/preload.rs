@@ -1,0 +1,153 @@
+//! Verifies and loads a snapshot while it is received from the leader.
+//!
+//! The records go to a temporary directory that startup never opens. It becomes a generation only when Raft installs
+//! the snapshot, after the whole file has matched the leader's SHA-256. Until then, the current state is untouched.
+//!
+//! This is only an optimization. If it fails for any reason, the complete file is verified and loaded as usual. A
+//! simulation has no thread that could wait for the file, so it always does that.
+
+use std::io::Read;
+use std::pin::pin;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::generations::{Generations, TemporaryState};
+use super::startup::StartedMachine;
+use crate::encryption::DataFile;
+use crate::host;
+use crate::raft::background;
+use crate::state::snapshot::{SnapshotError, SnapshotReader, SnapshotSummary};
+use crate::state::{self, LoadError, StateConfig, StateMachine};
+use crate::storage::growing_file::GrowingFile;
+use crate::storage::{self, Values};
+
+/// Starts the preloads of one node.
+pub(in crate::raft) struct Preloader {
+    /// Locked during a load, so that an aborted load releases its memory and files before the next one starts. `None`
+    /// after an engine has failed: a failed engine keeps its files open until the process exits.
+    home: Arc<Mutex<Option<Generations>>>,
+    tasks: TaskTracker,
+    shutdown: CancellationToken,
+}
+
+/// A load in progress. Dropping it aborts the load and removes its directory.
+pub(in crate::raft) struct Preload {
+    file: Arc<DataFile>,
+    growing: GrowingFile,
+    result: oneshot::Receiver<PreloadedState>,
+}
+
+/// The complete and durable state of a verified snapshot. Dropping it removes its directory.
+#[derive(Debug)]
+pub(in crate::raft) struct PreloadedState {
+    directory: TemporaryState,
+    summary: SnapshotSummary,
+}
+
+impl Preloader {
+    /// Returns `None` where preloading is not possible.
+    pub(in crate::raft) fn new(home: Generations, tasks: &TaskTracker, shutdown: &CancellationToken) -> Option<Self> {
+        let is_possible = home.is_on_disk() && !host::is_simulated();
+        is_possible.then(|| Self {
+            home: Arc::new(Mutex::new(Some(home))),
+            tasks: tasks.clone(),
+            shutdown: shutdown.clone(),
+        })
+    }
+
+    /// Starts to load a file that was announced with this length and SHA-256.
+    pub(in crate::raft) fn start(&self, file: &Arc<DataFile>, file_bytes: u64, sha256: [u8; 32]) -> Preload {
+        let ((growing, stream), (loaded, result)) = (GrowingFile::pair(), oneshot::channel());
+        let (home, shutdown, abort) = (Arc::clone(&self.home), self.shutdown.clone(), growing.abort_guard());
+        let work = move || {
+            let mut home = home.lock();
+            match load(home.as_ref()?, stream, (file_bytes, sha256)) {
+                // If the transfer is gone, the state is removed here.
+                Ok(state) => return loaded.send(state).ok(),
+                Err(LoadError::Engine(error)) => {
+                    tracing::warn!(%error, "can't load a snapshot during its transfer; loading snapshots afterwards from now on");
+                    *home = None;
+                }
+                Err(error) => tracing::info!(%error, "stopped loading a snapshot during its transfer"),
+            }
+            None
+        };
+        host::spawn(&self.tasks, async move {
+            let mut loading = pin!(background::run("snapshot-load", work));
+            if shutdown.run_until_cancelled(&mut loading).await.is_none() {
+                drop(abort);
+                // The node has stopped only when the engine is closed.
+                let _ = loading.await;
+            }
+        });
+        Preload { file: Arc::clone(file), growing, result }
+    }
+}
+
+/// Reads a snapshot to its end and loads it into a temporary directory.
+fn load(
+    home: &Generations,
+    stream: impl Read,
+    announced: (u64, [u8; 32]),
+) -> Result<PreloadedState, LoadError<SnapshotError>> {
+    let mut reader = SnapshotReader::from_stream(stream).map_err(LoadError::Records)?;
+    let (directory, engine) = home.open_temporary()?;
+    engine.values().into_iter().for_each(Values::begin_bulk_load);
+    let filled = state::fill_from(&*engine, &mut reader);
+    // Also after an error: closing flushes too, but does not report a failure.
+    let flushed = engine.flush();
+    drop(engine);
+    flushed?;
+    filled?;
+    let summary = reader.finish().map_err(LoadError::Records)?;
+    if (summary.file_bytes, summary.sha256) != announced {
+        let what = "the file is not the announced one".into();
+        return Err(LoadError::Records(SnapshotError::Damaged { at_byte: 0, what }));
+    }
+    Ok(PreloadedState { directory, summary })
+}
+
+impl Preload {
+    /// Reports that the first `bytes` of the file were received.
+    pub(in crate::raft) fn extend_to(&self, bytes: u64) {
+        self.growing.extend_to(&self.file, bytes);
+    }
+
+    /// Reports that the file is complete, and waits for the load. Returns `None` if it failed.
+    pub(in crate::raft) async fn finish(self) -> Option<PreloadedState> {
+        self.growing.complete();
+        self.result.await.ok()
+    }
+}
+
+impl PreloadedState {
+    pub(super) fn summary(&self) -> &SnapshotSummary {
+        &self.summary
+    }
+
+    /// Opens the state as the next generation. Returns `None` if that fails; the snapshot must be loaded again then.
+    pub(super) fn open(self, home: &Generations, config: &StateConfig) -> Option<StartedMachine> {
+        let opened = home.promote(&self.directory).and_then(|generation| {
+            let machine =
+                StateMachine::open(generation.clone(), config.clone()).and_then(|machine| self.check(machine));
+            Ok(StartedMachine { machine: machine.inspect_err(|_| generation.retire())?, generation })
+        });
+        opened.inspect_err(|error| tracing::warn!(%error, "can't open a preloaded snapshot; loading it again")).ok()
+    }
+
+    /// sled can open a corrupt store as an older one, without an error.
+    fn check(&self, machine: StateMachine) -> Result<StateMachine, storage::Error> {
+        let (applied, meta) = (machine.applied(), &self.summary.meta);
+        if (applied.position, applied.hash) != (meta.position, meta.hash) {
+            return Err(storage::Error::Damaged("the store does not hold the state that was loaded".into()));
+        }
+        Ok(machine)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,172 @@
+//! Tests of loading a snapshot during its transfer: success, corruption that is found late, and interruption.
+
+use std::os::unix::fs::FileExt as _;
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::codec::sha256::Sha256;
+use crate::encryption::{self, Keyring};
+use crate::raft::store::membership::encode_membership;
+use crate::raft::store::snapshot_store::SnapshotStore;
+use crate::state::{Command, Level, Operation, Principal, Txn, TxnOp, VersionedRecord};
+use crate::storage::MemoryEngine;
+use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
+
+/// A node with one generation, and the snapshot that it receives.
+struct Scene {
+    home: Generations,
+    preloader: Preloader,
+    snapshot: Vec<u8>,
+    records: Vec<VersionedRecord>,
+    dir: TempDir,
+}
+
+fn records_of(machine: &StateMachine) -> Vec<VersionedRecord> {
+    machine.pin().records().map(Result::unwrap).collect()
+}
+
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let mut digest = Sha256::new();
+    digest.update(bytes);
+    digest.finalize()
+}
+
+/// Short and long values, with several versions of each key.
+fn source() -> StateMachine {
+    let position = |index| LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
+    let command =
+        |operation| Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
+    let put = |at: usize| {
+        let value: Vec<u8> = (0..[10, 100, 2_000][at % 3]).map(|_| rand::random()).collect();
+        let op =
+            TxnOp::Put { key: Key::new(format!("k{}", at % 5)).unwrap(), value: value.into(), lease: LeaseId::ZERO };
+        command(Operation::Txn(Txn { success: vec![op], ..Txn::default() }))
+    };
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+    machine.apply_membership(position(1), encode_membership(&Default::default()));
+    machine.apply(position(2), &[command(Operation::Raise(Level::NEWEST))]).unwrap();
+    machine.apply(position(3), &(0..12).map(put).collect::<Vec<_>>()).unwrap();
+    machine.publish();
+    machine
+}
+
+impl Scene {
+    fn new(is_encrypted: bool) -> Self {
+        let (dir, leader, source) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), source());
+        let file = SnapshotStore::open(leader.path(), ClusterId::new(7)).unwrap().write(&source.pin()).unwrap();
+        if is_encrypted {
+            encryption::unlock(dir.path(), Keyring::ephemeral());
+        }
+        let home = Generations::new(&dir.path().join("state"), 1024 * 1024);
+        drop(home.open_newest().unwrap());
+        let preloader = Preloader::new(home.clone(), &TaskTracker::new(), &CancellationToken::new()).unwrap();
+        preloader.tasks.close();
+        Self { home, preloader, snapshot: std::fs::read(file.path()).unwrap(), records: records_of(&source), dir }
+    }
+
+    /// Announces the snapshot, and receives `bytes`.
+    fn receive(&self, bytes: &[u8]) -> Preload {
+        let file = Arc::new(DataFile::create(&self.dir.path().join("incoming")).unwrap());
+        let preload = self.preloader.start(&file, self.snapshot.len() as u64, sha256(&self.snapshot));
+        for (offset, part) in (0..).step_by(1_000).zip(bytes.chunks(1_000)) {
+            file.write_all_at(part, offset).unwrap();
+            preload.extend_to(offset + part.len() as u64);
+        }
+        preload
+    }
+
+    fn states(&self) -> Vec<String> {
+        let entries = std::fs::read_dir(self.dir.path().join("state")).unwrap();
+        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort_by_key(String::len);
+        names
+    }
+
+    async fn until_loading(&self) {
+        let deadline = crate::clock::now() + std::time::Duration::from_secs(60);
+        while self.states().len() < 2 {
+            assert!(crate::clock::now() < deadline, "the load does not start before the transfer ends");
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_is_loaded_during_its_transfer_and_becomes_the_next_generation() {
+    for is_encrypted in [false, true] {
+        let scene = Scene::new(is_encrypted);
+        let preload = scene.receive(&scene.snapshot);
+        scene.until_loading().await;
+        let started = preload.finish().await.unwrap().open(&scene.home, &StateConfig::default()).unwrap();
+        assert_eq!(scene.states().len(), 2);
+        assert_eq!(started.generation.number(), 2);
+        assert!(records_of(&started.machine) == scene.records);
+        assert!(scene.dir.path().join("state/2/values/1").exists(), "long values are in a file");
+    }
+}
+
+#[tokio::test]
+async fn corruption_that_is_found_late_leaves_no_state() {
+    let (scene, other) = (Scene::new(false), Scene::new(false));
+    let (whole, end) = (&scene.snapshot, scene.snapshot.len());
+    let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();
+    let cases = [
+        ("a block", flipped(end / 2)),
+        ("the last byte", flipped(end - 1)),
+        ("truncated", whole[..end - 1].to_vec()),
+        ("a trailing byte", [whole, &[0][..]].concat()),
+        ("a valid snapshot that was not announced", other.snapshot.clone()),
+    ];
+    for (what, bytes) in cases {
+        assert!(scene.receive(&bytes).finish().await.is_none(), "{what}");
+        assert_eq!(scene.states(), ["1"], "{what}");
+    }
+    // The next transfer is still preloaded, and a state that is not installed is removed.
+    drop(scene.receive(whole).finish().await.unwrap());
+    assert_eq!(scene.states(), ["1"]);
+}
+
+#[tokio::test]
+async fn an_abandoned_transfer_and_a_shutdown_end_the_load_and_remove_its_state() {
+    let scene = Scene::new(false);
+    let preload = scene.receive(&scene.snapshot[..scene.snapshot.len() / 2]);
+    scene.until_loading().await;
+    drop(preload);
+    scene.preloader.tasks.wait().await;
+    assert_eq!(scene.states(), ["1"]);
+
+    let preload = scene.receive(&scene.snapshot);
+    scene.until_loading().await;
+    scene.preloader.shutdown.cancel();
+    scene.preloader.tasks.wait().await;
+    assert_eq!(scene.states(), ["1"]);
+    assert!(preload.finish().await.is_none());
+}
+
+#[tokio::test]
+async fn after_a_crash_a_preloaded_state_is_ignored_and_removed() {
+    let scene = Scene::new(false);
+    let _left_behind = scene.receive(&scene.snapshot).finish().await.unwrap();
+    std::fs::create_dir(scene.dir.path().join("state/notes.tmp")).unwrap();
+    let current = scene.home.open_newest().unwrap();
+    assert_eq!(current.number(), 1);
+    scene.home.remove_others(&current);
+    assert_eq!(scene.states(), ["1", "notes.tmp"]);
+}
+
+#[tokio::test]
+async fn a_preloaded_state_that_was_lost_is_not_installed() {
+    let scene = Scene::new(false);
+    let state = scene.receive(&scene.snapshot).finish().await.unwrap();
+    let directory = scene.dir.path().join("state").join(&scene.states()[1]);
+    std::fs::remove_dir_all(&directory).unwrap();
+    std::fs::create_dir(&directory).unwrap();
+    assert!(state.open(&scene.home, &StateConfig::default()).is_none());
+    // The retired generation is removed on a thread of its own.
+    let deadline = crate::clock::now() + std::time::Duration::from_secs(60);
+    while scene.states() != ["1"] {
+        assert!(crate::clock::now() < deadline, "{:?}", scene.states());
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+    }
+}

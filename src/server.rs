@@ -334,6 +334,11 @@ impl Server {
         self.api.shared_service().set_slow_request_threshold(threshold);
     }
 
+    /// Sets what `GET /v1/settings` returns. The values must have no secrets.
+    pub(crate) fn publish_settings(&self, settings: std::collections::BTreeMap<String, serde_json::Value>) {
+        self.api.shared_service().publish_settings(settings);
+    }
+
     /// The node, for direct access without authentication. Its interface is internal.
     #[doc(hidden)]
     #[must_use]

@@ -42,6 +42,7 @@ mod raw_response;
 mod request_log;
 mod routes;
 mod series;
+mod settings;
 mod syncs;
 mod txn;
 mod users;

@@ -56,6 +56,7 @@ use crate::wire;
         quotas::put_quota,
         quotas::delete_quota,
         cluster::get_status,
+        super::settings::get_settings,
         cluster::get_cluster,
         series::get_series,
         cluster::post_leader,

@@ -145,6 +145,9 @@ endpoints! {
     Status "/v1/status" {
         GET | HEAD => cluster::get_status(api, call),
     }
+    Settings "/v1/settings" {
+        GET | HEAD => super::settings::get_settings(api, call),
+    }
     Cluster "/v1/cluster" {
         GET | HEAD => cluster::get_cluster(api, call).await,
     }
@@ -300,6 +303,7 @@ impl Route {
             | Self::Sync
             | Self::SyncOrder
             | Self::Verify
+            | Self::Settings
             | Self::AuthEnable
             | Self::AuthDisable
             | Self::Users

@@ -69,7 +69,7 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
         let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
         let extras = ServerOptions { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
         let console_origins = config.console_origins.clone();
-        let verify = config.verify;
+        let (verify, settings) = (config.verify, config.effective_settings());
         let slow_request_threshold = config.slow_request_threshold;
         let config = server_config(config);
         let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
@@ -77,6 +77,7 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
         let server = Server::open_with(extras, config).await.map_err(|error| failure(&error))?;
         console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
         server.configure_verification(verify);
+        server.publish_settings(settings);
         server.set_slow_request_threshold(slow_request_threshold);
         let clients = server.client_addr();
         tracing::info!(version = VERSION, name, data_dir = %data_dir.display(), clients, peers, "starting");
@@ -190,6 +191,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
     block_on(threads, async move {
         let (here, history) = (config.said.clone(), config.history);
         let (extras, data_dir) = (extras(&config), config.data_dir.clone());
+        let settings = config.effective_settings();
         let mut config = server_config(config);
         // It runs where people browse the web.
         config.api.local_hosts_only = true;
@@ -200,6 +202,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
             )),
             error => failure(&error),
         })?;
+        server.publish_settings(settings);
         run_server(&server, (here, history, data_dir), stop.cancelled(), ready, stop).await
     })
 }

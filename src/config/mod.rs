@@ -7,6 +7,7 @@ mod advertised;
 mod archive;
 mod backup;
 mod declared;
+mod effective;
 mod error;
 pub mod paths;
 mod settings;
@@ -24,6 +25,7 @@ pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
 pub use settings::Settings;
+pub(crate) use settings::{syntax_hint, without_values};
 pub use sync::SyncSettings;
 #[doc(hidden)]
 pub use values::HistoryRetention as Kept;

@@ -440,7 +440,7 @@ impl Settings {
 }
 
 /// The likely cause of an error in a line, where the parser's message does not name it.
-fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
+pub(crate) fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
     let setting = line.split('#').next().unwrap_or_default();
     if setting.starts_with("```") {
         Some("remove the Markdown fence")
@@ -472,7 +472,7 @@ fn ambiguities(table: &toml::Table) -> Vec<String> {
 }
 
 /// A parser's message without the string that it quotes from the input, and without credentials in URLs.
-pub(super) fn without_values(message: &str) -> String {
+pub(crate) fn without_values(message: &str) -> String {
     // serde writes: invalid type: string "…", expected …
     let without_string = message.split_once(": string \"").and_then(|(before, rest)| {
         rest.rsplit_once("\", expected ").map(|(_, expected)| format!("{before}: string, expected {expected}"))

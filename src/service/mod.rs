@@ -27,6 +27,7 @@ mod read_only;
 mod request;
 mod request_timer;
 mod sessions;
+mod settings;
 mod setup;
 mod syncs;
 mod users;
@@ -118,6 +119,8 @@ pub(crate) struct Service {
     jwt_log_throttle: EventThrottle,
     slow_requests: request_timer::SlowRequestLog,
     setup: OnceLock<SetupSecret>,
+    /// The node's settings, without secrets.
+    settings: OnceLock<settings::SettingValues>,
     /// How often each client may ask, if that is bounded.
     rates: OnceLock<KeyedRateLimiter<Client>>,
 }
@@ -136,6 +139,7 @@ impl Service {
             jwt_log_throttle: EventThrottle::default(),
             slow_requests: request_timer::SlowRequestLog::default(),
             setup: OnceLock::new(),
+            settings: OnceLock::new(),
             rates: OnceLock::new(),
         }
     }

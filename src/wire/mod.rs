@@ -23,6 +23,7 @@ mod quotas;
 mod roles;
 mod selector;
 mod series;
+mod settings;
 pub(crate) mod size;
 pub(crate) mod spelling;
 mod syncs;
@@ -72,6 +73,7 @@ pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
 pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RoleRights};
 pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
+pub use settings::SettingsReply;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub use txn::TxnRequest;
 pub use txn_reply::{

@@ -1,0 +1,25 @@
+//! `GET /v1/settings`: the settings that this node runs with, for administrators.
+
+use axum::response::Response;
+use http::StatusCode;
+
+use super::call::{Call, json};
+use super::context::Api;
+use super::problem::Failure;
+use crate::wire::{Problem, SettingsReply};
+
+/// Get the settings of this node
+///
+/// Returns the settings that the node was started with, including defaults. Secrets are shown as `***`. The node needs no
+/// quorum to respond.
+#[utoipa::path(get, path = "/v1/settings", tag = "cluster", responses(
+    (status = 200, description = "this node's settings", body = SettingsReply),
+    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
+    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready: the node does not know yet whether authentication is enabled",
+        body = Problem, content_type = "application/problem+json"),
+))]
+pub(super) fn get_settings(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    json(StatusCode::OK, &SettingsReply { settings: api.service().settings(&call.caller)? })
+}

@@ -1,0 +1,268 @@
+//! The settings that a node runs with, by their keys in the configuration file, with defaults and without secrets.
+//!
+//! Each setting is listed by hand, so a new one is shown only after somebody has decided whether it is secret. A test
+//! fails until then. Paths of secret files are shown, and never their content.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{LogFormat, Rate, ServeConfig, Size, Span, SyncSettings};
+use crate::backup::settings::TargetSettings;
+use crate::encryption::KeySource;
+use crate::node::History;
+use crate::types::{redact_url, redact_urls};
+
+/// What replaces a secret.
+const MASK: &str = "***";
+
+type Entries = Vec<(&'static str, Value)>;
+
+impl ServeConfig {
+    /// Every setting, for `GET /v1/settings`. A setting that is not set and has no fixed default is `null`.
+    pub(crate) fn effective_settings(&self) -> BTreeMap<String, Value> {
+        let all = [self.membership(), self.security(), self.tuning(), self.replication()];
+        all.into_iter().flatten().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
+    fn membership(&self) -> Entries {
+        vec![
+            ("name", text(&self.name)),
+            ("data_dir", path(&self.data_dir)),
+            ("client_addr", text(&self.client_addr)),
+            ("peer_addr", text(&self.peer_addr)),
+            ("advertise_client_url", text(&self.advertise_client_url)),
+            ("advertise_peer_addr", text(&self.advertise_peer_addr)),
+            ("zone", Some(&self.zone).filter(|zone| !zone.is_empty()).map(text).into()),
+            ("initial_cluster", self.initial_cluster.as_ref().map(text).into()),
+            ("join", self.join.as_ref().map(|join| join.all().iter().map(text).collect::<Value>()).into()),
+            ("learner", self.learner.into()),
+            ("replaces", self.replaces.as_ref().map(text).into()),
+            ("rejoin", self.rejoins.into()),
+            ("remove_silent_after", self.remove_silent_after.map(span).into()),
+            ("remove_silent_floor", self.remove_silent_floor.into()),
+            ("rtt", span(self.rtt)),
+        ]
+    }
+
+    fn security(&self) -> Entries {
+        let (tls, jwt) = (self.tls.as_ref(), self.jwt.as_ref());
+        let key = self.encryption_key.as_ref().map(|source| match source {
+            KeySource::File(file) => path(file),
+            KeySource::Variable(name) => format!("env:{name}").into(),
+            // The line may hold a token, or the key itself.
+            KeySource::Command(_) => format!("command:{MASK}").into(),
+        });
+        let rules = self.audit.rules.iter().map(|rule| format!("{}:{}", rule.right, rule.prefix.escape_ascii()));
+        vec![
+            ("tls_cert", tls.map(|tls| path(&tls.certificate)).into()),
+            ("tls_key", tls.map(|tls| path(&tls.key)).into()),
+            ("tls_ca", tls.map(|tls| path(&tls.authority)).into()),
+            ("tls_client_ca", tls.and_then(|tls| tls.clients.as_deref()).map(path).into()),
+            ("tls_optional", self.tls_is_optional.into()),
+            ("jwt_keys", jwt.map(|jwt| path(&jwt.keys)).into()),
+            ("jwt_issuer", jwt.map(|jwt| redact_urls(&jwt.issuer)).into()),
+            ("jwt_audience", jwt.map(|jwt| redact_urls(&jwt.audience)).into()),
+            ("jwt_claim", jwt.map(|jwt| text(&jwt.claim)).into()),
+            ("setup_secret_file", self.setup_secret_file.as_deref().map(path).into()),
+            ("console_origin", self.console_origins.iter().map(text).collect()),
+            ("encryption_key_from", key.into()),
+            ("audit", rules.collect()),
+            ("audit_bytes", size(self.audit.bytes_max)),
+        ]
+    }
+
+    fn tuning(&self) -> Entries {
+        let tuning = &self.tuning;
+        let log_format = match self.log_format {
+            LogFormat::Text => "text",
+            LogFormat::Json => "json",
+        };
+        let history = match self.history {
+            History::Share => Value::Null,
+            History::All => "all".into(),
+            History::Age(age) => span(age),
+            History::Revisions(count) => count.into(),
+            History::Bytes(bytes) => format!("{bytes}B").into(),
+        };
+        vec![
+            ("log_format", log_format.into()),
+            ("history", history),
+            ("slow_request_threshold", span(self.slow_request_threshold)),
+            ("value_bytes_max", size(tuning.value_bytes_max as u64)),
+            ("connections_max", tuning.connections_max.into()),
+            ("connections_per_ip_max", tuning.connections_per_ip_max.into()),
+            ("client_rate_max", self.client_rate_max.into()),
+            ("in_flight_bytes_max", size(tuning.in_flight_bytes_max as u64)),
+            ("write_time_target", span(tuning.write_time_target)),
+            ("snapshot_log_bytes", size(tuning.snapshot_log_bytes)),
+            ("catchup_limit", rate(tuning.catchup_bytes_per_second)),
+            ("log_cache_bytes", size(tuning.log_cache_bytes)),
+            ("state_cache_bytes", size(tuning.state_cache_bytes)),
+            ("value_cache_bytes", size(tuning.value_cache_bytes)),
+            ("write_buffer_bytes", size(tuning.write_buffer_bytes)),
+            ("runtime_threads", tuning.runtime_threads.into()),
+        ]
+    }
+
+    fn replication(&self) -> Entries {
+        let interval = |interval: Option<Duration>| interval.map_or_else(|| "off".into(), span);
+        let (verify, archive) = (&self.verify, &self.archive);
+        let allowed = archive.declare.allow.iter().filter_map(|entry| entry.split_once('='));
+        vec![
+            ("verify_interval", interval(verify.compare_interval)),
+            ("scrub_interval", interval(verify.scrub_interval)),
+            ("scrub_limit", rate(verify.scrub_bytes_per_second)),
+            ("verify_repair", verify.repairs.into()),
+            ("sync_files", self.sync_files.as_deref().map(path).into()),
+            ("sync", self.syncs.iter().map(sync).collect()),
+            ("backup", archive.places.iter().map(backup).collect()),
+            ("backup_declare_allow", allowed.map(|(key, value)| format!("{key}={}", redact_url(value))).collect()),
+            ("offsite_min_copies", archive.offsite.min_copies.into()),
+            ("offsite_prefixes", archive.offsite.prefixes.iter().map(|prefix| text(prefix.escape_ascii())).collect()),
+        ]
+    }
+}
+
+fn sync(sync: &SyncSettings) -> Value {
+    let mut block = json!(sync.declaration.clone().redacted());
+    block["name"] = text(&sync.name);
+    block
+}
+
+fn backup(target: &TargetSettings) -> Value {
+    // These include what `credentials_file` and `credentials_env` hold.
+    let options: BTreeMap<_, _> = target.options.iter().map(|(key, value)| (key, store_option(key, value))).collect();
+    let maintenance = &target.care;
+    let keep = maintenance.keep.as_ref().map(|keep| {
+        json!({
+            "window": span(keep.window),
+            "hourly": keep.hourly,
+            "daily": keep.daily,
+            "weekly": keep.weekly,
+            "monthly": keep.monthly,
+            "object_lock": span(keep.object_lock),
+        })
+    });
+    json!({
+        "name": target.name,
+        "url": redact_url(&target.url),
+        "data": if target.log { &["log", "full"][..] } else { &["full"][..] },
+        "full": text(&target.full),
+        "flush_interval": span(target.flush_interval),
+        "flush_bytes": size(target.flush_bytes),
+        "merge_interval": span(target.merge_interval),
+        "recipients": target.recipients.names(),
+        "options": options,
+        "credentials_file": target.credentials.file.as_deref().map(path),
+        "credentials_env": target.credentials.variables,
+        "bandwidth": target.bandwidth.map(rate),
+        "durable": target.durable,
+        "verify": text(&maintenance.verify),
+        "verify_level": maintenance.level.number(),
+        "identity_file": maintenance.identity_file.as_deref().map(path),
+        "drill": target.drill.as_ref().map_or_else(|| "never".into(), text),
+        "keep": keep,
+        "prune": text(&maintenance.prune),
+    })
+}
+
+/// Of the options of an object store, only the region and the endpoint are known not to be secret.
+fn store_option(key: &str, value: &str) -> String {
+    let key = key.to_ascii_lowercase();
+    let is_public = ["region", "endpoint", "endpoint_url"].iter().any(|end| key.ends_with(end));
+    if is_public { redact_url(value) } else { MASK.to_owned() }
+}
+
+fn text(value: impl Display) -> Value {
+    value.to_string().into()
+}
+
+fn path(path: &Path) -> Value {
+    text(path.display())
+}
+
+fn span(duration: Duration) -> Value {
+    text(Span(duration))
+}
+
+fn size(bytes: u64) -> Value {
+    text(Size(bytes))
+}
+
+fn rate(bytes_per_second: u64) -> Value {
+    text(Rate(Size(bytes_per_second)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::super::Settings;
+    use super::*;
+
+    const REQUIRED: &str = "name = 'n1'\ndata_dir = 'data'\n";
+
+    fn effective(toml: &str) -> Value {
+        let settings = Settings::from_toml(&format!("{REQUIRED}{toml}"), Path::new("test.toml")).unwrap();
+        json!(ServeConfig::resolve(settings).unwrap().effective_settings())
+    }
+
+    /// The keys that the parser offers in place of an unknown one.
+    fn known_keys(before: &str) -> BTreeSet<String> {
+        let error = Settings::from_toml(&format!("{before}unknown = 1"), Path::new("test.toml")).unwrap_err();
+        error.to_string().split('`').skip(3).step_by(2).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn every_setting_is_reported() {
+        let keys = |table: &Value| table.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+        let settings = effective("[[backup]]\nname = 'main'\nurl = 'file:///srv/archive'");
+        let (reported, known) = (keys(&settings), known_keys(""));
+        let missing: Vec<_> = known.symmetric_difference(&reported).collect();
+        assert!(missing.is_empty(), "list {missing:?} in src/config/effective.rs, and mask what is secret");
+        // It has only one value.
+        let direction = BTreeSet::from(["direction".to_owned()]);
+        assert_eq!(keys(&settings["backup"][0]), &known_keys("[[backup]]\n") - &direction);
+    }
+
+    #[test]
+    fn given_values_and_defaults_are_spelled_as_in_the_file() {
+        let settings = effective("rtt = '80ms'\nhistory = '7d'\nscrub_interval = 'off'\naudit = 'read:a/'");
+        for (key, value) in [
+            ("rtt", json!("80ms")),
+            ("history", json!("7days")),
+            ("scrub_interval", json!("off")),
+            ("audit", json!(["read:a/"])),
+            ("write_time_target", json!("820ms")),
+            ("catchup_limit", json!("50MiB/s")),
+            ("tls_cert", Value::Null),
+        ] {
+            assert_eq!(settings[key], value, "{key}");
+        }
+    }
+
+    #[test]
+    fn no_secret_is_reported() {
+        let credentials = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&credentials, "aws_secret_access_key=hunter2\n").unwrap();
+        let settings = effective(&format!(
+            "encryption_key_from = 'command:vault read -token=hunter2'\n\
+             jwt_keys = 'keys.json'\njwt_issuer = 'https://ada:hunter2@id'\njwt_audience = 'https://db?key=hunter2'\n\
+             backup_declare_allow = ['options.endpoint=https://ada:hunter2@store']\n\
+             [[sync]]\nname = 'hook'\nsink = 'https://hooks/hunter2?key=hunter2'\ndata = 'a/'\n\
+             [[backup]]\nname = 'main'\nurl = 's3://bucket/prefix'\ncredentials_file = '{}'\n\
+             options = {{ region = 'eu-1', endpoint = 'https://127.0.0.1:9', access_key_id = 'hunter2' }}",
+            credentials.path().display()
+        ));
+        assert!(!settings.to_string().contains("hunter2"), "{settings}");
+        assert_eq!(settings["sync"][0]["sink"], "https://hooks/***?***");
+        let options = json!({
+            "region": "eu-1", "endpoint": "https://127.0.0.1:9", "access_key_id": MASK, "aws_secret_access_key": MASK
+        });
+        assert_eq!(settings["backup"][0]["options"], options);
+    }
+}

@@ -239,7 +239,7 @@ const MODULES: &[Module] = &[
         crates: &[],
     },
     Module { name: "config", may_use: &["*"], crates: &["clap"] },
-    Module { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "anyhow", "indicatif"] },
+    Module { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "clap_mangen", "anyhow", "indicatif"] },
     Module { name: "main", may_use: &["*"], crates: &["clap", "anyhow", "mimalloc"] },
     Module { name: "lib", may_use: &["*"], crates: &[] },
 ];

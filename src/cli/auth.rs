@@ -344,7 +344,7 @@ impl AuthCommand {
                     let others = new.other_administrators.join(", ");
                     note(&format!("other administrators already exist: {others}; remove any that you don't know"));
                 }
-                if global.endpoint.iter().any(|endpoint| endpoint.starts_with("http:")) {
+                if global.endpoints()?.iter().any(|endpoint| endpoint.starts_with("http:")) {
                     note("without TLS, tokens are sent in plaintext: see docs/security.md");
                 }
                 print(global, &new)

@@ -155,7 +155,7 @@ impl Load {
     fn run(self, kind: Kind, global: &Global) -> Result<(), Failure> {
         ensure_file_limit(self.clients)?;
         let config = LoadConfig {
-            endpoints: global.endpoint.clone(),
+            endpoints: global.endpoints()?.to_vec(),
             kind,
             clients: self.clients,
             duration: self.duration.0,
@@ -165,7 +165,7 @@ impl Load {
             key_prefix: self.key_prefix,
             seed: self.seed,
             heed_retry_after: !self.ignore_retry_after,
-            timeout: global.timeout.0,
+            timeout: global.connection()?.timeout,
             preload: !self.no_preload,
             protocol: match self.protocol {
                 ProtocolName::Quorate => Protocol::Quorate,

@@ -5,15 +5,16 @@
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
+use super::connection::{Connection, Secret};
+use super::context::{self, Source, Sources};
 use super::output::Format;
-use super::{Failure, Output, secret_file};
-use crate::client::{Builder, Client, Consistency, ENDPOINT_DEFAULT, ReadOptions};
-use crate::codec::secret;
+use super::{Failure, Output};
+use crate::client::{Client, Consistency, ENDPOINT_DEFAULT, ReadOptions};
 use crate::config::{Span, wait};
 use crate::host::files;
-use crate::tls::ClientTls;
-use crate::types::{Key, KeyRange, Revision, UserName};
+use crate::types::{Key, KeyRange, Name, Revision, UserName};
 use crate::workload;
 
 /// The most bytes that are read from standard input or a file.
@@ -35,31 +36,6 @@ pub(super) fn ensure_file_limit(clients: usize) -> Result<(), Failure> {
     )))
 }
 
-/// A value that `Debug` does not show.
-#[derive(Clone)]
-pub(super) struct Secret(String);
-
-impl std::str::FromStr for Secret {
-    type Err = std::convert::Infallible;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(text.to_owned()))
-    }
-}
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("…")
-    }
-}
-
-/// The credentials of a command.
-enum Credentials<'a> {
-    Token(&'a str),
-    TokenFile(&'a Path),
-    PasswordFile(&'a UserName, &'a Path),
-}
-
 /// Endpoints, timeout, output format and credentials.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
@@ -67,7 +43,10 @@ pub(super) struct Global {
     /// Client URLs of one or more nodes; tried in turn for failover
     #[arg(long, global = true, env = "QUORATE_ENDPOINT", value_name = "URL[,URL]", value_delimiter = ',')]
     #[arg(default_value = ENDPOINT_DEFAULT, hide_env_values = true)]
-    pub(super) endpoint: Vec<String>,
+    endpoint: Vec<String>,
+    /// Saved endpoints and credentials to use; see 'quorate context' [default: the current context]
+    #[arg(long, global = true, env = "QUORATE_CONTEXT", value_name = "NAME", hide_env_values = true)]
+    pub(super) context: Option<Name>,
     /// Output format
     #[arg(long, global = true, value_name = "FORMAT", value_enum, default_value_t = Format::Text)]
     pub(super) output: Format,
@@ -97,108 +76,85 @@ pub(super) struct Global {
     /// Private key of --cert, in PEM
     #[arg(long, global = true, env = "QUORATE_CERT_KEY", value_name = "FILE", hide_env_values = true)]
     cert_key: Option<PathBuf>,
+    #[arg(skip)]
+    sources: Sources,
+    /// Resolved on first use, so that a command that does not connect never reads the contexts.
+    #[arg(skip)]
+    connection: OnceLock<Connection>,
 }
 
 impl Global {
+    /// Records where the options came from, which decides whether a context applies.
+    pub(super) fn set_sources(&mut self, sources: Sources) {
+        self.sources = sources;
+    }
+
+    pub(super) fn sources(&self) -> &Sources {
+        &self.sources
+    }
+
+    /// The options of the command line and the environment, without a context.
+    pub(super) fn given(&self) -> Connection {
+        Connection {
+            endpoints: self.endpoint.clone(),
+            timeout: self.timeout.0,
+            token_file: self.token_file.clone(),
+            token: self.token.clone(),
+            login: self.login.clone(),
+            password_file: self.password_file.clone(),
+            cacert: self.cacert.clone(),
+            cert: self.cert.clone(),
+            cert_key: self.cert_key.clone(),
+            context: None,
+        }
+    }
+
+    /// The options, completed by the context if one applies.
+    pub(super) fn connection(&self) -> Result<&Connection, Failure> {
+        if let Some(connection) = self.connection.get() {
+            return Ok(connection);
+        }
+        let connection = context::resolve(self.given(), self.context.as_ref(), &self.sources)?;
+        Ok(self.connection.get_or_init(|| connection))
+    }
+
+    /// The endpoints that were given, or those of the context.
+    pub(super) fn endpoints(&self) -> Result<&[String], Failure> {
+        Ok(&self.connection()?.endpoints)
+    }
+
     /// A client of the endpoints.
     pub(super) fn client(&self) -> Result<Client, Failure> {
-        self.client_of(self.endpoint.iter().cloned())
+        self.connection()?.client_of(self.endpoints()?)
     }
 
-    /// A client of just these endpoints.
-    fn client_of(&self, endpoints: impl IntoIterator<Item = String>) -> Result<Client, Failure> {
-        if self.timeout.0.is_zero() {
-            return Err(Failure::usage("--timeout is 0s; it must be greater than zero"));
+    /// A client of an endpoint that another option names. A context applies only if the endpoint is one of its own.
+    pub(super) fn client_at(&self, flag: &str, endpoint: &str) -> Result<Client, Failure> {
+        let (connection, endpoints) = (self.connection()?, [endpoint.to_owned()]);
+        match &connection.context {
+            Some(name) if !context::has_endpoint(&connection.endpoints, endpoint) => {
+                if self.sources.of("context") == Source::Flag {
+                    return Err(context::foreign_endpoint(flag, endpoint, "--context", name));
+                }
+                self.given().client_of(&endpoints)
+            }
+            _ => connection.client_of(&endpoints),
         }
-        let builder = Client::builder().endpoints(endpoints).timeout(self.timeout.0).retry_writes(true);
-        Ok(self.secured(builder)?.build()?)
     }
 
-    /// The TLS settings; `None` if no TLS option was given.
-    fn tls(&self) -> Result<Option<ClientTls>, Failure> {
-        let identity = match (&self.cert, &self.cert_key) {
-            (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
-            (None, None) => None,
-            _ => return Err(Failure::usage("--cert and --cert-key must be given together")),
-        };
-        if self.cacert.is_none() && identity.is_none() {
-            return Ok(None);
-        }
-        secret_file::require("--cert-key", self.cert_key.as_deref())?;
-        let tls = ClientTls::new(self.cacert.as_deref(), identity);
-        tls.map(Some).map_err(|error| Failure::usage(error.to_string()))
-    }
-
-    /// The credentials that the options name.
-    fn credentials(&self) -> Result<Option<Credentials<'_>>, Failure> {
-        let has_token = self.token_file.is_some() || self.token.is_some();
-        match (&self.login, &self.password_file, &self.token_file) {
-            (Some(_), None, _) | (None, Some(_), _) => {
-                Err(Failure::usage("--login and --password-file must be given together"))
-            }
-            (Some(_), Some(_), _) if has_token => {
-                Err(Failure::usage("give either --login or a token (--token-file, QUORATE_TOKEN), not both"))
-            }
-            (Some(user), Some(path), _) => {
-                secret_file::require("--password-file", Some(path))?;
-                Ok(Some(Credentials::PasswordFile(user, path)))
-            }
-            (None, None, Some(path)) if !path.exists() && is_token(&path.to_string_lossy()) => Err(Failure::usage(
-                "--token-file was given a token, not a file name; put the token in a file, or in QUORATE_TOKEN",
-            )),
-            (None, None, Some(path)) => {
-                secret_file::require("--token-file", Some(path))?;
-                Ok(Some(Credentials::TokenFile(path)))
-            }
-            (None, None, None) => Ok(self.token.as_ref().map(|token| Credentials::Token(token.0.trim()))),
-        }
+    /// A client that tries once, for a look at a node that may be down: one of the endpoints, or a member that they name.
+    pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
+        self.connection()?.client_once(endpoint)
     }
 
     /// The TLS settings and the token of a load generator.
     pub(super) fn access(&self) -> Result<workload::Credentials, Failure> {
-        let token = self.credentials()?.map(|credentials| match credentials {
-            Credentials::Token(token) => Ok(token.to_owned()),
-            Credentials::TokenFile(path) => {
-                secret::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
-            }
-            Credentials::PasswordFile(..) => {
-                Err(Failure::usage("this command needs a token, not --login; get one with 'quorate auth sign-in'"))
-            }
-        });
-        Ok(workload::Credentials { tls: self.tls()?, token: token.transpose()? })
-    }
-
-    fn secured(&self, mut builder: Builder) -> Result<Builder, Failure> {
-        if let Some(tls) = self.tls()? {
-            builder = builder.tls(tls);
-        }
-        Ok(match self.credentials()? {
-            Some(Credentials::Token(token)) => builder.token(token),
-            Some(Credentials::TokenFile(path)) => builder.token_file(path),
-            Some(Credentials::PasswordFile(user, path)) => builder.password_file(user.clone(), path),
-            None => builder,
-        })
-    }
-
-    /// A client of one endpoint that is not among those given for all commands.
-    pub(super) fn client_at(&self, endpoint: &str) -> Result<Client, Failure> {
-        self.client_of([endpoint.to_owned()])
-    }
-
-    /// A client of one endpoint that tries once: for a look at a node that may be down.
-    pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
-        let builder = Client::builder().endpoints([endpoint]).timeout(self.timeout.0).attempts_max(1);
-        Ok(self.secured(builder)?.build()?)
+        self.connection()?.access()
     }
 
     pub(super) fn out(&self) -> Output {
         Output::new(self.output)
     }
-}
-
-/// Whether a text has the form of a token of a cluster, or of a JWT.
-fn is_token(text: &str) -> bool {
-    text.len() > 60 && !text.contains('/') && (text.starts_with("quorate_") || text.starts_with("eyJ"))
 }
 
 /// How fresh a read must be.

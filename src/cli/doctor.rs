@@ -3,9 +3,11 @@
 //! Each member is asked directly, at an `--endpoint` or at its advertised URL. An unknown value is a dash or `null`.
 //! Nothing is changed.
 
+mod bundle;
 mod diagnosis;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -23,11 +25,22 @@ use crate::wire::ClusterReply;
 /// estimated write latency with that member as leader: the time until a majority has the write on disk. CLOCK is the
 /// member's clock minus this machine's, with the margin of error. Warnings do not change the exit code.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate doctor --output json")]
-pub(super) struct Doctor {}
+#[command(after_help = "Example:\n  quorate doctor --output json\n  quorate doctor --bundle support.tar.gz")]
+pub(super) struct Doctor {
+    /// Write a support bundle to this new .tar.gz file instead; '-' is standard output
+    ///
+    /// The bundle has the status, metrics, alarms and settings of every member, and the diagnosis. It has no tokens,
+    /// passwords, private keys or stored values. A request that fails is recorded in the bundle, and the others go on.
+    /// The command takes at most about three times --timeout, and fails only if no node reports its status
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+}
 
 impl Doctor {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        if let Some(path) = &self.bundle {
+            return Box::pin(bundle::run(global, path)).await;
+        }
         let cluster = global.client()?.cluster().await?.value;
         let reports = collect_reports(global, &cluster).await?;
         let diagnosis = diagnose(&cluster, &reports);
@@ -42,7 +55,7 @@ impl Doctor {
 
 /// The status of each reachable member, by its id.
 async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
-    let mut found = ask(global, cluster, global.endpoint.iter()).await?;
+    let mut found = ask(global, cluster, global.endpoints()?.iter()).await?;
     let missing = cluster.members.iter().filter(|member| !found.contains_key(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
     found.extend(ask(global, cluster, urls).await?);

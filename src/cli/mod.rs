@@ -14,6 +14,8 @@ mod browse;
 mod check_history;
 mod completions;
 mod connect;
+mod connection;
+mod context;
 mod dev;
 mod doctor;
 mod encryption_key;
@@ -29,6 +31,7 @@ mod leader;
 mod lease;
 mod level;
 mod lock;
+mod man;
 mod member;
 mod migrate;
 mod output;
@@ -99,6 +102,8 @@ enum Command {
     Status(status::Status),
     Doctor(doctor::Doctor),
     #[command(subcommand)]
+    Context(context::ContextCommand),
+    #[command(subcommand)]
     Member(member::MemberCommand),
     #[command(subcommand)]
     Leader(leader::LeaderCommand),
@@ -131,6 +136,7 @@ enum Command {
     Workload(workload::WorkloadCommand),
     CheckHistory(check_history::CheckHistory),
     Completions(completions::Completions),
+    Man(man::Man),
 }
 
 /// Runs the command that the process was started with and gives its exit code.
@@ -144,11 +150,15 @@ pub fn run() -> ExitCode {
             .report();
     }
     let warnings = matches.as_ref().map(|matches| warnings::of_arguments(&definition, matches)).unwrap_or_default();
-    let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
+    let declared = Cli::command();
+    let sources =
+        matches.as_ref().map(|matches| context::Sources::new(&declared, matches, &variables)).unwrap_or_default();
+    let mut cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),
     };
-    match dispatch(cli, &environment::unknown(&Cli::command(), &variables), warnings) {
+    cli.global.set_sources(sources);
+    match dispatch(cli, &environment::unknown(&declared, &variables), warnings) {
         Ok(code) => code,
         Err(failure) => failure.report(),
     }
@@ -203,6 +213,8 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Workload(command) => client_command(async { command.run(global).await }),
         Command::CheckHistory(check) => check.run(global),
         Command::Completions(completions) => completions.run(Cli::command()),
+        Command::Man(man) => man.run(global, &Cli::command()),
+        Command::Context(command) => command.run(global),
     };
     done.map(|()| ExitCode::SUCCESS)
 }

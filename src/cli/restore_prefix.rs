@@ -67,7 +67,7 @@ impl PrefixArgs {
         let prefix = KeyRange::prefix(self.prefix.unwrap_or_default().into_encoded_bytes());
         let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
         let into = self.into.unwrap_or_default();
-        let writer = Writer::new(global.client_at(&into)?);
+        let writer = Writer::new(global.client_at("--into", &into)?);
         // Before the download, so that a wrong URL or a missing permission is reported at once.
         writer.count(&prefix).await?;
 

@@ -17,7 +17,7 @@ pub(super) struct Status {}
 
 impl Status {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let clients = global.endpoint.iter().map(|endpoint| global.client_once(endpoint));
+        let clients = global.endpoints()?.iter().map(|endpoint| global.client_once(endpoint));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
         let replies = futures::future::join_all(clients.iter().map(|client| client.status())).await;
         // During the rotation of a CA, only some nodes may reject the client certificate.
@@ -27,7 +27,7 @@ impl Status {
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
         let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
-        for (endpoint, reply) in global.endpoint.iter().zip(replies) {
+        for (endpoint, reply) in global.endpoints()?.iter().zip(replies) {
             match reply {
                 Ok(status) if out.format == Format::Json => out.json(&status.value)?,
                 Ok(status) => {
@@ -58,7 +58,7 @@ impl Status {
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
         quotas.iter().for_each(|quota| note(&quota::describe(quota)));
         // Not everybody may see them, and older nodes have none.
-        if silent.len() < global.endpoint.len()
+        if silent.len() < global.endpoints()?.len()
             && let Ok(reply) = sync::known_to_leader(global).await
         {
             reply.syncs.iter().for_each(|one| note(&sync::describe(one)));
@@ -66,7 +66,7 @@ impl Status {
         match silent.first() {
             None => Ok(()),
             Some(first) => {
-                let (count, all) = (silent.len(), global.endpoint.len());
+                let (count, all) = (silent.len(), global.endpoints()?.len());
                 Err(Failure::unavailable(format!("{count} of {all} endpoints gave no status: {first}")))
             }
         }

@@ -100,7 +100,7 @@ impl WorkloadCommand {
             return Err(Failure::usage("--duration is 0s; it must be greater than zero"));
         }
         ensure_file_limit(self.clients)?;
-        let config = self.config(global);
+        let config = self.config(global.endpoints()?);
         let signals = signal()?;
         let (sink, notes) = mpsc::channel(NOTES_MAX);
         let protocol = match self.protocol {
@@ -128,9 +128,9 @@ impl WorkloadCommand {
         self.print(global, &summary, &watches)
     }
 
-    fn config(&self, global: &Global) -> RecordingConfig {
+    fn config(&self, endpoints: &[String]) -> RecordingConfig {
         RecordingConfig {
-            endpoints: global.endpoint.clone(),
+            endpoints: endpoints.to_vec(),
             clients: self.clients,
             keys: self.keys,
             mix: match self.mix {

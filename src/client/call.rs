@@ -47,11 +47,14 @@ const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The most characters of an answer of somebody else that are shown in an error.
 const EXCERPT_CHARS_MAX: usize = 120;
 
+/// How the error about such an answer begins.
+pub(super) const FOREIGN_RESPONSE: &str = "the response is not from Quorate";
+
 /// The time the server has, in whole milliseconds with their unit: `1500ms`.
 const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("quorate-timeout");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const PREFER: HeaderName = HeaderName::from_static("prefer");
-const REVISION_HEADER: HeaderName = HeaderName::from_static("quorate-revision");
+pub(super) const REVISION_HEADER: HeaderName = HeaderName::from_static("quorate-revision");
 const STALENESS_HEADER: HeaderName = HeaderName::from_static("quorate-staleness-ms");
 
 /// Whether sending it twice could do harm.
@@ -169,7 +172,7 @@ impl fmt::Display for AttemptError {
             Self::CertificateRejected(why) => f.write_str(why),
             Self::Problem(problem, ..) => f.write_str(&problem.detail),
             Self::Foreign(status, excerpt) => {
-                write!(f, "the response is not from Quorate: status {}, '{excerpt}'", status.as_u16())
+                write!(f, "{FOREIGN_RESPONSE}: status {}, '{excerpt}'", status.as_u16())
             }
         }
     }

@@ -10,6 +10,7 @@ mod browse;
 mod call;
 mod cluster;
 mod credentials;
+mod document;
 mod endpoints;
 mod error;
 mod kv;

@@ -103,7 +103,7 @@ const QUOTAS: &str = r#"{"prefix":"","limit_bytes":null,"used_bytes":2048,"count
     {"prefix_base64":"//8=","limit_bytes":4096,"used_bytes":null,"counting":true},
     {"prefix":"t/","limit_bytes":1000,"used_bytes":900,"counting":false}]}"#;
 
-const STATUS: &str = r#"{"name":"n1","id":1,"cluster_id":5,"version":"0.1.0","role":"leader",
+pub(crate) const STATUS: &str = r#"{"name":"n1","id":1,"cluster_id":5,"version":"0.1.0","role":"leader",
     "leader":{"id":1,"name":"n1","client_url":"http://h1:7480"},"term":2,"last_log_index":12,"commit_index":12,
     "applied_index":11,"snapshot_index":null,"purged_index":null,"revision":9,"compacted_revision":0,"state_hash":"00",
     "sizes":{"log_bytes":1,"state_bytes":2,"overlay_bytes":3,"snapshot_bytes":4},"ready":true,"not_ready_reason":null,

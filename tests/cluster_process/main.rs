@@ -14,6 +14,7 @@ mod access;
 mod alarms;
 mod archive;
 mod authorization;
+mod bundle;
 mod catch_up;
 mod clocks;
 mod compaction;

@@ -303,6 +303,7 @@ async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
     let restore = |flags: &[&str]| {
         let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
         command.args(["restore", "--output", "json", "--yes", "--from", &left.url, "--identity"]).arg(&left.key);
+        command.env_remove("HOME").env_remove("XDG_CONFIG_HOME");
         command.args(["--prefix", "archived/", "--into", &into]).args(flags).stdin(Stdio::null());
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap())

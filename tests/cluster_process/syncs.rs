@@ -180,6 +180,7 @@ async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     client.delete_range(&range("k/"), options).await.unwrap();
 
     let mut restore = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    restore.env_remove("HOME").env_remove("XDG_CONFIG_HOME");
     restore.args(["restore", "--yes", "--from", &url, "--prefix", "k/", "--into", &cluster.nodes[0].url("")]);
     let output = restore.arg("--identity").arg(identity).output().unwrap();
     assert!(output.status.success(), "{output:?}");

@@ -172,7 +172,7 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
     let cluster = global.client()?.cluster().await?.value;
     let mut nodes: BTreeMap<u64, Client> = BTreeMap::new();
     // Under the URLs that were given, which may be the only ones that lead there.
-    for endpoint in &global.endpoint {
+    for endpoint in global.endpoints()? {
         let client = global.client_once(endpoint)?;
         if let Ok(status) = client.status().await
             && status.value.cluster_id == cluster.cluster_id

@@ -8,6 +8,8 @@ printed deploy '--initial-cluster'
 for n in 3 2 1; do on $n; ready; done
 printed deploy 'quorate doctor'
 told FSYNC 'n1 .*dc1' 'n3 .*dc3'
+printed monitoring '--bundle'
+told 'reports from n1, n2, n3' members/n3/settings.json
 
 export QUORATE_ENDPOINT=http://n1.example:7480,http://n2.example:7480,http://n3.example:7480
 printed testing 'quorate workload'

@@ -5,6 +5,13 @@ SCHEME=https REST=${REST#--name n1}
 printed security 'tls init'
 told '"cluster_id"' READY
 ends 60 curl -sS https://n1.example:7480/v1/status
+(
+    unset QUORATE_ENDPOINT QUORATE_CACERT
+    printed contexts 'context set prod'
+    told 'n1 +leader' '\* +prod' 'cacert: .*/tls/ca.crt'
+    quorate put through-context 1
+    quorate context use --none
+)
 
 SCHEME=http
 alone 2

@@ -1,0 +1,153 @@
+//! The endpoints, TLS files and credentials of one command, and the clients that are built from them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::{Failure, secret_file};
+use crate::client::{Builder, Client};
+use crate::codec::secret;
+use crate::tls::ClientTls;
+use crate::types::UserName;
+use crate::workload;
+
+/// A value that `Debug` does not show.
+#[derive(Clone)]
+pub(super) struct Secret(String);
+
+impl std::str::FromStr for Secret {
+    type Err = std::convert::Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("…")
+    }
+}
+
+/// The credentials of a command.
+enum Credentials<'a> {
+    Token(&'a str),
+    TokenFile(&'a Path),
+    PasswordFile(&'a UserName, &'a Path),
+}
+
+/// How a command reaches a cluster. The fields are the global options of the same names.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) endpoints: Vec<String>,
+    pub(super) timeout: Duration,
+    pub(super) token_file: Option<PathBuf>,
+    pub(super) token: Option<Secret>,
+    pub(super) login: Option<UserName>,
+    pub(super) password_file: Option<PathBuf>,
+    pub(super) cacert: Option<PathBuf>,
+    pub(super) cert: Option<PathBuf>,
+    pub(super) cert_key: Option<PathBuf>,
+    /// The name of the context that the endpoints belong to.
+    pub(super) context: Option<String>,
+}
+
+impl Connection {
+    /// A client of these endpoints.
+    pub(super) fn client_of(&self, endpoints: &[String]) -> Result<Client, Failure> {
+        if self.timeout.is_zero() {
+            return Err(Failure::usage("--timeout is 0s; it must be greater than zero"));
+        }
+        self.build(Client::builder().endpoints(endpoints).retry_writes(true))
+    }
+
+    /// A client of one endpoint that tries once.
+    pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
+        self.build(Client::builder().endpoints([endpoint]).attempts_max(1))
+    }
+
+    fn build(&self, builder: Builder) -> Result<Client, Failure> {
+        let client = self.secured(builder.timeout(self.timeout)).and_then(|builder| Ok(builder.build()?));
+        client.map_err(|failure| self.explained(failure))
+    }
+
+    /// Errors name options, which the user may not have typed.
+    fn explained(&self, failure: Failure) -> Failure {
+        match &self.context {
+            Some(name) => failure.with(&format!("the context '{name}' is in use: see 'quorate context show {name}'")),
+            None => failure,
+        }
+    }
+
+    /// The TLS settings; `None` if no TLS option was given.
+    fn tls(&self) -> Result<Option<ClientTls>, Failure> {
+        let identity = match (&self.cert, &self.cert_key) {
+            (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
+            (None, None) => None,
+            _ => return Err(Failure::usage("--cert and --cert-key must be given together")),
+        };
+        if self.cacert.is_none() && identity.is_none() {
+            return Ok(None);
+        }
+        secret_file::require("--cert-key", self.cert_key.as_deref())?;
+        let tls = ClientTls::new(self.cacert.as_deref(), identity);
+        tls.map(Some).map_err(|error| Failure::usage(error.to_string()))
+    }
+
+    /// The credentials that the options name.
+    fn credentials(&self) -> Result<Option<Credentials<'_>>, Failure> {
+        let has_token = self.token_file.is_some() || self.token.is_some();
+        match (&self.login, &self.password_file, &self.token_file) {
+            (Some(_), None, _) | (None, Some(_), _) => {
+                Err(Failure::usage("--login and --password-file must be given together"))
+            }
+            (Some(_), Some(_), _) if has_token => {
+                Err(Failure::usage("give either --login or a token (--token-file, QUORATE_TOKEN), not both"))
+            }
+            (Some(user), Some(path), _) => {
+                secret_file::require("--password-file", Some(path))?;
+                Ok(Some(Credentials::PasswordFile(user, path)))
+            }
+            (None, None, Some(path)) if !path.exists() && is_token(&path.to_string_lossy()) => Err(Failure::usage(
+                "--token-file was given a token, not a file name; put the token in a file, or in QUORATE_TOKEN",
+            )),
+            (None, None, Some(path)) => {
+                secret_file::require("--token-file", Some(path))?;
+                Ok(Some(Credentials::TokenFile(path)))
+            }
+            (None, None, None) => Ok(self.token.as_ref().map(|token| Credentials::Token(token.0.trim()))),
+        }
+    }
+
+    /// The TLS settings and the token of a load generator.
+    pub(super) fn access(&self) -> Result<workload::Credentials, Failure> {
+        let token =
+            self.credentials().map_err(|failure| self.explained(failure))?.map(|credentials| match credentials {
+                Credentials::Token(token) => Ok(token.to_owned()),
+                Credentials::TokenFile(path) => {
+                    secret::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+                }
+                Credentials::PasswordFile(..) => {
+                    Err(Failure::usage("this command needs a token, not --login; get one with 'quorate auth sign-in'"))
+                }
+            });
+        let access = self.tls().and_then(|tls| Ok(workload::Credentials { tls, token: token.transpose()? }));
+        access.map_err(|failure| self.explained(failure))
+    }
+
+    fn secured(&self, mut builder: Builder) -> Result<Builder, Failure> {
+        if let Some(tls) = self.tls()? {
+            builder = builder.tls(tls);
+        }
+        Ok(match self.credentials()? {
+            Some(Credentials::Token(token)) => builder.token(token),
+            Some(Credentials::TokenFile(path)) => builder.token_file(path),
+            Some(Credentials::PasswordFile(user, path)) => builder.password_file(user.clone(), path),
+            None => builder,
+        })
+    }
+}
+
+/// Whether a text has the form of a token of a cluster, or of a JWT.
+fn is_token(text: &str) -> bool {
+    text.len() > 60 && !text.contains('/') && (text.starts_with("quorate_") || text.starts_with("eyJ"))
+}

@@ -1,0 +1,291 @@
+//! `context`: saves the connection options of clusters under names, and selects the current one.
+//!
+//! `file` reads and writes the contexts, and `select` applies one to a command. These commands use no network.
+
+mod file;
+mod select;
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use self::file::{Context, Contexts};
+pub(super) use self::select::{Source, Sources, foreign_endpoint, has_endpoint, resolve};
+use super::connect::Global;
+use super::failure::note;
+use super::output::{Format, heading};
+use super::{Failure, fields, secret_file};
+use crate::config::Span;
+use crate::types::Name;
+
+/// Manage contexts: the endpoints and credentials of clusters, saved under names
+///
+/// A command uses the context of --context or QUORATE_CONTEXT, or else the current one. Other options and their variables
+/// override the context's settings. If --endpoint or QUORATE_ENDPOINT is given, the current context is not used at all, so
+/// its credentials never go to other endpoints.
+///
+/// Contexts are saved in quorate/contexts.toml in $XDG_CONFIG_HOME, by default ~/.config. The file has the paths of tokens,
+/// passwords and keys, never their content.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "Example:\n  \
+    quorate context set prod --endpoint https://10.0.0.1:7480 --cacert ca.crt --token-file token\n  \
+    quorate --context prod status\n  \
+    quorate context use prod")]
+pub(super) enum ContextCommand {
+    Set(Set),
+    Use(Use),
+    List(List),
+    Show(Show),
+    Remove(Remove),
+}
+
+/// Create or change a context
+///
+/// Saves the global options --endpoint, --timeout, --cacert, --cert, --cert-key, --token-file, --login and --password-file
+/// from this command line. Environment variables are not saved. A new context needs --endpoint. An existing one keeps the
+/// settings that are not given; --token-file and --login replace each other. Paths are saved as absolute paths.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  \
+    quorate context set prod --endpoint https://10.0.0.1:7480,https://10.0.0.2:7480 --cacert ca.crt\n  \
+    quorate context set prod --token-file token --unset timeout")]
+pub(super) struct Set {
+    /// Name of the context
+    name: Name,
+    /// Settings to remove from the context
+    #[arg(long, value_name = "SETTING,...", value_enum, value_delimiter = ',')]
+    unset: Vec<Setting>,
+}
+
+/// What `--unset` can remove. Removing one of a pair removes both.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Setting {
+    Timeout,
+    Cacert,
+    Cert,
+    CertKey,
+    TokenFile,
+    Login,
+    PasswordFile,
+}
+
+/// Make a context the current one, in all shells
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate context use prod")]
+pub(super) struct Use {
+    /// Name of the context
+    #[arg(required_unless_present = "none")]
+    name: Option<Name>,
+    /// Have no current context, so that commands use the default endpoint
+    #[arg(long, conflicts_with = "name")]
+    none: bool,
+}
+
+/// List the contexts; '*' marks the current one
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate context list")]
+pub(super) struct List {}
+
+/// Show the settings of a context
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate context show prod --output json")]
+pub(super) struct Show {
+    /// Name of the context [default: that of --context, or the current one]
+    name: Option<Name>,
+}
+
+/// Remove a context; the files that it names are kept
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate context remove staging")]
+pub(super) struct Remove {
+    /// Name of the context
+    name: Name,
+}
+
+impl ContextCommand {
+    pub(super) fn run(self, global: &Global) -> Result<(), Failure> {
+        let path = global.sources().file()?;
+        match self {
+            Self::Set(set) => set.run(global, path),
+            Self::Use(choice) => choice.run(global, path),
+            Self::List(List {}) => list(global, path),
+            Self::Show(show) => show.run(global, path),
+            Self::Remove(remove) => remove.run(global, path),
+        }
+    }
+}
+
+impl Set {
+    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
+        let (name, given) = (self.name.as_str(), of_flags(global)?);
+        let created = Contexts::update(path, |all| {
+            let is_new = !all.contexts.contains_key(name);
+            if is_new && given.endpoints.is_empty() {
+                return Err(Failure::usage(format!("the context '{name}' is new; give its endpoints with --endpoint")));
+            }
+            let context = all.contexts.entry(name.to_owned()).or_default();
+            self.unset.iter().for_each(|setting| setting.remove_from(context));
+            *context = merged(given.clone(), context.clone());
+            context.check().map_err(|why| Failure::usage(format!("can't save the context '{name}': {why}")))?;
+            Ok(is_new)
+        })?;
+        let text = format!("{} context {name}", if created { "created" } else { "changed" });
+        print(global, &json!({ "name": name, "created": created }), &text)
+    }
+}
+
+impl Setting {
+    fn remove_from(self, context: &mut Context) {
+        match self {
+            Self::Timeout => context.timeout = None,
+            Self::Cacert => context.cacert = None,
+            Self::Cert | Self::CertKey => (context.cert, context.cert_key) = (None, None),
+            Self::TokenFile => context.token_file = None,
+            Self::Login | Self::PasswordFile => (context.login, context.password_file) = (None, None),
+        }
+    }
+}
+
+/// The global options of the command line. Variables don't count: they may have been set for another cluster.
+fn of_flags(global: &Global) -> Result<Context, Failure> {
+    let is_flag = |option| global.sources().of(option) == Source::Flag;
+    let given = global.sources().without_variables(global.given());
+    let endpoints = given.endpoints.iter().map(|endpoint| endpoint.trim().trim_end_matches('/').to_owned());
+    Ok(Context {
+        endpoints: if is_flag("endpoint") { endpoints.collect() } else { Vec::new() },
+        timeout: is_flag("timeout").then(|| Span(given.timeout).to_string()),
+        cacert: saved_path("--cacert", given.cacert.as_deref())?,
+        cert: saved_path("--cert", given.cert.as_deref())?,
+        cert_key: saved_path("--cert-key", given.cert_key.as_deref())?,
+        token_file: saved_path("--token-file", given.token_file.as_deref())?,
+        login: given.login.map(|login| login.as_str().to_owned()),
+        password_file: saved_path("--password-file", given.password_file.as_deref())?,
+    })
+}
+
+/// The absolute path of a file. The file must exist, so that a secret given in its place is never saved. Links are not
+/// resolved, because a mounted secret is renewed by changing one.
+fn saved_path(flag: &str, path: Option<&Path>) -> Result<Option<String>, Failure> {
+    secret_file::require(flag, path)?;
+    let Some(path) = path else { return Ok(None) };
+    let absolute = std::path::absolute(path).ok().filter(|path| path.is_file());
+    let text = absolute.and_then(|path| path.into_os_string().into_string().ok());
+    text.map(Some).ok_or_else(|| {
+        Failure::usage(format!("can't save {flag} {}; give a regular file whose path is UTF-8", path.display()))
+    })
+}
+
+/// The new settings over the old ones. A token replaces a login, and a login replaces a token.
+fn merged(new: Context, mut old: Context) -> Context {
+    if new.token_file.is_some() {
+        Setting::Login.remove_from(&mut old);
+    }
+    if new.login.is_some() {
+        Setting::TokenFile.remove_from(&mut old);
+    }
+    Context {
+        endpoints: if new.endpoints.is_empty() { old.endpoints } else { new.endpoints },
+        timeout: new.timeout.or(old.timeout),
+        cacert: new.cacert.or(old.cacert),
+        cert: new.cert.or(old.cert),
+        cert_key: new.cert_key.or(old.cert_key),
+        token_file: new.token_file.or(old.token_file),
+        login: new.login.or(old.login),
+        password_file: new.password_file.or(old.password_file),
+    }
+}
+
+impl Use {
+    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
+        let name = self.name.as_ref().map(Name::as_str).filter(|_| !self.none);
+        Contexts::update(path, |all| {
+            name.map(|name| all.get(name, path)).transpose()?;
+            all.current = name.map(str::to_owned);
+            Ok(())
+        })?;
+        let text = name
+            .map_or_else(|| "there is no current context".to_owned(), |name| format!("the current context is {name}"));
+        print(global, &json!({ "current": name }), &text)?;
+        warn_of_variables(global, name);
+        Ok(())
+    }
+}
+
+fn list(global: &Global, path: &Path) -> Result<(), Failure> {
+    let all = Contexts::read(path)?;
+    let mut out = global.out();
+    match out.format {
+        Format::Json => {
+            let contexts: Vec<_> =
+                all.contexts.iter().map(|(name, context)| fields::object(described(&all, name, context))).collect();
+            out.json(&json!({ "current": all.current, "contexts": contexts }))?;
+        }
+        Format::Text if all.contexts.is_empty() => note("there are no contexts; create one with 'quorate context set'"),
+        Format::Text => {
+            let mut rows = vec![heading(&["CURRENT", "NAME", "ENDPOINTS"])];
+            for (name, context) in &all.contexts {
+                let mark = if all.current.as_ref() == Some(name) { "*" } else { "" };
+                rows.push(vec![mark.to_owned(), name.clone(), context.endpoints.join(",")]);
+            }
+            out.table(&rows)?;
+        }
+    }
+    out.finish()?;
+    warn_of_variables(global, all.current.as_deref());
+    Ok(())
+}
+
+impl Show {
+    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
+        let all = Contexts::read(path)?;
+        let named = self.name.as_ref().or(global.context.as_ref()).map(Name::as_str);
+        let name = named.or(all.current.as_deref()).ok_or_else(|| {
+            Failure::usage("there is no current context; give a name, or choose one with 'quorate context use'")
+        })?;
+        let mut shown = described(&all, name, all.get(name, path)?);
+        shown.push(("file", json!(path.display().to_string())));
+        let plain = |value: &Value| match value.as_array() {
+            Some(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+            None => value.to_string(),
+        };
+        print(global, &Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
+        warn_of_variables(global, Some(name).filter(|_| named.is_none()));
+        Ok(())
+    }
+}
+
+impl Remove {
+    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
+        let name = self.name.as_str();
+        let was_current = Contexts::update(path, |all| {
+            all.get(name, path)?;
+            all.contexts.remove(name);
+            Ok(all.current.take_if(|current| current.as_str() == name).is_some())
+        })?;
+        let more = if was_current { "; there is no current context now" } else { "" };
+        print(global, &json!({ "name": name, "was_current": was_current }), &format!("removed context {name}{more}"))
+    }
+}
+
+fn described(all: &Contexts, name: &str, context: &Context) -> Vec<fields::Field> {
+    [vec![("name", json!(name)), ("current", json!(all.current.as_deref() == Some(name)))], context.fields()].concat()
+}
+
+/// Warns if commands in this environment will not use the current context.
+fn warn_of_variables(global: &Global, current: Option<&str>) {
+    let Some(current) = current else { return };
+    let is_set = |option| global.sources().of(option) == Source::Variable;
+    if is_set("context") && global.context.as_ref().is_some_and(|name| name.as_str() != current) {
+        note("warning: QUORATE_CONTEXT is set, and overrides the current context");
+    } else if is_set("endpoint") {
+        note("warning: QUORATE_ENDPOINT is set, and overrides the current context");
+    }
+}
+
+fn print(global: &Global, json: &Value, text: &str) -> Result<(), Failure> {
+    let mut out = global.out();
+    match out.format {
+        Format::Json => out.json(json)?,
+        Format::Text => out.line(text)?,
+    }
+    out.finish()
+}

@@ -1,0 +1,155 @@
+//! Decides whether a context applies to a command, and merges it with the options that were given.
+//!
+//! A flag overrides a variable, and a variable overrides the context. A context's credentials and TLS files are used only
+//! with its own endpoints.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+
+use super::file::{self, Context, Contexts};
+use crate::cli::Failure;
+use crate::cli::connection::Connection;
+use crate::cli::environment::Variables;
+use crate::config::{bare, paths, wait};
+use crate::types::{InvalidValue, Name, UserName};
+
+/// Where the value of an option came from, in ascending precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::cli) enum Source {
+    Default,
+    Variable,
+    Flag,
+}
+
+/// The sources of the global options, and the file of contexts.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct Sources {
+    options: BTreeMap<String, Source>,
+    file: Option<PathBuf>,
+}
+
+impl Sources {
+    /// The parser can't say which variables were set: `environment::normalized` turns some of them into defaults.
+    pub(in crate::cli) fn new(definition: &Command, matches: &ArgMatches, variables: &Variables) -> Self {
+        let source = |option: &Arg| {
+            let variable = option.get_env().and_then(|name| variables.get(name));
+            if matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine) {
+                Source::Flag
+            } else if variable.is_some_and(|value| !bare(&value.to_string_lossy()).is_empty()) {
+                Source::Variable
+            } else {
+                Source::Default
+            }
+        };
+        let options = definition.get_arguments().filter(|option| option.is_global_set());
+        Self {
+            options: options.map(|option| (option.get_id().to_string(), source(option))).collect(),
+            file: file::locate(variables),
+        }
+    }
+
+    /// The source of the global option with this field name.
+    pub(in crate::cli) fn of(&self, option: &str) -> Source {
+        self.options.get(option).copied().unwrap_or(Source::Default)
+    }
+
+    pub(super) fn file(&self) -> Result<&Path, Failure> {
+        let missing =
+            || Failure::usage("there is no directory for contexts; set HOME or XDG_CONFIG_HOME to an absolute path");
+        self.file.as_deref().ok_or_else(missing)
+    }
+
+    /// Removes the credentials and TLS files that came from variables.
+    pub(super) fn without_variables(&self, given: Connection) -> Connection {
+        let is_flag = |option| self.of(option) == Source::Flag;
+        Connection {
+            token: None,
+            token_file: given.token_file.filter(|_| is_flag("token_file")),
+            login: given.login.filter(|_| is_flag("login")),
+            password_file: given.password_file.filter(|_| is_flag("password_file")),
+            cacert: given.cacert.filter(|_| is_flag("cacert")),
+            cert: given.cert.filter(|_| is_flag("cert")),
+            cert_key: given.cert_key.filter(|_| is_flag("cert_key")),
+            ..given
+        }
+    }
+}
+
+/// The connection of a command. `named` is the value of `--context` or its variable.
+pub(in crate::cli) fn resolve(
+    given: Connection,
+    named: Option<&Name>,
+    sources: &Sources,
+) -> Result<Connection, Failure> {
+    let (of_context, of_endpoint) = (sources.of("context"), sources.of("endpoint"));
+    if of_endpoint > of_context || (named.is_none() && sources.file.is_none()) {
+        return Ok(given);
+    }
+    let path = sources.file()?;
+    let all = Contexts::read(path)?;
+    let Some(name) = named.map(Name::as_str).or(all.current.as_deref()) else { return Ok(given) };
+    let context = all.get(name, path)?;
+    let mut connection = match (of_endpoint, of_context) {
+        (Source::Default, _) => Connection { endpoints: context.endpoints.clone(), ..given },
+        // The other variables were set for the cluster at QUORATE_ENDPOINT.
+        (Source::Variable, Source::Flag) => {
+            Connection { endpoints: context.endpoints.clone(), ..sources.without_variables(given) }
+        }
+        // Both were given in the same way, which selects some of the context's endpoints.
+        _ => match given.endpoints.iter().find(|endpoint| !has_endpoint(&context.endpoints, endpoint)) {
+            Some(other) if of_endpoint == Source::Flag => {
+                return Err(foreign_endpoint("--endpoint", other, "--context", name));
+            }
+            Some(other) => return Err(foreign_endpoint("QUORATE_ENDPOINT", other, "QUORATE_CONTEXT", name)),
+            None => given,
+        },
+    };
+    complete(&mut connection, context, sources, path)
+        .map_err(|why| Failure::usage(format!("can't use the context '{name}' in {}: {why}", path.display())))?;
+    Ok(Connection { context: Some(name.to_owned()), ..connection })
+}
+
+/// Takes from the context what was not given. Options that go together are never mixed from both.
+fn complete(connection: &mut Connection, context: &Context, sources: &Sources, file: &Path) -> Result<(), String> {
+    let path = |text: Option<&str>| -> Result<Option<PathBuf>, String> {
+        let path = text.map(|text| paths::expand_home(text.into())).transpose();
+        let path = path.map_err(|error: InvalidValue| error.to_string())?;
+        // A relative path starts at the file's directory, and `with_file_name` leaves an absolute one unchanged.
+        Ok(path.map(|path| file.with_file_name(path)))
+    };
+    if let (Source::Default, Some(timeout)) = (sources.of("timeout"), &context.timeout) {
+        connection.timeout = wait(timeout).map_err(|error| error.to_string())?.0;
+    }
+    if connection.cacert.is_none() {
+        connection.cacert = path(context.cacert.as_deref())?;
+    }
+    if connection.cert.is_none() && connection.cert_key.is_none() {
+        connection.cert = path(context.cert.as_deref())?;
+        connection.cert_key = path(context.cert_key.as_deref())?;
+    }
+    let has_token = connection.token.is_some() || connection.token_file.is_some();
+    if !has_token && connection.login.is_none() && connection.password_file.is_none() {
+        connection.token_file = path(context.token_file.as_deref())?;
+        connection.password_file = path(context.password_file.as_deref())?;
+        connection.login =
+            context.login.as_deref().map(UserName::of_caller).transpose().map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+/// Whether the URL is among these, however it is spelled.
+pub(in crate::cli) fn has_endpoint(endpoints: &[String], url: &str) -> bool {
+    let parse = |url: &str| url::Url::parse(url.trim()).ok();
+    parse(url).is_some_and(|url| endpoints.iter().any(|endpoint| parse(endpoint).as_ref() == Some(&url)))
+}
+
+/// The error for an endpoint that is given together with a context that it does not belong to.
+pub(in crate::cli) fn foreign_endpoint(option: &str, url: &str, selector: &str, name: &str) -> Failure {
+    Failure::usage(format!(
+        "{option} has {url}, which is not an endpoint of the context '{name}', and a context's credentials are not sent \
+         elsewhere; do without {selector}, or add the endpoint with 'quorate context set'"
+    ))
+}

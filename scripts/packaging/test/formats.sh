@@ -1,0 +1,125 @@
+# For scripts/package-test: the crate, the contents of the release, the tarball and the image.
+# shellcheck shell=bash disable=SC2154
+
+unpack_crate() {
+    [ ! -d "$work/crate" ] || return 0
+    cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$work/packaged"
+    mkdir "$work/crate"
+    tar -xzf "$work"/packaged/package/quorate-*.crate -C "$work/crate" --strip-components=1
+}
+
+test_crate() {
+    local file path
+    say "cargo package has every file that the build reads"
+    unpack_crate
+    # The console's assets and the generated gRPC code are below src/.
+    diff --recursive --brief src "$work/crate/src" || fail "cargo package leaves out files of src/"
+    grep -rE --only-matching --include '*.rs' 'include_(str|bytes)!\((concat!\(env!\("CARGO_MANIFEST_DIR"\), )?"[^"]+"' src \
+        >"$work/includes"
+    while IFS=: read -r file path; do
+        path=${path%\"}
+        path=${path##*\"}
+        [[ $path == /* ]] || path=$(dirname "$file")/$path
+        [ -f "$work/crate/$path" ] || fail "$file includes $path, which cargo package leaves out"
+    done <"$work/includes"
+    cargo metadata --locked --format-version 1 --filter-platform host-tuple --manifest-path "$work/crate/Cargo.toml" >/dev/null
+}
+
+test_cargo_install() {
+    local source install=(cargo install --locked --target-dir "${CARGO_TARGET_DIR:-$PWD/target}/package-test")
+    say "cargo install from a git URL (the last commit)"
+    "${install[@]}" --root "$work/from-git" --git "file://$PWD" --rev "$(git rev-parse HEAD)" quorate
+    say "cargo install from the output of cargo package"
+    unpack_crate
+    "${install[@]}" --root "$work/from-crate" --path "$work/crate"
+    for source in from-git from-crate; do runs_without_sources "$source" "$work/$source/bin/quorate"; done
+}
+
+# runs_without_sources MACHINE PROGRAM
+runs_without_sources() {
+    boot "$1"
+    copy "$1" "$2" /usr/local/bin/quorate
+    on "$1" 'quorate serve --name n1 --data-dir data --initial-cluster n1=127.0.0.1:7481 >log 2>&1 &'
+    eventually "$1" 'quorate put greeting hello'
+    serves_console_and_grpc "$1" http://127.0.0.1:7480
+}
+
+test_files() {
+    local file package tarball crate licenses=$files/THIRD-PARTY-LICENSES
+    say "checksums and contents"
+    (cd "$files" && sha256sum --check --quiet SHA256SUMS)
+    package=$(released '\.deb$')
+    tarball=$(released '-linux-')
+    mkdir "$work/tarball"
+    tar -xzf "$tarball" -C "$work/tarball" --strip-components=1
+    dpkg-deb --raw-extract "$package" "$work/package"
+    cmp "$work/tarball/bin/quorate" "$work/package/usr/bin/quorate"
+    for file in "$work/tarball/share" "$work/package/usr/share"; do
+        cmp docs/monitoring/alerts.yml "$file/quorate/alerts.yml"
+        cmp docs/monitoring/dashboard.json "$file/quorate/dashboard.json"
+        cmp "$licenses" "$file/doc/quorate/THIRD-PARTY-LICENSES"
+        grep -q snapshot_log_bytes "$file/quorate/all-settings.toml"
+        grep -q 'complete .*quorate' "$file/bash-completion/completions/quorate"
+        grep -q 'complete .*quorate' "$file/fish/vendor_completions.d/quorate.fish"
+        grep -q '#compdef quorate' "$file"/zsh/*/_quorate
+    done
+    # A crate with a licence file, one without, and bundled C code; and no crate that only tests use.
+    for crate in '^tokio .*: LICENSE' '^openraft .*: standard text' '^zstd-sys .*: zstd/LICENSE'; do
+        grep -q "$crate" "$licenses" || fail "$licenses has no line like /$crate/"
+    done
+    ! grep '^proptest ' "$licenses" || fail "$licenses lists a crate that is not in the program"
+    # scripts/release checks the program itself.
+    ! grep -rlF -e "$PWD/" -e "${CARGO_HOME:-$HOME/.cargo}/" "$work"/tarball/{lib,share} "$work"/package/{DEBIAN,etc,usr/lib,usr/share} ||
+        fail "these files contain a path of this machine"
+    rm -rf "$work/tarball" "$work/package"
+}
+
+test_tarball() {
+    local tarball
+    tarball=$(released '-linux-')
+    boot single
+    say "a single node from the tarball"
+    copy single "$tarball"
+    on single "$(manual 'tar -xzf')"
+    prints single 'man --where quorate-serve' '^/usr/local/'
+    on single "$(manual 'put greeting')"
+    prints single 'systemctl show --property ExecStart quorate' 'path=/usr/local/bin/quorate'
+    serves_console_and_grpc single http://127.0.0.1:7480
+
+    say "every setting that the configuration suggests is valid"
+    on single "quorate tls init --node n1=n1.example
+        cp tls/ca.crt /etc/quorate; cp tls/n1.crt /etc/quorate/node.crt; cp tls/n1.key /etc/quorate/node.key
+        printf '%064x\\n' \$RANDOM\$RANDOM | sha256sum | cut -c -64 >/etc/quorate/data.key
+        sed -E 's/^#([a-z[])/\\1/' /usr/local/share/quorate/quorate.toml >suggested.toml
+        quorate config check suggested.toml"
+}
+
+test_image() {
+    local archive name tag previous container=$RUN-image deadline
+    archive=$(released '-image-')
+    say "a node in the container image"
+    # Loading sets the release's tag, so put back what that tag named before.
+    tag=$(tar -xzOf "$archive" manifest.json | sed -E 's/.*"RepoTags":\["([^"]+)".*/\1/')
+    previous=$(docker image ls --quiet "$tag")
+    name=$RUN:image
+    resources+=("image $name")
+    docker load --quiet --input "$archive" >/dev/null
+    docker tag "$tag" "$name"
+    if [ -n "$previous" ]; then docker tag "$previous" "$tag"; else docker image rm "$tag" >/dev/null; fi
+
+    resources+=("container $container")
+    docker run --detach --name "$container" --network none --read-only --cap-drop ALL "$name" \
+        serve --name n1 --data-dir /var/lib/quorate --initial-cluster n1=127.0.0.1:7481 >/dev/null
+    deadline=$((SECONDS + WAIT_SECONDS_MAX))
+    until docker exec "$container" quorate put greeting hello >/dev/null 2>&1; do
+        [ "$SECONDS" -lt "$deadline" ] || fail "the node in the image accepts no write: $(docker logs "$container" 2>&1)"
+        sleep 0.5
+    done
+    # shellcheck disable=SC2016
+    docker exec "$container" bash -ec '[ "$(id -u):$(id -g)" = 10001:10001 ]
+        [ -s /etc/ssl/certs/ca-certificates.crt ]
+        [ -s /usr/local/share/doc/quorate/THIRD-PARTY-LICENSES ]'
+    docker stop --time 60 "$container" >/dev/null
+    [ "$(docker wait "$container")" = 0 ] || fail "the node in the image did not shut down cleanly"
+    ! docker history --no-trunc "$name" | grep -F "$PWD" || fail "the image's history has a path of this machine"
+}

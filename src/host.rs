@@ -160,6 +160,17 @@ pub fn disk_space(path: &Path) -> Option<DiskSpace> {
     Some(DiskSpace { free: bytes(disk.f_bavail), size: bytes(disk.f_blocks - disk.f_bfree + disk.f_bavail) })
 }
 
+/// The variable with the service manager's socket. Child processes must not inherit it.
+pub(crate) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+
+/// Whether a thread of this process is in uninterruptible sleep, which nearly always means that it waits for a disk.
+pub(crate) fn is_waiting_for_disk() -> bool {
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let mut stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
+    // The state follows the thread's name, which is in parentheses and may hold anything (proc(5)).
+    stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('D')))
+}
+
 /// Writes a small file, or another one in its place, by way of `<name>.tmp`; on return it is on disk.
 pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = folder.join(format!("{name}.tmp"));

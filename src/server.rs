@@ -85,6 +85,7 @@ use crate::wire::SyncDeclaration;
 pub use crate::{
     api::{ApiConfig, InvalidConfig, JwtKeys, JwtSettings, SetupSecret},
     encryption::{KeyError, KeySource},
+    listener::ProbeListener,
     node::{
         AdvertisedAddress, AdvertisedLocation, ArchiveConfig, FirstMembers, History, Join, MemberPolicy, NodeConfig,
         Origin, StartError, VerifyConfig,
@@ -177,6 +178,8 @@ pub struct Server {
     config: NodeConfig,
     metrics: Metrics,
     client_addr: String,
+    /// Cancelled once the node has started.
+    started: CancellationToken,
     stop_clients: CancellationToken,
     clients: TaskTracker,
     stop_peers: CancellationToken,
@@ -269,6 +272,7 @@ impl Server {
             config: config.node,
             metrics,
             client_addr,
+            started: CancellationToken::new(),
             stop_clients: CancellationToken::new(),
             clients: TaskTracker::new(),
             stop_peers: CancellationToken::new(),
@@ -294,6 +298,25 @@ impl Server {
         Ok(server)
     }
 
+    /// Opens a plaintext port for `/healthz`, `/readyz` and `/metrics`. It passes liveness probes at once, so call this
+    /// before the member is opened, and then [`Self::answer_probes`].
+    ///
+    /// # Errors
+    /// [`ServerError::Listen`].
+    pub async fn listen_for_probes(address: &str) -> Result<ProbeListener, ServerError> {
+        ProbeListener::bind(address).await.map_err(|source| ServerError::Listen {
+            address: address.to_owned(),
+            purpose: "probes",
+            flag: "--probe-listen",
+            source,
+        })
+    }
+
+    /// Makes a probe listener report on this member. Call it once, on the member's runtime.
+    pub fn answer_probes(&self, probes: &ProbeListener) {
+        probes.front_end().attach(self.api.clone(), self.started.clone());
+    }
+
     /// Replaces the default settings of replica verification. Call it once, before [`Self::start`].
     pub fn configure_verification(&self, config: VerifyConfig) {
         self.node.configure_verification(config);
@@ -305,6 +328,7 @@ impl Server {
     /// [`ServerError::Node`].
     pub async fn start(&self) -> Result<(), ServerError> {
         self.node.start(&self.config, &self.metrics).await?;
+        self.started.cancel();
         let (files, declared) = self.syncs.clone();
         host::spawn(&self.clients, sync::keep(self.node.clone(), files, self.stop_clients.clone()));
         host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));

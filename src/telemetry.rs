@@ -184,7 +184,9 @@ impl Metrics {
     #[must_use]
     pub fn new() -> Self {
         let mut ours = Registry::with_prefix("quorate");
-        let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
+        let commit = crate::types::build::COMMIT.map(|commit| ("commit", commit));
+        let build =
+            Info::new(commit.into_iter().chain([("version", crate::types::build::VERSION)]).collect::<Vec<_>>());
         ours.register("build", "Build information of the running program", build);
         let mut process = Registry::default();
         process.register_collector(Box::new(process::ProcessCollector));

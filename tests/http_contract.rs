@@ -818,7 +818,9 @@ async fn members_are_changed_through_any_node_and_bad_orders_are_told_why() {
     let told: ClusterReply = https[0].get("/v1/cluster").await.json().await.unwrap();
     for member in &told.members {
         assert_eq!((member.zone.as_str(), member.priority, member.pending), ("dc1", 0, None));
-        assert_eq!(member.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
+        let commit = option_env!("QUORATE_COMMIT").filter(|commit| !commit.is_empty());
+        let suffix = commit.map(|commit| format!("+{commit}")).unwrap_or_default();
+        assert_eq!(member.version, Some(format!("{}{suffix}", env!("CARGO_PKG_VERSION"))));
     }
     let http = &https[1];
     for (method, path, status, code, body, why) in [

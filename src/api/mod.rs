@@ -35,6 +35,7 @@ mod ops;
 mod origin;
 mod path;
 mod precondition;
+mod probes;
 mod problem;
 mod query;
 mod quotas;
@@ -60,6 +61,7 @@ pub use dispatch::router;
 pub use metrics::ApiMetrics;
 pub use openapi::openapi_json;
 pub(crate) use origin::OverTls;
+pub(crate) use probes::ProbeFrontEnd;
 pub(crate) use raw_response::{replace_bare_response, too_many_connections};
 
 #[doc(hidden)]

@@ -18,7 +18,7 @@ use super::context::Api;
 use super::problem::{Failure, HttpError};
 use crate::encryption::DataFile;
 use crate::host;
-use crate::service::{Request, TIMEOUT_MAX};
+use crate::service::{Request, Service, TIMEOUT_MAX};
 use crate::telemetry;
 use crate::wire::{Problem, RawBytes};
 
@@ -73,14 +73,23 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
 ))]
 pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
+    Ok(metrics_response(call, api.service().visible_metrics(&call.caller, api.metrics_text())?))
+}
+
+/// `/metrics` on the probe port.
+pub(super) fn get_public_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    Ok(metrics_response(call, Service::public_metrics(api.metrics_text())))
+}
+
+fn metrics_response(call: &Call, metrics: String) -> Response {
     let weight = |media_type| preference(call.headers(), media_type).weight;
-    let metrics = api.service().visible_metrics(&call.caller, api.metrics_text())?;
     let mut response = match weight("text/plain") > weight("application/openmetrics-text") {
         true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
         false => text(OPEN_METRICS, metrics),
     };
     response.headers_mut().insert(header::VARY, VARY);
-    Ok(response)
+    response
 }
 
 /// Download a current snapshot

@@ -54,6 +54,8 @@ impl From<OverloadReason> for Failure {
 pub(crate) enum HttpError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all endpoints")]
     UnknownEndpoint,
+    #[error("the probe port serves only /healthz, /readyz and /metrics; use the client port")]
+    NotAProbe,
     #[error("{} is not allowed here; allowed are: {allowed}", shown(.method.as_str().as_bytes()))]
     MethodNotAllowed { method: Method, allowed: &'static str },
     #[error("the request has too many headers or too long ones; {headers} headers and {bytes} bytes are allowed")]
@@ -328,7 +330,7 @@ fn of_denial(denial: &Denial) -> Class {
 
 fn of_http(error: &HttpError) -> Class {
     match error {
-        HttpError::UnknownEndpoint => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
+        HttpError::UnknownEndpoint | HttpError::NotAProbe => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
         HttpError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
         HttpError::HeadersTooLarge { .. } => {
             Class::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::BadRequest)

@@ -3,7 +3,10 @@
 //! hyper responds to an unparsable request with a bare status. [`replace_bare_response`] recognizes that response and
 //! returns a problem document to send instead. These responses have no `Quorate-Revision`.
 
+use axum::body::Body;
+use axum::response::Response;
 use http::StatusCode;
+use http::header::{self, HeaderValue};
 
 use super::config::{HEAD_BYTES_MAX, HEADERS_MAX};
 use super::problem::{Failure, HttpError};
@@ -39,10 +42,18 @@ pub(crate) fn replace_bare_response(answer: &[u8]) -> Option<Vec<u8>> {
     Some(whole(failure.class().status, &failure))
 }
 
-fn whole(status: StatusCode, failure: &Failure) -> Vec<u8> {
+/// The problem document of a failure on the probe port, which responds before there is a node.
+pub(super) fn without_node(failure: &Failure) -> Response {
+    let status = failure.class().status;
+    let mut response = Response::new(Body::from(serde_json::to_vec(&problem(status, failure)).unwrap_or_default()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    response
+}
+
+fn problem(status: StatusCode, failure: &Failure) -> Problem {
     let class = failure.class();
-    let request_id = format!("{:016x}", rand::random::<u64>());
-    let problem = Problem {
+    Problem {
         kind: format!("urn:quorate:problem:{}", class.code),
         title: class.code.title().to_owned(),
         status: status.as_u16(),
@@ -50,9 +61,14 @@ fn whole(status: StatusCode, failure: &Failure) -> Vec<u8> {
         code: class.code,
         retryable: class.retryable,
         outcome: class.outcome,
-        request_id: request_id.clone(),
+        request_id: format!("{:016x}", rand::random::<u64>()),
         leader: None,
-    };
+    }
+}
+
+fn whole(status: StatusCode, failure: &Failure) -> Vec<u8> {
+    let (class, problem) = (failure.class(), problem(status, failure));
+    let request_id = &problem.request_id;
     let body = serde_json::to_string(&problem).unwrap_or_default();
     let later = if class.retry_after.is_some() { "retry-after: 1\r\n" } else { "" };
     format!(

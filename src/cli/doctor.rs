@@ -5,6 +5,7 @@
 
 mod bundle;
 mod diagnosis;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -14,8 +14,9 @@ use crate::config::{bare, paths};
 /// What our variables begin with.
 const PREFIX: &str = "QUORATE_";
 
-/// What those begin with that others read: references to credentials, docker-compose.yml, tests and scripts.
-const NON_SETTING_PREFIXES: [&str; 4] = ["QUORATE_BACKUP_", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
+/// What those begin with that others read: references to credentials, the build, docker-compose.yml, tests and scripts.
+const NON_SETTING_PREFIXES: [&str; 5] =
+    ["QUORATE_BACKUP_", "QUORATE_COMMIT", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
 
 /// The variables of a process by their names.
 pub(super) type Variables = BTreeMap<OsString, OsString>;

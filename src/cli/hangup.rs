@@ -2,10 +2,16 @@
 //!
 //! The audit log needs no signal, because it checks its files itself. The configuration file is not read again.
 
+use std::time::Duration;
+
 use tokio::signal::unix::{self, Signal, SignalKind};
 
 use super::Failure;
+use super::systemd::{Event, Notifier};
 use crate::host::reload;
+
+/// When a reload is reported as done at the latest. A key command may take 30 s.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Keeps SIGHUP from ending the process, from now on. Called before start-up reads any file, and outside a runtime.
 pub(super) fn survive() -> Result<(), Failure> {
@@ -14,16 +20,25 @@ pub(super) fn survive() -> Result<(), Failure> {
 }
 
 /// Waits for `until`, and requests a reload on each SIGHUP meanwhile. Listens from the call on; must be called inside a runtime.
-pub(super) fn reload_until(until: impl Future<Output = ()>) -> Result<impl Future<Output = ()>, Failure> {
+pub(super) fn reload_until(
+    until: impl Future<Output = ()>,
+    notifier: &Notifier,
+) -> Result<impl Future<Output = ()>, Failure> {
     let mut hangups = listen()?;
     Ok(async move {
-        let mut until = std::pin::pin!(until);
+        let (mut until, mut is_reloading) = (std::pin::pin!(until), false);
         loop {
             tokio::select! {
                 () = &mut until => return,
                 Some(()) = hangups.recv() => {
                     tracing::info!("SIGHUP received; reloading certificates and keys");
+                    notifier.send(Event::Reloading);
                     reload::request();
+                    is_reloading = true;
+                }
+                _ = tokio::time::timeout(RELOAD_TIMEOUT, reload::finished()), if is_reloading => {
+                    notifier.send(Event::Reloaded);
+                    is_reloading = false;
                 }
             }
         }

@@ -13,6 +13,7 @@ mod bench;
 mod browse;
 mod check_history;
 mod completions;
+mod config;
 mod connect;
 mod connection;
 mod context;
@@ -48,9 +49,11 @@ mod serve;
 mod snapshot;
 mod status;
 mod sync;
+mod systemd;
 mod tls;
 mod txn;
 mod verify;
+mod version;
 mod warnings;
 mod watch;
 mod workload;
@@ -68,7 +71,7 @@ use output::Output;
 
 /// A strongly consistent key-value store: Raft, plain HTTP, disaster recovery built in
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version, propagate_version = true, max_term_width = 100)]
+#[command(name = "quorate", version = version::of_this_program(), propagate_version = true, max_term_width = 100)]
 #[command(
     after_help = "Exit codes: 0 success, 1 rejected, 2 usage error, 3 unavailable or outcome unknown, 4 corrupt data\n\n\
      Example:\n  \
@@ -87,6 +90,8 @@ struct Cli {
 enum Command {
     Serve(Box<serve::Serve>),
     Dev(dev::Dev),
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
     Put(kv::Put),
     Get(kv::Get),
     Del(kv::Del),
@@ -182,6 +187,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
         Command::Dev(dev) => dev.run(),
+        Command::Config(command) => command.run(global, unknown),
         Command::Tls(command) => command.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),
         Command::Get(get) => client_command(async { get.run(global).await }),

@@ -14,6 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{self, SignalKind};
 use tokio_util::sync::CancellationToken;
 
+use super::systemd::{Event, Notifier};
 use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ServeConfig};
@@ -23,7 +24,7 @@ use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{Server, ServerConfig, ServerError, ServerOptions};
 use crate::state::StateConfig;
 use crate::tls::{NodeTls, TlsFiles};
-use crate::types::Member;
+use crate::types::{Member, build};
 use crate::{clock, telemetry};
 
 /// What is logged where `RUST_LOG` does not say otherwise: our own news, and only trouble from the libraries.
@@ -35,9 +36,6 @@ const LOG_DEFAULT: &str = "quorate=info,warn,openraft=error,openraft::raft=off,o
 /// What a development cluster logs: its terminal belongs to the person in front of it.
 const LOG_DEV: &str = "warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
     quorate::node::lifecycle::bootstrap=error,chunked_wal::wal::chunked_wal=error";
-
-/// The version of the program.
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How long the nodes of a development cluster may take to serve before it is given up.
 const DEV_READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,32 +55,58 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
     for warning in warnings {
         tracing::warn!(warning, "a setting may not mean what was intended");
     }
-    raise_file_limit(std::slice::from_ref(&config))?;
-    let stop = CancellationToken::new();
-    let threads = config.tuning.runtime_threads;
-    block_on(threads, async move {
-        let signals = hangup::reload_until(signal()?)?;
-        let (here, history) = (config.said.clone(), config.history);
-        let jwt =
-            config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
-        let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
-        let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
-        let extras = ServerOptions { tls: open_tls(&config)?, jwt, setup_secret, ..extras(&config) };
-        let console_origins = config.console_origins.clone();
-        let (verify, settings) = (config.verify, config.effective_settings());
-        let slow_request_threshold = config.slow_request_threshold;
-        let config = server_config(config);
-        let (name, data_dir) = (config.node.member.name.clone(), config.node.data_dir.clone());
-        let peers = config.peer_addr.clone();
-        let server = Server::open_with(extras, config).await.map_err(|error| failure(&error))?;
-        console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
-        server.configure_verification(verify);
-        server.publish_settings(settings);
-        server.set_slow_request_threshold(slow_request_threshold);
-        let clients = server.client_addr();
-        tracing::info!(version = VERSION, name, data_dir = %data_dir.display(), clients, peers, "starting");
-        run_server(&server, (here, history, data_dir), signals, || {}, &stop).await
-    })
+    let notifier = Notifier::from_environment()?;
+    let result = raise_file_limit(std::slice::from_ref(&config))
+        .and_then(|()| block_on(config.tuning.runtime_threads, Box::pin(serve_node(config, &notifier))));
+    if let Err(failure) = &result {
+        notifier.send(Event::Status(format!("Failed: {failure}")));
+    }
+    result
+}
+
+async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Failure> {
+    let _heartbeat = notifier.watch_runtime();
+    let signals = hangup::reload_until(signal()?, notifier)?;
+    let (options, after_start) = (server_options(&config)?, AfterStart::of(&config));
+    // Before the data is opened, which may take longer than a liveness probe waits.
+    let probes = match &config.probe_listen {
+        Some(address) => Some(Server::listen_for_probes(&address.to_string()).await.map_err(|error| failure(&error))?),
+        None => None,
+    };
+    let server = Server::open_with(options, server_config(config.clone())).await.map_err(|error| failure(&error))?;
+    probes.iter().for_each(|probes| server.answer_probes(probes));
+    config.console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
+    server.configure_verification(config.verify);
+    server.publish_settings(config.effective_settings());
+    server.set_slow_request_threshold(config.slow_request_threshold);
+    tracing::info!(
+        version = build::VERSION,
+        commit = build::COMMIT,
+        name = config.name.as_str(),
+        data_dir = %config.data_dir.display(),
+        clients = server.client_addr(),
+        peers = config.peer_addr.to_string(),
+        probes = probes.as_ref().map(|probes| probes.address().to_string()),
+        "starting"
+    );
+    let result = run_server(&server, after_start, notifier, signals, || {}, &CancellationToken::new()).await;
+    if let Some(probes) = probes {
+        probes.stop().await;
+    }
+    result
+}
+
+/// The settings that are applied once a node has started.
+struct AfterStart {
+    location: AdvertisedLocation,
+    history: History,
+    data_dir: PathBuf,
+}
+
+impl AfterStart {
+    fn of(config: &ServeConfig) -> Self {
+        Self { location: config.said.clone(), history: config.history, data_dir: config.data_dir.clone() }
+    }
 }
 
 /// Runs several nodes in this process until SIGTERM or Ctrl-C; `ready` is called once when all of them serve.
@@ -110,7 +134,8 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
         let stop = stop.clone();
         thread::Builder::new().name("signals".into()).spawn(move || {
             let wait = block_on(1, async move {
-                let signals = hangup::reload_until(signal()?)?;
+                let notifier = Notifier::default();
+                let signals = hangup::reload_until(signal()?, &notifier)?;
                 tokio::select! {
                     () = signals => stop.cancel(),
                     () = stop.cancelled() => {}
@@ -147,13 +172,21 @@ fn extras(config: &ServeConfig) -> ServerOptions {
     }
 }
 
+/// Reads the certificates, the JWT keys and the setup secret.
+pub(super) fn server_options(config: &ServeConfig) -> Result<ServerOptions, Failure> {
+    let jwt = config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
+    let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
+    let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(ServerOptions { tls: open_tls(config)?, jwt, setup_secret, ..extras(config) })
+}
+
 fn open_tls(config: &ServeConfig) -> Result<Option<NodeTls>, Failure> {
     let open = |files: &TlsFiles| NodeTls::open(files.clone(), config.name.as_str(), config.tls_is_optional);
     config.tls.as_ref().map(open).transpose().map_err(|error| Failure::usage(error.to_string()))
 }
 
 /// Has this process open as many files as it may, and refuses to begin where these nodes could not open theirs.
-fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
+pub(super) fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
     let set_aside: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
     let room = files::client_connection_capacity();
@@ -189,8 +222,7 @@ fn await_ready(news: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> Resu
 fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce()) -> Result<(), Failure> {
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
-        let (here, history) = (config.said.clone(), config.history);
-        let (extras, data_dir) = (extras(&config), config.data_dir.clone());
+        let (extras, after_start) = (extras(&config), AfterStart::of(&config));
         let settings = config.effective_settings();
         let mut config = server_config(config);
         // It runs where people browse the web.
@@ -203,14 +235,15 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
             error => failure(&error),
         })?;
         server.publish_settings(settings);
-        run_server(&server, (here, history, data_dir), stop.cancelled(), ready, stop).await
+        run_server(&server, after_start, &Notifier::default(), stop.cancelled(), ready, stop).await
     })
 }
 
 /// Starts a node, tells when it serves, and runs it until `signals`.
 async fn run_server(
     server: &Server,
-    (here, history, data_dir): (AdvertisedLocation, History, PathBuf),
+    AfterStart { location, history, data_dir }: AfterStart,
+    notifier: &Notifier,
     signals: impl Future<Output = ()>,
     ready: impl FnOnce(),
     stop: &CancellationToken,
@@ -218,9 +251,11 @@ async fn run_server(
     permissions::restrict_existing_data(&data_dir);
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
-        server.advertise(here);
+        server.advertise(location);
         server.start_auto_compaction(history);
         server.node().serve_admin_recovery(data_dir);
+        // Without waiting for a quorum: the other members may be started only after this one is ready.
+        notifier.send(Event::Ready);
         while let Err(reason) = server.node().ready(clock::now() + READY_PROBE).await {
             tracing::debug!(reason, "not ready yet");
             tokio::time::sleep(READY_PAUSE).await;
@@ -231,9 +266,11 @@ async fn run_server(
     };
     let result = tokio::select! {
         result = work => result,
+        never = notifier.report_status(server.node()) => never,
         reason = server.failed() => Err(Failure::integrity(format!("exiting after a local failure: {reason}"))),
         () = signals => {
             tracing::info!("stopping: received a signal");
+            notifier.send(Event::Stopping);
             // Where all nodes end at once there is nobody to hand over to.
             if !stop.is_cancelled() {
                 server.step_down().await;
@@ -296,7 +333,7 @@ impl Signals {
     }
 }
 
-fn init_logs(format: LogFormat, default_directive: &str) -> Result<(), Failure> {
+pub(super) fn init_logs(format: LogFormat, default_directive: &str) -> Result<(), Failure> {
     let format = match format {
         LogFormat::Text => telemetry::LogFormat::Text,
         LogFormat::Json => telemetry::LogFormat::Json,
@@ -304,7 +341,7 @@ fn init_logs(format: LogFormat, default_directive: &str) -> Result<(), Failure> 
     telemetry::init(format, default_directive).map_err(|error| Failure::usage(error.to_string()))
 }
 
-fn server_config(config: ServeConfig) -> ServerConfig {
+pub(super) fn server_config(config: ServeConfig) -> ServerConfig {
     let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
     let tuning = &config.tuning;
     let raft = RaftConfig {

@@ -2,7 +2,7 @@
 //!
 //! The whole configuration is validated before anything is changed on disk.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Failure, run_server, secret_file};
 use crate::config::{ServeConfig, Settings};
@@ -31,21 +31,34 @@ pub(super) struct Serve {
 impl Serve {
     /// `unknown` are variables that look like settings and are none: they may be why one is missing.
     pub(super) fn run(self, unknown: &[String], mut warnings: Vec<String>) -> Result<(), Failure> {
-        let file = self.config.as_deref().map(Settings::from_file_with_warnings).transpose();
-        let config = file.and_then(|file| {
-            let (file, of_file) = file.unwrap_or_default();
-            warnings.extend(of_file);
-            ServeConfig::resolve(self.settings.or(file))
-        });
-        let config = config.map_err(|error| match unknown {
-            [] => Failure::from(error),
-            names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
-        })?;
-        secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
-        secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
-        secret_file::require_key(config.encryption_key.as_ref())?;
+        let (config, of_file) = resolve(self.config.as_deref(), self.settings, unknown)?;
+        warnings.extend(of_file);
+        require_secret_files(&config)?;
         run_server::run(config, unknown, &warnings)
     }
+}
+
+/// Merges the flags and variables over the file. Also returns the warnings about the file.
+pub(super) fn resolve(
+    file: Option<&Path>,
+    flags: Settings,
+    unknown: &[String],
+) -> Result<(ServeConfig, Vec<String>), Failure> {
+    let resolved = file.map(Settings::from_file_with_warnings).transpose().and_then(|file| {
+        let (file, warnings) = file.unwrap_or_default();
+        Ok((ServeConfig::resolve(flags.or(file))?, warnings))
+    });
+    resolved.map_err(|error| match unknown {
+        [] => Failure::from(error),
+        names => Failure::usage(format!("{error}; unknown environment variables: {}", names.join(", "))),
+    })
+}
+
+/// Fails if a file with a secret does not exist, without showing its name.
+pub(super) fn require_secret_files(config: &ServeConfig) -> Result<(), Failure> {
+    secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
+    secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
+    secret_file::require_key(config.encryption_key.as_ref())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, known};
+use super::version::{self, Program};
 use super::{Failure, level, quota, sync};
 use crate::client::Error;
 use crate::wire::StatusReply;
@@ -27,11 +28,13 @@ impl Status {
         let mut out = global.out();
         let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
         let (mut silent, mut format, mut quotas, mut open) = (Vec::new(), None, Vec::new(), None);
+        let mut programs = Vec::new();
         for (endpoint, reply) in global.endpoints()?.iter().zip(replies) {
             match reply {
                 Ok(status) if out.format == Format::Json => out.json(&status.value)?,
                 Ok(status) => {
                     rows.push(row(&status.value));
+                    programs.push((status.value.name.clone(), Program::of(&status.value)));
                     format = format.or(status.value.format);
                     open = open.or(status.value.alarms.into_iter().find(|alarm| alarm.name == "open_access"));
                     if quotas.is_empty() {
@@ -54,7 +57,10 @@ impl Status {
         }
         out.finish()?;
         // The table is for programs too, which count its columns.
-        format.iter().for_each(|format| note(&level::describe(format)));
+        if let Some(format) = &format {
+            version::by_program(&programs).iter().for_each(|program| note(&format!("version {program}")));
+            note(&level::describe(format));
+        }
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
         quotas.iter().for_each(|quota| note(&quota::describe(quota)));
         // Not everybody may see them, and older nodes have none.

@@ -34,6 +34,7 @@ impl ServeConfig {
             ("data_dir", path(&self.data_dir)),
             ("client_addr", text(&self.client_addr)),
             ("peer_addr", text(&self.peer_addr)),
+            ("probe_listen", self.probe_listen.as_ref().map(text).into()),
             ("advertise_client_url", text(&self.advertise_client_url)),
             ("advertise_peer_addr", text(&self.advertise_peer_addr)),
             ("zone", Some(&self.zone).filter(|zone| !zone.is_empty()).map(text).into()),
@@ -45,6 +46,7 @@ impl ServeConfig {
             ("remove_silent_after", self.remove_silent_after.map(span).into()),
             ("remove_silent_floor", self.remove_silent_floor.into()),
             ("rtt", span(self.rtt)),
+            ("read_leases", self.read_leases.into()),
         ]
     }
 

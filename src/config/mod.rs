@@ -9,6 +9,7 @@ mod backup;
 mod declared;
 mod effective;
 mod error;
+mod example;
 pub mod paths;
 mod settings;
 mod sync;
@@ -24,6 +25,7 @@ pub use crate::codec::secret::unquote as bare;
 pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
+pub(crate) use example::example;
 pub use settings::Settings;
 pub(crate) use settings::{syntax_hint, without_values};
 pub use sync::SyncSettings;
@@ -164,6 +166,8 @@ pub struct ServeConfig {
     pub client_addr: HostPort,
     /// Where it serves members.
     pub peer_addr: HostPort,
+    /// The address of the probe listener, if there is one.
+    pub probe_listen: Option<HostPort>,
     /// The URL under which clients reach it.
     pub advertise_client_url: BaseUrl,
     /// Where members reach it; the same as its entry in `initial_cluster` during bootstrap.
@@ -188,6 +192,8 @@ pub struct ServeConfig {
     pub remove_silent_floor: usize,
     /// The greatest round-trip time between members; timers follow from it.
     pub rtt: Duration,
+    /// Whether the leader serves linearizable reads under a lease.
+    pub read_leases: bool,
     /// Its certificates, if it speaks TLS.
     pub tls: Option<TlsFiles>,
     /// Whether it also accepts plaintext connections.
@@ -245,7 +251,7 @@ impl ServeConfig {
         }
         let client_addr = settings.client_addr.clone().unwrap_or_else(|| loopback(CLIENT_PORT_DEFAULT));
         let peer_addr = settings.peer_addr.clone().unwrap_or_else(|| loopback(PEER_PORT_DEFAULT));
-        check_listeners(&client_addr, &peer_addr)?;
+        check_listeners(&client_addr, &peer_addr, settings.probe_listen.as_ref())?;
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
         let (tls, tls_is_optional) = (tls_files(&settings)?, settings.tls_optional.unwrap_or(false));
         let scheme = if tls.is_some() && !tls_is_optional { "https" } else { "http" };
@@ -260,7 +266,9 @@ impl ServeConfig {
             client_addr,
             peer_addr,
             zone: settings.zone.as_ref().map_or_else(String::new, ToString::to_string),
+            probe_listen: settings.probe_listen.clone(),
             rtt,
+            read_leases: settings.read_leases.unwrap_or(false),
             tls,
             tls_is_optional,
             jwt: jwt(&settings)?,
@@ -337,13 +345,18 @@ fn loopback(port: u16) -> HostPort {
     format!("127.0.0.1:{port}").parse().expect("a loopback address with a port other than 0 is valid")
 }
 
-/// The two listeners can't share a port on one interface.
-fn check_listeners(client: &HostPort, peer: &HostPort) -> Result<(), ConfigError> {
-    let overlap = client.host() == peer.host() || client.is_unspecified() || peer.is_unspecified();
-    if client.port() == peer.port() && overlap {
-        return invalid(format!(
-            "--client-addr {client} and --peer-addr {peer} share a port; give the two listeners different ones"
-        ));
+/// Two listeners can't share a port on one interface.
+fn check_listeners(client: &HostPort, peer: &HostPort, probes: Option<&HostPort>) -> Result<(), ConfigError> {
+    let (client, peer) = (("--client-addr", client), ("--peer-addr", peer));
+    let probes = probes.map(|probes| ("--probe-listen", probes));
+    let pairs = [(client, peer)].into_iter().chain(probes.into_iter().flat_map(|to| [(client, to), (peer, to)]));
+    for ((one_flag, one), (other_flag, other)) in pairs {
+        let overlap = one.host() == other.host() || one.is_unspecified() || other.is_unspecified();
+        if one.port() == other.port() && overlap {
+            return invalid(format!(
+                "{one_flag} {one} and {other_flag} {other} share a port; give the two listeners different ones"
+            ));
+        }
     }
     Ok(())
 }

@@ -26,13 +26,18 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Declares the settings, so that what is done with each of them follows from its field.
 macro_rules! settings {
-    ($(#[$about:meta])* pub struct $name:ident { $($(#[$field_about:meta])* pub $field:ident: $kind:ty,)+ }) => {
+    ($(#[$about:meta])* pub struct $name:ident {
+        $($(#[doc = $doc:tt])+ #[arg $arg:tt] $(#[$field_about:meta])* pub $field:ident: $kind:ty,)+
+    }) => {
         $(#[$about])*
         pub struct $name {
-            $($(#[$field_about])* pub $field: $kind,)+
+            $($(#[doc = $doc])+ #[arg $arg] $(#[$field_about])* pub $field: $kind,)+
         }
 
         impl $name {
+            /// Each key of the file, with the lines of its description.
+            pub(super) const DESCRIPTIONS: &[(&str, &[&str])] = &[$((stringify!($field), &[$($doc),+]),)+];
+
             /// These settings, and where one is missing that of `fallback`.
             #[must_use]
             pub fn or(self, fallback: Self) -> Self {
@@ -64,6 +69,12 @@ pub struct Settings {
     /// Listen address for the other members [default: 127.0.0.1:7481]
     #[arg(long, env = "QUORATE_PEER_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub peer_addr: Option<HostPort>,
+    /// Listen address for /healthz, /readyz and /metrics in plaintext HTTP, without authentication
+    ///
+    /// It is for probes and scrapers that have no client certificate or token. It serves nothing else, and its metrics
+    /// name no key prefixes. The client port still serves these paths
+    #[arg(long, env = "QUORATE_PROBE_LISTEN", hide_env_values = true, value_name = "HOST:PORT")]
+    pub probe_listen: Option<HostPort>,
     /// URL at which clients reach this node [default: http:// (https:// with TLS) and the client address]
     ///
     /// Required if --client-addr listens on all interfaces
@@ -121,6 +132,10 @@ pub struct Settings {
     /// Use the same value on every node. Above 10ms, appends and write batches are pipelined
     #[arg(long, env = "QUORATE_RTT", hide_env_values = true, value_name = "DURATION")]
     pub rtt: Option<Span>,
+    /// Serve linearizable reads at the leader without a round trip. Assumes that the members' clocks run at rates within
+    /// 10 % of each other [default: false]
+    #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub read_leases: Option<bool>,
     /// Automatic compaction: keep history by age (7d), size (10GiB) or number of revisions (100000), or keep all
     /// [default: a tenth of the disk's size]
     ///

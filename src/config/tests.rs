@@ -20,6 +20,19 @@ fn refusal(more: &str) -> String {
 }
 
 #[test]
+fn the_probe_listener_is_off_by_default_and_needs_a_port_of_its_own() {
+    assert_eq!(resolve("").unwrap().probe_listen, None);
+    assert_eq!(resolve("probe_listen = '0.0.0.0:7482'").unwrap().probe_listen, "0.0.0.0:7482".parse().ok());
+    assert!(refusal("probe_listen = '0.0.0.0:7480'").contains("--client-addr 127.0.0.1:7480 and --probe-listen"));
+    assert!(refusal("probe_listen = '127.0.0.1:7481'").contains("--peer-addr 127.0.0.1:7481 and --probe-listen"));
+}
+
+#[test]
+fn read_leases_are_off_by_default() {
+    assert_eq!(["", "read_leases = true"].map(|line| resolve(line).unwrap().read_leases), [false, true]);
+}
+
+#[test]
 fn console_origins_are_a_list_of_urls_without_paths_or_wildcards() {
     let origins = resolve("console_origin = ['https://a.example', 'http://b.example:8080/']").unwrap().console_origins;
     assert_eq!(origins.iter().map(BaseUrl::as_str).collect::<Vec<_>>(), ["https://a.example", "http://b.example:8080"]);

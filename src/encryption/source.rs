@@ -154,7 +154,7 @@ fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
 pub(super) fn output(line: &str, timeout: Duration) -> io::Result<Vec<u8>> {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
-    let mut child = shell.spawn()?;
+    let mut child = shell.env_remove(crate::host::NOTIFY_SOCKET).spawn()?;
     let (group, (tell, told)) = (Pid::from_child(&child), mpsc::sync_channel(1));
     let wait = move || tell.send((child.stdout.take().map_or(Ok(Vec::new()), bounded), child.wait())).ok();
     thread::Builder::new().name("key-command".into()).spawn(wait)?;

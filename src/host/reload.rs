@@ -4,12 +4,19 @@
 //! the timer existed; requests in quick succession may count as one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 static REQUESTED: Notify = Notify::const_new();
+
+/// For each timer, the number of requests that its task has finished.
+static FINISHED: Mutex<Vec<Weak<AtomicU64>>> = Mutex::new(Vec::new());
+
+const FINISHED_POLL: Duration = Duration::from_millis(10);
 
 /// Wakes every timer.
 pub(crate) fn request() {
@@ -17,20 +24,37 @@ pub(crate) fn request() {
     REQUESTED.notify_waiters();
 }
 
+/// Waits until every task has reloaded its files since the last request.
+pub(crate) async fn finished() {
+    let requests = REQUESTS.load(Ordering::SeqCst);
+    let is_behind =
+        |timer: &Weak<AtomicU64>| timer.upgrade().is_some_and(|done| done.load(Ordering::SeqCst) < requests);
+    while FINISHED.lock().iter().any(is_behind) {
+        tokio::time::sleep(FINISHED_POLL).await;
+    }
+}
+
 /// Paces a task that reads a file periodically.
 #[derive(Debug)]
 pub(crate) struct ReloadTimer {
     interval: Duration,
     requests_seen: u64,
+    requests_finished: Arc<AtomicU64>,
 }
 
 impl ReloadTimer {
-    pub(crate) const fn new(interval: Duration) -> Self {
-        Self { interval, requests_seen: 0 }
+    pub(crate) fn new(interval: Duration) -> Self {
+        let requests_finished = Arc::default();
+        let mut timers = FINISHED.lock();
+        timers.retain(|timer| timer.strong_count() > 0);
+        timers.push(Arc::downgrade(&requests_finished));
+        Self { interval, requests_seen: 0, requests_finished }
     }
 
     /// Waits for the interval or for a request. Returns whether there was a request.
     pub(crate) async fn wait(&mut self) -> bool {
+        // The task waits again only after it has reloaded.
+        self.requests_finished.store(self.requests_seen, Ordering::SeqCst);
         // Created before the counter is read, so that a request in between wakes it.
         let requested = REQUESTED.notified();
         if REQUESTS.load(Ordering::SeqCst) == self.requests_seen {

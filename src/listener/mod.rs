@@ -6,6 +6,7 @@ mod accept;
 mod authority;
 mod connection;
 mod http2;
+mod probes;
 mod slots;
 mod unread;
 
@@ -19,6 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+pub use self::probes::ProbeListener;
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
 use crate::tls::NodeTls;

@@ -31,6 +31,8 @@ pub(super) struct Context {
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
+    /// Since when the start waits, without a time limit, for other members to bootstrap or to admit this node.
+    pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
 }
 
@@ -50,6 +52,7 @@ impl Context {
             tasks: Tasks::default(),
             removal: Removal::default(),
             unreached: Unreached::default(),
+            waits_for_peers_since: Mutex::default(),
             raft: OnceLock::new(),
         }
     }

@@ -53,6 +53,7 @@ pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, DirectoryError, Identity};
 pub use datadir::open_files::OpenFiles;
+pub(crate) use datadir::preflight::{check_directory, is_directory_in_use};
 pub use datadir::unlocking::unlock;
 pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
 pub use kv::compaction::{History, MirrorRetention};

@@ -211,6 +211,11 @@ impl Node {
         }
     }
 
+    /// Since when the start waits, without a time limit, for other members to bootstrap or to admit this node.
+    pub(crate) fn waits_for_peers_since(&self) -> Option<Instant> {
+        *self.0.context.waits_for_peers_since.lock()
+    }
+
     /// This node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {

@@ -177,6 +177,11 @@ impl Service {
         Ok(self.visibility(caller)?.redact_metrics(text))
     }
 
+    /// The metrics text for the probe port, whose callers are unknown: as for a user without roles.
+    pub(crate) fn public_metrics(text: String) -> String {
+        Visibility::Limited { quotas: BTreeSet::new() }.redact_metrics(text)
+    }
+
     fn redact_status(&self, caller: &Caller, mut status: NodeStatus) -> Result<NodeStatus, ServiceError> {
         let visibility = self.visibility(caller)?;
         if !matches!(visibility, Visibility::All) {

@@ -117,13 +117,14 @@ fn names_carry_the_prefix_and_the_unit() {
         }
     }
     assert!(types > 8, "{types}");
+    let commit = crate::types::build::COMMIT.map(|commit| format!("commit=\"{commit}\",")).unwrap_or_default();
     for line in [
         "quorate_example_read_bytes_total 0",
         "quorate_example_duration_seconds_count 1",
         "quorate_example_duration_seconds_bucket{le=\"0.002\"} 0",
         "quorate_example_duration_seconds_bucket{le=\"0.004\"} 1",
         "quorate_example_duration_seconds_bucket{le=\"+Inf\"} 1",
-        concat!("quorate_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),
+        &format!("quorate_build_info{{{commit}version=\"{}\"}} 1", env!("CARGO_PKG_VERSION")),
     ] {
         assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
     }

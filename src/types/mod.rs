@@ -4,6 +4,7 @@
 //! Nothing here uses a clock, a disk or the network.
 
 mod address;
+pub(crate) mod build;
 mod ids;
 mod key;
 pub mod limits;

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use super::backups::AlarmInfo;
 use super::quotas::QuotaInfo;
 use crate::node;
-use crate::types::{DesiredRole, Member, NodeId};
+use crate::types::{DesiredRole, Member, NodeId, build};
 
 /// The current Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -160,7 +160,7 @@ pub struct StatusReply {
     pub id: u64,
     /// Its cluster.
     pub cluster_id: u64,
-    /// The version of the program.
+    /// The version of the program, followed by `+` and its commit where that is known, as in `0.2.0+abc1234`.
     pub version: String,
     /// Its Raft role.
     pub role: NodeRole,
@@ -247,7 +247,7 @@ pub struct MemberInfo {
     /// The change that the leader will complete when it can.
     #[serde(default)]
     pub pending: Option<PendingChange>,
-    /// The version of its program; `null` where it did not answer.
+    /// The version of its program, with `+` and the commit where known; `null` where it did not answer.
     #[serde(default)]
     pub version: Option<String>,
 }
@@ -345,7 +345,7 @@ impl From<node::NodeStatus> for StatusReply {
             name: status.member.name,
             id: status.id.get(),
             cluster_id: status.cluster_id.get(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: build::reported_version(),
             role: status.role.into(),
             leader: status.leader.map(Into::into),
             term: status.term.get(),

@@ -192,6 +192,8 @@ impl goldenscript::Runner for Runner {
             Some(code) => writeln!(text, "exit: {code}")?,
             None => writeln!(text, "killed: {}", output.status)?,
         }
+        // The expected output must not depend on the build.
+        let text = text.replace(&format!("(commit {}, ", option_env!("QUORATE_COMMIT").unwrap_or_default()), "(");
         Ok(text.replace(&self.server.url, "SERVER").replace(&self.nobody, "NOBODY").replace(FIXTURES, "FIXTURES"))
     }
 }

@@ -15,7 +15,7 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, 
 use crate::recovering::says;
 
 /// Runs the program with the words of `line`, under a permissive umask. Returns its output, or its exit code and error.
-fn quorate(node: &Member, token: &str, line: &str) -> Result<String, (i32, String)> {
+pub(crate) fn quorate(node: &Member, token: &str, line: &str) -> Result<String, (i32, String)> {
     let mut command = Command::new("sh");
     command.args(["-c", "umask 022; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_quorate")]).args(line.split(' '));
     command.env("QUORATE_ENDPOINT", node.url("")).env("QUORATE_TOKEN", token);

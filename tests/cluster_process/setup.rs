@@ -14,7 +14,7 @@ fn quorate(node: &Member, token: &str, words: &str) -> (Option<i32>, String, Str
     (done.status.code(), String::from_utf8(done.stdout).unwrap(), String::from_utf8(done.stderr).unwrap())
 }
 
-async fn alone(flags: &[&str]) -> Cluster {
+pub(crate) async fn alone(flags: &[&str]) -> Cluster {
     let addresses = [address()];
     Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await
 }

@@ -3,11 +3,12 @@
 //! It makes no requests. A result that depends on an unknown value is unknown. Commit estimates count only the network
 //! and the disks; the rest is a fraction of a millisecond without load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
 
+use super::upgrade;
 use crate::node::advised_rtt;
 use crate::wire::{ClusterReply, MemberInfo, MemberRole, StatusReply, Timers, ViewSource};
 
@@ -92,15 +93,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
     warn_of_voters(&mut warnings, cluster);
     warn_of_timers(&mut warnings, cluster, reports, &timers);
     warn_of_clocks(&mut warnings, &diagnoses);
-    let versions: BTreeSet<&String> = diagnoses.iter().filter_map(|diagnosis| diagnosis.version.as_ref()).collect();
-    if versions.len() > 1 {
-        let versions: Vec<&str> = versions.into_iter().map(String::as_str).collect();
-        let text = format!(
-            "the members run different versions ({}); finish the rolling upgrade or downgrade",
-            versions.join(", ")
-        );
-        warnings.push(Warning { code: "versions_differ", text });
-    }
+    warnings.extend(upgrade::warning(cluster, reports));
     let is_open = |report: &MemberReport| report.status.alarms.iter().any(|alarm| alarm.name == OPEN_ACCESS);
     if reports.values().any(is_open) {
         let text = "authentication is disabled: anyone who reaches the client ports can do everything; see 'quorate auth enable \
@@ -142,7 +135,7 @@ fn diagnose_member(
         role,
         zone: member.zone.clone(),
         answers: report.is_some(),
-        version: report.map(|report| report.status.version.clone()),
+        version: upgrade::program(member, report).map(|program| program.version),
         fsync_ms: report.and_then(|report| report.status.fsync_ms),
         clock_offset_ms: offset,
         clock_error_ms: error.filter(|_| offset.is_some()),

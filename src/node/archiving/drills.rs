@@ -183,6 +183,7 @@ fn command(settings: &TargetSettings, context: &ArchiverContext) -> io::Result<C
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
     }
+    command.env_remove(crate::host::NOTIFY_SOCKET);
     Ok(command)
 }
 

@@ -26,7 +26,7 @@ use crate::node::context::Context;
 use crate::node::status::{ClusterStatus, MemberStatus, ViewSource};
 use crate::raft::{Leader, RaftNode, Roster, Timers};
 use crate::transport::{Channel, Transport};
-use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Term};
+use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Term, build};
 
 /// The first byte of these messages.
 pub(in crate::node) const GROUP: u8 = 0xF1;
@@ -125,7 +125,7 @@ fn local_report(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -
         last_log_index: status.last_log_index().map(LogIndex::new),
         others,
         roster: roster.position.filter(|_| roster.committed).map(known),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: build::reported_version(),
     }
 }
 

@@ -205,6 +205,12 @@ impl Directory {
         }
     }
 
+    /// An existing directory without its lock, only to read its identity.
+    pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
+        let handle = File::open(path).map_err(swap::failed("read", path))?;
+        Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: handle })
+    }
+
     /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {

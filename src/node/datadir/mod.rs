@@ -9,6 +9,7 @@ pub(super) mod free_space;
 pub(super) mod last_members;
 pub(super) mod open_files;
 mod parts;
+pub(super) mod preflight;
 pub(super) mod quarantine;
 pub(super) mod swap;
 pub(super) mod unlocking;

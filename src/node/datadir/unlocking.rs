@@ -20,12 +20,15 @@ use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 /// # Errors
 /// [`DirectoryError`]; nothing was changed but that the directory may have been made.
 pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
-    let data_names = [&PARTS[..], &[RESTORE_STAGE, swap::NEW_PREFIX, swap::OLD_PREFIX, quarantine::PREFIX]].concat();
-    let _locked = lock_unless_plaintext(dir, |name| {
-        data_names.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
-            && !parts::is_empty_part(dir, name)
-    })?;
+    let _locked = lock_unless_plaintext(dir, |name| is_data(dir, name))?;
     unlock_held(dir, masters)
+}
+
+/// Whether an entry of the directory holds data, so that encryption can no longer be enabled.
+pub(super) fn is_data(dir: &Path, name: &str) -> bool {
+    let data_names = [&PARTS[..], &[RESTORE_STAGE, swap::NEW_PREFIX, swap::OLD_PREFIX, quarantine::PREFIX]].concat();
+    data_names.contains(&name.trim_end_matches(".tmp").trim_end_matches(char::is_numeric))
+        && !parts::is_empty_part(dir, name)
 }
 
 /// Refuses a directory that can't be encrypted by a restore: only an empty one gets a keyring.

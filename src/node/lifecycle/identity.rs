@@ -8,7 +8,6 @@ use std::time::Duration;
 use super::bootstrap::{self, BootstrapError, BootstrapOutcome, FirstMembers};
 use super::rejoin::join_requests;
 use super::start::{NodeConfig, Origin, StartError};
-use crate::host;
 use crate::node::context::Context;
 use crate::node::datadir::directory::{DirectoryError, Identity};
 use crate::node::datadir::last_members::LastMembers;
@@ -16,6 +15,7 @@ use crate::node::membership;
 use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode};
 use crate::telemetry::Metrics;
 use crate::types::{ClusterId, Member, NodeId};
+use crate::{clock, host};
 
 /// The pause before a node that has an identity asks to join again.
 const JOIN_PAUSE: Duration = Duration::from_secs(5);
@@ -24,6 +24,22 @@ const JOIN_PAUSE: Duration = Duration::from_secs(5);
 pub(super) struct Startup<'a> {
     pub(super) context: &'a Context,
     pub(super) config: &'a NodeConfig,
+}
+
+/// Marks the start as waiting for other members, until it is dropped.
+struct PeerWait<'a>(&'a Context);
+
+impl<'a> PeerWait<'a> {
+    fn begin(context: &'a Context) -> Self {
+        *context.waits_for_peers_since.lock() = Some(clock::now());
+        Self(context)
+    }
+}
+
+impl Drop for PeerWait<'_> {
+    fn drop(&mut self) {
+        *self.0.waits_for_peers_since.lock() = None;
+    }
 }
 
 impl Startup<'_> {
@@ -56,6 +72,7 @@ impl Startup<'_> {
             },
             Origin::Join(join) => {
                 tracing::info!(addresses = join.addresses.join(","), "asking to join the cluster");
+                let _waiting = PeerWait::begin(self.context);
                 membership::join(&self.context.local, &self.context.transport, std::slice::from_ref(join), None)
                     .await?;
                 Ok(None)
@@ -89,6 +106,7 @@ impl Startup<'_> {
     }
 
     async fn bootstrap(&self, first: &FirstMembers) -> Result<BootstrapOutcome, StartError> {
+        let _waiting = PeerWait::begin(self.context);
         let formed = bootstrap::form(&self.context.local, &self.context.transport, first).await?;
         tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
         Ok(formed)

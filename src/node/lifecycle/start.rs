@@ -111,7 +111,7 @@ pub enum StartError {
 
 impl StartError {
     /// For a node that may not come back as another member.
-    pub(super) fn stays_out(lost: Self) -> Self {
+    pub(in crate::node) fn stays_out(lost: Self) -> Self {
         let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
          this member, move its directory away, and let it join again";
         Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }

@@ -154,3 +154,40 @@ fn a_cluster_is_told_as_open_if_one_member_is() {
     accounts.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
     assert!(text(&diagnose(&cluster, &accounts), "open_access").contains("can do everything"));
 }
+
+/// The warning for three members with these versions and newest format levels. The third may be out of reach from here.
+fn upgrade_warning(programs: [(&str, Option<u8>); 3], third_answers: bool) -> Option<String> {
+    let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
+    let (mut cluster, mut reports) = group(&rows, |_, _| 1.0);
+    for (member, (version, newest)) in cluster.members.iter_mut().zip(programs) {
+        member.version = Some(version.to_owned());
+        let status = &mut reports.get_mut(&member.id).unwrap().status;
+        status.version = version.to_owned();
+        status.format = newest.map(|newest| crate::wire::FormatInfo { level: 1, newest, held_back_by: Vec::new() });
+    }
+    reports.retain(|id, _| third_answers || *id != 3);
+    let warnings = diagnose(&cluster, &reports).warnings;
+    warnings.into_iter().find(|warning| warning.code == "versions_differ").map(|warning| warning.text)
+}
+
+#[test]
+fn an_unfinished_upgrade_names_the_program_of_each_member() {
+    let (first, second, current) = (("0.1.0", None), ("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
+    assert_eq!(
+        upgrade_warning([current, second, current], true).unwrap(),
+        "the members run different versions: 0.1.0 (format level 8) on n2; 0.2.0 (commit abc1234, format level 9) on \
+         n1, n3; finish the rolling upgrade or downgrade"
+    );
+    let releases = upgrade_warning([first, first, second], true).unwrap();
+    assert!(releases.contains("0.1.0 (format level 1) on n1, n2; 0.1.0 (format level 8) on n3"), "{releases}");
+    let commits = upgrade_warning([current, current, ("0.2.0+def5678", Some(9))], true).unwrap();
+    assert!(commits.contains("(commit def5678, format level 9) on n3"), "{commits}");
+    assert_eq!(upgrade_warning([current; 3], true), None);
+}
+
+#[test]
+fn the_version_of_a_member_that_only_the_others_reach_counts() {
+    let (old, current) = (("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
+    assert!(upgrade_warning([current, current, old], false).unwrap().contains(": 0.1.0 on n3; "));
+    assert_eq!(upgrade_warning([current; 3], false), None);
+}

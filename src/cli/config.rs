@@ -1,0 +1,144 @@
+//! `config check` and `config example`: validate a node's configuration file, and print a commented one.
+//!
+//! The check runs the steps of `serve` that come before the data is opened. It creates and changes nothing.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
+
+use socket2::{Domain, Socket, Type};
+
+use super::connect::Global;
+use super::failure::note;
+use super::output::Format;
+use super::{Failure, Output, run_server, serve};
+use crate::config::{self, ServeConfig, Settings};
+use crate::node;
+use crate::server::{ServerConfig, ServerError};
+
+/// Check a node's configuration file, or print an example
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "Example:\n  quorate config example > quorate.toml\n  quorate config check quorate.toml")]
+pub(super) enum ConfigCommand {
+    Check(Box<Check>),
+    Example(Example),
+}
+
+/// Check that 'quorate serve' would accept a configuration file
+///
+/// Checks the settings, the certificates and keys, the listen addresses, the open file limit, and the identity and key
+/// of the data directory. Nothing is changed, and the node may be running. The command of --encryption-key-from is run.
+///
+/// QUORATE_* variables and all options of 'quorate serve' override the file, as they do there. Run the check as the
+/// node's user. The exit code is 0 if the configuration is valid, and 2 if it is not.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate config check /etc/quorate/quorate.toml")]
+#[command(mut_args(hide_if_setting))]
+pub(super) struct Check {
+    /// TOML configuration file
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Skip the certificates, keys, addresses and data directory, for a file that is meant for another machine
+    #[arg(long)]
+    settings_only: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// Print a commented configuration file with every setting
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate config example > quorate.toml")]
+pub(super) struct Example {}
+
+/// `serve --help` lists the settings.
+fn hide_if_setting(argument: clap::Arg) -> clap::Arg {
+    if argument.get_env().is_some() { argument.hide(true).help_heading(None::<&str>) } else { argument }
+}
+
+impl ConfigCommand {
+    /// `unknown` are variables that look like settings and are none.
+    pub(super) fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
+        match self {
+            Self::Check(check) => check.run(global, unknown),
+            Self::Example(Example {}) => {
+                let mut out = Output::new(Format::Text);
+                out.text(&config::example())?;
+                out.finish()
+            }
+        }
+    }
+}
+
+impl Check {
+    fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
+        let (config, mut warnings) = serve::resolve(Some(&self.file), self.settings, unknown)?;
+        let (file, name) = (self.file.display().to_string(), config.name.to_string());
+        let problems = if self.settings_only { Vec::new() } else { check_machine(&config, &mut warnings) };
+        warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+        match &problems[..] {
+            [] => {}
+            [problem] => return Err(Failure::usage(problem.to_string())),
+            several => {
+                several.iter().for_each(|problem| note(&problem.to_string()));
+                return Err(Failure::usage(format!("{file} has {} problems", several.len())));
+            }
+        }
+        let mut out = Output::new(global.output);
+        match out.format {
+            Format::Json => out.json(&serde_json::json!({"file": file, "name": name, "warnings": warnings}))?,
+            Format::Text => out.line(&format!("{file} is valid for node {name}"))?,
+        }
+        out.finish()
+    }
+}
+
+/// Everything on this machine that would keep the node from starting.
+fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failure> {
+    let server = run_server::server_config(config.clone());
+    let is_running = node::is_directory_in_use(&config.data_dir);
+    let secret_files = serve::require_secret_files(config);
+    let has_secret_files = secret_files.is_ok();
+    let mut results = vec![
+        run_server::init_logs(config.log_format, "warn"),
+        run_server::raise_file_limit(std::slice::from_ref(config)),
+        server.api.validate().map_err(|error| Failure::usage(error.to_string())),
+        secret_files,
+    ];
+    // The errors of these steps show the paths, and a path that does not exist may be the secret itself.
+    if has_secret_files {
+        results.extend([run_server::server_options(config).map(drop), check_data(config, &server, warnings)]);
+    }
+    for (address, purpose, flag) in [
+        (Some(&config.client_addr), "clients", "--client-addr"),
+        (Some(&config.peer_addr), "members", "--peer-addr"),
+        (config.probe_listen.as_ref(), "probes", "--probe-listen"),
+    ] {
+        let Some(address) = address.map(ToString::to_string) else { continue };
+        results.push(match check_address(&address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => Ok(()),
+            result => result
+                .map_err(|source| Failure::usage(ServerError::Listen { address, purpose, flag, source }.to_string())),
+        });
+    }
+    results.into_iter().filter_map(Result::err).collect()
+}
+
+fn check_data(config: &ServeConfig, server: &ServerConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
+    let masters = config.encryption_key.as_ref().map(|source| source.read_for(&config.data_dir)).transpose();
+    let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
+    let corruption = node::check_directory(&server.node, masters.as_ref());
+    let corruption = corruption.map_err(|error| Failure::usage(error.to_string()))?;
+    warnings.extend(corruption.map(|error| format!("{error}; the node will try to rejoin as a new member")));
+    Ok(())
+}
+
+/// Binds an address without listening, which keeps nobody else from listening there.
+fn check_address(address: &str) -> io::Result<()> {
+    let bind = |address: SocketAddr| {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())
+    };
+    let results = address.to_socket_addrs()?.map(bind);
+    results.reduce(Result::or).unwrap_or_else(|| Err(io::Error::other("the name has no address")))
+}

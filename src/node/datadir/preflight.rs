@@ -1,0 +1,68 @@
+//! Checks whether a node could open its data directory, without creating, locking or changing it.
+//!
+//! It reads only the identity and the keyring, so it is safe beside a running node.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::Path;
+
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
+use super::directory::{Directory, DirectoryError};
+use super::last_members::LastMembers;
+use super::{parts, swap, unlocking};
+use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
+use crate::node::{NodeConfig, Origin, StartError};
+
+/// Whether a process holds the lock of the directory.
+pub(crate) fn is_directory_in_use(dir: &Path) -> bool {
+    // A node that starts at this moment retries its lock.
+    File::open(dir.join("LOCK")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Fails as opening the node would. Returns the corruption that the node would repair by rejoining, if there is any.
+pub(crate) fn check_directory(
+    config: &NodeConfig,
+    masters: Option<&MasterKeys>,
+) -> Result<Option<DirectoryError>, StartError> {
+    let dir = &config.data_dir;
+    check_writable(dir)?;
+    let mut identity = None;
+    if dir.exists() {
+        parts::check_links(dir)?;
+        check_key(dir, masters)?;
+        identity = match Directory::unlocked(dir)?.identity(&config.member.name) {
+            Ok(identity) => identity,
+            Err(error) if error.is_damage() && config.rejoins => return Ok(Some(error)),
+            Err(error) if error.is_damage() => return Err(StartError::stays_out(error.into())),
+            Err(error) => return Err(error.into()),
+        };
+    }
+    let was_member = config.rejoins && LastMembers::read(dir).is_some();
+    if identity.is_none() && config.origin == Origin::Directory && !was_member {
+        return Err(StartError::NoIdentity(dir.clone()));
+    }
+    Ok(None)
+}
+
+/// The directory, or the nearest parent that exists, must be a directory in which this user can create files.
+fn check_writable(dir: &Path) -> Result<(), DirectoryError> {
+    let existing = dir.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
+    let result = match existing.is_dir() {
+        true => accessat(CWD, existing, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS).map_err(io::Error::from),
+        false => Err(io::Error::other(format!("{} is not a directory", existing.display()))),
+    };
+    result.map_err(swap::failed(if existing == dir { "write to" } else { "create" }, dir))
+}
+
+fn check_key(dir: &Path, masters: Option<&MasterKeys>) -> Result<(), DirectoryError> {
+    match (swap::exists(&dir.join(KEYRING))?, masters) {
+        (true, None) => return Err(DirectoryError::Encrypted(dir.to_owned())),
+        (true, Some(masters)) => drop(encryption::unlock(dir, Keyring::open(dir, masters)?)),
+        (false, Some(_)) if swap::names(dir)?.iter().any(|name| unlocking::is_data(dir, name)) => {
+            return Err(DirectoryError::NoKeyring(dir.to_owned()));
+        }
+        (false, _) => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! systemd's notify protocol, against a socket of the test's own: readiness, start timeout, watchdog, reload and stopping.
+
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use rustix::time::{ClockId, clock_gettime};
+use tokio::net::UnixDatagram;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::disk::{Disk, Fault};
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http, port};
+use crate::setup::alone;
+
+const READY: &str = "READY=1";
+const PING: &str = "WATCHDOG=1";
+
+/// Receives the notifications of one node.
+struct Manager {
+    env: Vec<(String, String)>,
+    /// The assignments received so far, and how many of them the test has passed.
+    lines: Arc<Mutex<Vec<String>>>,
+    passed: usize,
+    _receiver: AbortOnDropHandle<()>,
+    _dir: tempfile::TempDir,
+}
+
+impl Manager {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify").display().to_string();
+        let (socket, lines) = (UnixDatagram::bind(&path).unwrap(), Arc::<Mutex<Vec<String>>>::default());
+        let received = Arc::clone(&lines);
+        let receiver = tokio::spawn(async move {
+            let mut buffer = [0; 4096];
+            while let Ok(length) = socket.recv(&mut buffer).await {
+                received.lock().unwrap().extend(str::from_utf8(&buffer[..length]).unwrap().lines().map(str::to_owned));
+            }
+        });
+        let env = vec![("NOTIFY_SOCKET".to_owned(), path), ("WATCHDOG_USEC".to_owned(), "200000".to_owned())];
+        Self { env, lines, passed: 0, _receiver: AbortOnDropHandle::new(receiver), _dir: dir }
+    }
+
+    fn start(node: &mut Member) -> Self {
+        let manager = Self::new();
+        node.settings.env.extend(manager.env.clone());
+        node.start();
+        manager
+    }
+
+    /// Waits for the next assignment that begins with `start`, and returns the rest of it.
+    async fn next(&mut self, start: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let lines = self.lines.lock().unwrap().clone();
+            if let Some(at) = (self.passed..lines.len()).find(|at| lines[*at].starts_with(start)) {
+                self.passed = at + 1;
+                return lines[at][start.len()..].to_owned();
+            }
+            assert!(Instant::now() < deadline, "no {start} in {lines:?}");
+            sleep(POLL).await;
+        }
+    }
+
+    /// Waits for so many watchdog pings from now on.
+    async fn pings(&mut self, count: usize) {
+        self.passed = self.lines.lock().unwrap().len();
+        for _ in 0..count {
+            self.next(PING).await;
+        }
+    }
+
+    fn count(&self, start: &str) -> usize {
+        self.lines.lock().unwrap().iter().filter(|line| line.starts_with(start)).count()
+    }
+}
+
+async fn readyz(node: &Member) -> u16 {
+    let request = http().get(node.url("/readyz")).header("quorate-timeout", "100ms");
+    request.send().await.unwrap().status().as_u16()
+}
+
+fn monotonic_micros() -> i64 {
+    let time = clock_gettime(ClockId::Monotonic);
+    time.tv_sec * 1_000_000 + time.tv_nsec / 1_000
+}
+
+#[apply(concurrent_test!)]
+async fn nodes_that_are_started_one_after_the_other_are_ready_without_a_quorum() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let mut joiner = cluster.later("n4", &[]);
+    let (mut first, mut joining) = (Manager::start(&mut cluster.nodes[0]), Manager::start(&mut joiner));
+    for (manager, node) in [(&mut first, &cluster.nodes[0]), (&mut joining, &joiner)] {
+        manager.next("STATUS=Waiting for other members").await;
+        manager.next(READY).await;
+        assert_eq!(readyz(node).await, 503);
+    }
+    joiner.kill();
+    cluster.nodes[1..].iter_mut().for_each(Member::start);
+    first.next("STATUS=Serving as ").await;
+    cluster.ready().await;
+    assert_eq!(first.count(READY), 1);
+
+    cluster.nodes[1..].iter_mut().for_each(Member::kill);
+    first.next("STATUS=Not serving: ").await;
+    first.pings(5).await;
+    assert!(cluster.nodes[0].terminate().await.success());
+    first.next("STOPPING=1").await;
+    cluster.nodes[0].start();
+    first.next(READY).await;
+    assert_eq!(readyz(&cluster.nodes[0]).await, 503);
+}
+
+#[apply(concurrent_test!)]
+async fn a_disk_that_hangs_extends_the_start_and_does_not_trip_the_watchdog() {
+    let mut cluster = alone(&[]).await;
+    let disk = Disk::under(&mut cluster).remove(0);
+    let node = &mut cluster.nodes[0];
+    disk.set(Fault::SyncHolds);
+    let mut manager = Manager::start(node);
+    manager.next("STATUS=").await;
+    node.signal("HUP");
+    for _ in 0..10 {
+        assert_eq!(manager.next("EXTEND_TIMEOUT_USEC=").await, "300000000");
+    }
+    assert_eq!((manager.count(READY), manager.count("RELOADING")), (0, 0));
+    disk.clear(Fault::SyncHolds);
+    manager.next(READY).await;
+    let extensions = manager.count("EXTEND_TIMEOUT_USEC=");
+    node.ready().await;
+
+    disk.set(Fault::SyncHolds);
+    let put = http().put(node.url("/v1/kv/k")).header("quorate-timeout", "200ms").send().await.unwrap();
+    assert!(put.status().is_server_error(), "{put:?}");
+    manager.pings(10).await;
+    assert_eq!(manager.count("EXTEND_TIMEOUT_USEC="), extensions);
+}
+
+#[apply(concurrent_test!)]
+async fn a_reload_is_done_when_the_key_has_been_read_by_a_command_that_can_not_notify() {
+    let dir = tempfile::tempdir().unwrap();
+    let (gate, seen) = (dir.path().join("gate"), dir.path().join("seen"));
+    let script = format!(
+        "command:echo \"socket=$NOTIFY_SOCKET\" >>{}; while test -e {}; do sleep 0.02; done; echo {}",
+        seen.display(),
+        gate.display(),
+        "5e".repeat(32)
+    );
+    let mut cluster = alone(&["--encryption-key-from", &script]).await;
+    let node = &mut cluster.nodes[0];
+    let mut manager = Manager::start(node);
+    manager.next(READY).await;
+    std::fs::write(&gate, "").unwrap();
+    let before = monotonic_micros();
+    node.signal("HUP");
+    manager.next("RELOADING=1").await;
+    let time: i64 = manager.next("MONOTONIC_USEC=").await.parse().unwrap();
+    assert!((before..=monotonic_micros()).contains(&time), "{time} is before {before}, or in the future");
+    manager.pings(5).await;
+    assert_eq!(manager.count(READY), 1, "the key has not been read yet");
+    std::fs::remove_file(&gate).unwrap();
+    manager.next(READY).await;
+    assert_eq!(std::fs::read_to_string(seen).unwrap(), "socket=\nsocket=\n");
+}
+
+#[apply(concurrent_test!)]
+async fn a_start_that_fails_reports_its_reason_and_no_readiness() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    node.initial_cluster = None;
+    let mut manager = Manager::start(node);
+    assert_eq!(node.ended().await.code(), Some(2));
+    assert!(manager.next("STATUS=Failed: ").await.contains("has no identity"));
+    assert_eq!(manager.count(READY), 0);
+}
+
+#[apply(concurrent_test!)]
+async fn the_watchdog_of_another_process_is_not_fed() {
+    let mut cluster = alone(&[]).await;
+    let node = &mut cluster.nodes[0];
+    node.settings.env.push(("WATCHDOG_PID".to_owned(), std::process::id().to_string()));
+    let mut manager = Manager::start(node);
+    manager.next(READY).await;
+    node.terminate().await;
+    manager.next("STOPPING=1").await;
+    assert_eq!(manager.count(PING), 0);
+}
+
+#[apply(concurrent_test!)]
+async fn a_development_cluster_sends_no_notifications() {
+    let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::new());
+    let mut dev = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    dev.args(["dev", "--nodes", "1", "--data-dir"]).arg(dir.path()).envs(manager.env.clone());
+    // It takes two ports in a row.
+    let first = std::iter::repeat_with(|| (port(), port())).find(|(first, second)| first + 1 == *second).unwrap().0;
+    let mut dev = dev.args(["--port", &first.to_string()]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut banner = dev.stdout.take().unwrap();
+    let read = tokio::task::spawn_blocking(move || std::io::Read::read(&mut banner, &mut [0])).await;
+    dev.kill().unwrap();
+    dev.wait().unwrap();
+    assert_eq!(read.unwrap().unwrap(), 1, "it served");
+    // Anything that it sent is received before this.
+    UnixDatagram::unbound().unwrap().send_to(b"END", &manager.env[0].1).await.unwrap();
+    manager.next("END").await;
+    assert_eq!(manager.count(""), 1);
+}

@@ -3,12 +3,17 @@
 No script of its own. All members call one address of each, so a proxy tells callers apart: by the process that owns the calling
 socket, or by the address it calls from. A lost packet is a stall of its connection and all that is behind it, as TCP makes
 it one. No limit of bandwidth.
+
+A close or a reset travels like data, and a new connection costs a round trip. Unlike on a network, `connect` itself returns at
+once: a call to a dead member is accepted, and closed a round trip later.
 """
 
 import asyncio
 import contextlib
 import os
 import random
+import socket
+import struct
 import threading
 from pathlib import Path
 
@@ -27,6 +32,8 @@ class Links:
         self.jitter_seconds = jitter_seconds
         self.loss = loss
         self.cuts = set()  # (from, to)
+        self.refused = set()  # frozensets of two places, between which new connections are reset
+        self.connections = {}  # the two places, by the writers of both ends
         self.loop = asyncio.new_event_loop()
         # Connections that break in the middle of anything are what this is for; nobody waits to hear of each.
         self.loop.set_exception_handler(lambda *_: None)
@@ -72,6 +79,17 @@ class Links:
     def heal(self):
         self._change(self.cuts.clear)
 
+    def reset(self, one, other):
+        """Resets both ends of all connections between two places at once. Returns how many there were."""
+        async def reset():
+            found = [ends for ends, places in self.connections.items() if places == {one, other}]
+            for ends in found:
+                del self.connections[ends]
+                for writer in ends:
+                    abort(writer)
+            return len(found)
+        return asyncio.run_coroutine_threadsafe(reset(), self.loop).result(timeout=10)
+
     def _change(self, what):
         def change():
             what()
@@ -82,17 +100,24 @@ class Links:
     async def _relay(self, reader, writer, target, place, caller_of):
         with contextlib.ExitStack() as stack:
             stack.callback(writer.close)
+            accepted = self.loop.time()
             caller = await self.loop.run_in_executor(None, caller_of, writer.get_extra_info("peername"),
                                                      writer.get_extra_info("sockname"))
             if caller is None:
                 return
+            lookup_seconds = self.loop.time() - accepted
             # A connection takes a round trip, and can be made only where both directions work.
             await self._whole(caller, place)
             await self._whole(place, caller)
-            await asyncio.sleep(self.delays[caller, place] + self.delays[place, caller])
+            await asyncio.sleep(self.delays[caller, place] + self.delays[place, caller] - lookup_seconds)
+            if frozenset((caller, place)) in self.refused:
+                abort(writer)
+                return
             with contextlib.suppress(OSError):
                 far_reader, far_writer = await asyncio.open_connection(*target, limit=CHUNK_BYTES)
                 stack.callback(far_writer.close)
+                self.connections[writer, far_writer] = {caller, place}
+                stack.callback(self.connections.pop, (writer, far_writer), None)
                 pumps = [asyncio.ensure_future(self._pump(reader, far_writer, caller, place)),
                          asyncio.ensure_future(self._pump(far_reader, writer, place, caller))]
                 await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
@@ -108,28 +133,41 @@ class Links:
         queue = asyncio.Queue(CHUNKS_MAX)
 
         async def read():
-            while chunk := await reader.read(CHUNK_BYTES):
+            chunk = None
+            while chunk != b"":
+                try:
+                    chunk = await reader.read(CHUNK_BYTES)
+                except OSError:
+                    # A process that dies with unread data resets its connections.
+                    chunk = b""
                 delay = self.delays[one, other]
                 delay += random.uniform(0, self.jitter_seconds) if delay else 0
                 if delay and random.random() < self.loss:
                     delay += RESEND_SECONDS + 2 * delay
                 await queue.put((self.loop.time() + delay, chunk))
-            await queue.put((0, b""))
 
         reading = asyncio.ensure_future(read())
         try:
             while True:
                 due, chunk = await queue.get()
-                if not chunk:
-                    return
                 await asyncio.sleep(max(0, due - self.loop.time()))
                 await self._whole(one, other)
-                writer.write(chunk)
-                await writer.drain()
-        except OSError:
-            return
+                if not chunk:
+                    return
+                # If the receiver is gone, the pump of the other direction reports that, after its delay.
+                if not writer.is_closing():
+                    with contextlib.suppress(OSError):
+                        writer.write(chunk)
+                        await writer.drain()
         finally:
             reading.cancel()
+
+
+def abort(writer):
+    """Closes a connection with a TCP reset."""
+    with contextlib.suppress(OSError):
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.transport.abort()
 
 
 def caller_by_process(places):

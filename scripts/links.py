@@ -10,12 +10,12 @@ once: a call to a dead member is accepted, and closed a round trip later.
 
 import asyncio
 import contextlib
-import os
 import random
 import socket
 import struct
 import threading
-from pathlib import Path
+
+from socket_owners import owner
 
 CHUNK_BYTES = 64 << 10
 # How much of one connection may be under way in one direction: as much as a fast long link holds.
@@ -101,8 +101,7 @@ class Links:
         with contextlib.ExitStack() as stack:
             stack.callback(writer.close)
             accepted = self.loop.time()
-            caller = await self.loop.run_in_executor(None, caller_of, writer.get_extra_info("peername"),
-                                                     writer.get_extra_info("sockname"))
+            caller = caller_of(writer.get_extra_info("peername"), writer.get_extra_info("sockname"))
             if caller is None:
                 return
             lookup_seconds = self.loop.time() - accepted
@@ -173,16 +172,6 @@ def abort(writer):
 def caller_by_process(places):
     """Tells callers apart by their processes: `places()` gives the place of each process id."""
     def caller_of(peer, local):
-        ends = f":{peer[1]:04X}", f":{local[1]:04X}"
-        for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-            fields = line.split()
-            if fields[1].endswith(ends[0]) and fields[2].endswith(ends[1]):
-                wanted = f"socket:[{fields[9]}]"
-                for pid, place in places().items():
-                    with contextlib.suppress(OSError):
-                        for file in os.listdir(f"/proc/{pid}/fd"):
-                            with contextlib.suppress(OSError):
-                                if os.readlink(f"/proc/{pid}/fd/{file}") == wanted:
-                                    return place
-        return None
+        by_process = places()
+        return by_process.get(owner(peer, local, by_process))
     return caller_of

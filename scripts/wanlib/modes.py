@@ -1,0 +1,96 @@
+"""The options of scripts/wan --compare and --elections. No script of its own."""
+
+import argparse
+import sys
+
+from cluster import ROOT, Failure, build_quorate, names_of
+from etcd import find_etcd
+
+from wanlib import compare, elections
+from wanlib.stores import EtcdStore, QuorateStore, Store
+
+THREE, FIVE = (1, 1, 1), (2, 2, 1)
+FAR_MS, NEAR_MS, RTT_MS_MAX = 50.0, 2.0, 2000
+REPEAT, SAMPLES = 5, 11
+MINUTES, MINUTES_MAX, LOSS_PERCENT = 10.0, 24 * 60, 5.0
+KINDS = compare.OPERATIONS + compare.FAULTS
+READ_LEASES = {"off": [False], "on": [True], "both": [False, True]}
+# The options that only some modes take. None is the cluster for trying out, with or without --check.
+MODES_OF: dict[str, tuple[str | None, ...]] = {
+    **dict.fromkeys(("only", "repeat", "samples", "etcd", "require"), ("compare",)),
+    **dict.fromkeys(("check", "jitter", "namespaces"), (None,)),
+    "read_leases": ("compare", "elections"),
+    "loss": (None, "elections"),
+}
+
+
+def count(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= 1000:
+        raise argparse.ArgumentTypeError(f'"{text}" must be a whole number from 1 to 1000')
+    return int(text)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--compare", action="store_true", help="measure latency and failover beside etcd, and exit")
+    mode.add_argument("--elections", type=float, nargs="?", const=MINUTES, metavar="MINUTES",
+                      help=f"count elections under full load and packet loss (default {MINUTES:g} minutes); exit code 1 if there is any")
+    parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: both for --compare, off for --elections")
+    group = parser.add_argument_group("options of --compare")
+    group.add_argument("--only", type=names_of(KINDS), metavar="KIND[,KIND]", help=f"some of {','.join(KINDS)}")
+    group.add_argument("--repeat", type=count, metavar="N", help=f"failovers for each figure (default {REPEAT})")
+    group.add_argument("--samples", type=count, metavar="N", help=f"requests for each figure (default {SAMPLES})")
+    group.add_argument("--etcd", help="the etcd binary; found in the PATH otherwise")
+    group.add_argument("--require", action="store_true", help="exit with 1 if a goal is not met")
+
+
+def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    """Runs --compare or --elections and exits. Returns if neither was given."""
+    mode = "compare" if options.compare else "elections" if options.elections is not None else None
+    for name, modes in MODES_OF.items():
+        if mode not in modes and getattr(options, name) != parser.get_default(name):
+            problem = f"cannot be used with --{mode}" if mode else "needs " + " or ".join(f"--{one}" for one in modes)
+            parser.error(f"--{name.replace('_', '-')} {problem}")
+    if mode is None:
+        return
+    if options.rtt and (len(options.rtt) > 1 or options.rtt[None] > RTT_MS_MAX):
+        parser.error(f"--{mode} takes one --rtt for all zones, of at most {RTT_MS_MAX}ms")
+    if options.zones and (len(options.zones) < 2 or sum(options.zones) < 3):
+        parser.error(f"--{mode} needs at least three members in at least two zones, like --zones 1+1+1")
+    if mode == "elections" and not 0.01 <= options.elections <= MINUTES_MAX:
+        parser.error(f"--elections must be 0.01 to {MINUTES_MAX} minutes")
+    if mode == "compare":
+        run_compare(options)
+    else:
+        run_elections(options)
+    sys.exit(0)
+
+
+def quorate_stores(options: argparse.Namespace, default: str) -> list[QuorateStore]:
+    binary = build_quorate(options.quorate).resolve()
+    return [QuorateStore(binary, read_leases) for read_leases in READ_LEASES[options.read_leases or default]]
+
+
+def run_compare(options: argparse.Namespace) -> None:
+    stores: list[Store] = [EtcdStore(find_etcd(options.etcd).resolve()), *quorate_stores(options, "both")]
+    kinds = options.only or list(KINDS)
+    layouts = [tuple(options.zones)] if options.zones else [THREE, FIVE]
+    round_trips = [options.rtt[None]] if options.rtt else [FAR_MS, NEAR_MS]
+    plan = compare.Plan(
+        stores, kinds,
+        latency_setups=[(zones, round_trips[0]) for zones in layouts if set(kinds) & set(compare.OPERATIONS)],
+        failover_setups=[(layouts[0], rtt_ms) for rtt_ms in round_trips if set(kinds) & set(compare.FAULTS)],
+        samples=options.samples or SAMPLES, repeat=options.repeat or REPEAT, folder=ROOT / "target" / "wan-compare",
+    )
+    if not compare.run(plan) and options.require:
+        raise Failure("not every goal is met")
+
+
+def run_elections(options: argparse.Namespace) -> None:
+    plan = elections.Plan(
+        zones=tuple(options.zones or THREE), rtt_ms=options.rtt[None] if options.rtt else FAR_MS,
+        loss_percent=LOSS_PERCENT if options.loss is None else options.loss,
+        seconds=options.elections * 60, folder=ROOT / "target" / "wan-elections",
+    )
+    if found := sum(elections.run(store, plan) for store in quorate_stores(options, "off")):
+        raise Failure(f"{found} elections; logs in {plan.folder}")

@@ -13,6 +13,7 @@ from collections import Counter
 from cluster import Failure, say
 from faultlib.judge import Load
 from faultlib.lab import SMALL_FILES, Lab, Violation
+from faultlib.variants import DEFAULT, Variant
 
 # Without a leader no longer than this many election timeouts; `--busy` is what a machine that does other work takes on top.
 ELECTION_TIMEOUTS_MAX = 3
@@ -63,6 +64,8 @@ class Result:
     problem: str = ""
     # Of what no row expects to go wrong.
     traceback: str = ""
+    # The labels of the variants that it ran with.
+    variants: list = dataclasses.field(default_factory=lambda: [DEFAULT])
 
     def to_json(self):
         # asdict would make a Counter of pairs.
@@ -82,6 +85,7 @@ class Result:
         self.ready_seconds += other.ready_seconds
         self.notes += [note for note in other.notes if note not in self.notes]
         self.skipped += [part for part in other.skipped if part not in self.skipped]
+        self.variants += [label for label in other.variants if label not in self.variants]
         if rank(other.verdict) > rank(self.verdict):
             self.verdict, self.problem, self.traceback = other.verdict, other.problem, other.traceback
 
@@ -93,13 +97,14 @@ def rank(verdict):
 class Bench:
     """What the body of a row works with. Everything it starts ends with it."""
 
-    def __init__(self, row, options, tools, folder):
+    def __init__(self, row, options, tools, folder, variant=Variant()):
+        self.variant = variant
         self.row, self.options, self.tools, self.folder = row, options, tools, folder
         trials, seconds = row.short if options.short else row.long
         self.goal = options.count or trials
         self.seconds_max = options.row_seconds or seconds
         self.random = random.Random(f"{options.seed}-{row.id}")
-        self.result = Result(row.id, row.fault, row.unit, self.goal)
+        self.result = Result(row.id, row.fault, row.unit, self.goal, variants=[variant.label])
         self.stack = contextlib.ExitStack()
         self.started = time.monotonic()
         self.labs = 0
@@ -160,6 +165,7 @@ class Bench:
     def lab(self, nodes=3, **options):
         """A cluster that is not started."""
         self.labs += 1
+        options["flags"] = self.variant.flags(options.get("flags", ()))
         return self.stack.enter_context(Lab(self.binary, self.folder / f"lab{self.labs}", nodes, **options))
 
     def serving(self, **options):
@@ -199,9 +205,9 @@ class Bench:
         self.result.hashes += 1
 
 
-def run_row(row, options, tools, folder):
+def run_row(row, options, tools, folder, variant=Variant()):
     """Runs a row in a folder that is made anew, to its end; what it came to. Whatever goes wrong ends this row alone."""
-    bench = Bench(row, options, tools, folder)
+    bench = Bench(row, options, tools, folder, variant)
     result = bench.result
     try:
         try:

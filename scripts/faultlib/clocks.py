@@ -13,7 +13,7 @@ from faultlib.disks import shimmed_lab
 from faultlib.lab import POLL_SECONDS
 
 JUMP_SECONDS_MAX = 3600
-# A round: so many jumps, so far apart; then the clock of one node runs at twice its speed for as long.
+# A round: so many jumps, so far apart; then the clock of one node runs fast for half as long (`Variant.clock_drift`).
 JUMPS, BETWEEN_SECONDS = 8, 0.6
 # How far the monotonic clocks of nodes lie apart, as of machines that were booted at other times; all ahead, so that it works soon after a boot.
 MONOTONIC_SECONDS = (0, 86_400, 10_000_000)
@@ -26,11 +26,11 @@ LOOKS_SECONDS_MAX = 10.0
 
 
 def wrong_clocks(bench):
-    """Wall clocks jump by up to an hour, each node's on its own, one runs twice as fast, and monotonic ones are far apart."""
+    """Wall clocks jump by up to an hour, each node's on its own, one runs fast, and monotonic ones are far apart."""
     lab, shims = shimmed_lab(bench)
     apart = time_namespaces(bench)
     for node, seconds in zip(lab.nodes.values(), MONOTONIC_SECONDS):
-        node.prefix = [*NAMESPACE, str(seconds)] if apart else []
+        node.prefix = [*NAMESPACE, str(seconds), "--boottime", str(seconds)] if apart else []
     lab.start()
     lab.ready()
     for node in lab.nodes.values() if apart else ():
@@ -41,9 +41,9 @@ def wrong_clocks(bench):
             for _ in bench.some(JUMPS):
                 jump(bench, lab, shims)
             fast = bench.random.choice(lab.names())
-            began, before = time.monotonic(), shims[fast].get("clock_offset_s")
+            began = time.monotonic()
             while (ran := time.monotonic() - began) < JUMPS * BETWEEN_SECONDS / 2:
-                shims[fast].set(clock_offset_s=before + int(ran))
+                shims[fast].set(clock_offset_us=int(ran * bench.variant.clock_drift() * 1e6))
                 time.sleep(0.1)
             reads_wrong_clock(lab, shims, fast)
             bench.away(lab, lab.serves_again(time.monotonic()))
@@ -55,7 +55,7 @@ def wrong_clocks(bench):
             lab.start(name)
             bench.back(lab.ready())
             for shim in shims.values():
-                shim.set(clock_offset_s=0)
+                shim.set(clock_offset_s=0, clock_offset_us=0)
 
 
 def jump(bench, lab, shims):
@@ -100,5 +100,5 @@ def time_namespaces(bench):
 
 
 ROWS = [
-    Row("C1", "wall clocks jump up to ±1 h, one runs twice as fast, monotonic clocks 116 days apart", wrong_clocks, (8, 15), (240, 1800), "jumps"),
+    Row("C1", "wall clocks jump up to ±1 h, one runs twice as fast (10 % faster with read leases), monotonic clocks 116 days apart", wrong_clocks, (8, 15), (240, 1800), "jumps"),
 ]

@@ -21,6 +21,7 @@
  *   stop_us         0: the process is killed there; otherwise the thread stands still for so long
  *   stop_calls      calls of that kind in that place so far; counted here
  *   stopped         calls at which it stopped; counted here
+ *   clock_offset_us what is added to the wall clock besides; not negative
  *
  * Kinds: 0 write, 1 sync, 2 create or truncate on opening, 3 rename or unlink or mkdir, 4 change of length, 5 read. Places: 0 the
  * log, 1 the state, 2 the snapshots, 3 all else in the directory, and the directory. The shim of
@@ -54,6 +55,7 @@ struct control {
     _Atomic long fail_at[KINDS];
     _Atomic long fail_errno, fail_forever, failed, syncs_off, sync_delay_us, write_delay_us, clock_offset_s, slowed, clock_reads;
     _Atomic long stop_at, stop_kind, stop_place, stop_behind, stop_us, stop_calls, stopped;
+    _Atomic long clock_offset_us;
 };
 
 static struct control none, *control = &none;
@@ -223,7 +225,9 @@ int mkdir(const char *path, mode_t mode) { ON_NAME(path, REAL(mkdir)(path, mode)
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = REAL(clock_gettime)(clock, time);
     if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
-        time->tv_sec += control->clock_offset_s;
+        long nanoseconds = time->tv_nsec + control->clock_offset_us * 1000;
+        time->tv_sec += control->clock_offset_s + nanoseconds / 1000000000;
+        time->tv_nsec = nanoseconds % 1000000000;
         atomic_fetch_add(&control->clock_reads, 1);
     }
     return result;

@@ -15,7 +15,7 @@ PLACES = ("log", "state", "snapshots", "else")
 # As in shim.c: numbers of 8 bytes.
 FIELDS = ([f"calls/{kind}" for kind in KINDS] + [f"fail_at/{kind}" for kind in KINDS]
           + ["fail_errno", "fail_forever", "failed", "syncs_off", "sync_delay_us", "write_delay_us", "clock_offset_s", "slowed", "clock_reads",
-             "stop_at", "stop_kind", "stop_place", "stop_behind", "stop_us", "stop_calls", "stopped"])
+             "stop_at", "stop_kind", "stop_place", "stop_behind", "stop_us", "stop_calls", "stopped", "clock_offset_us"])
 COMPILE_SECONDS_MAX = 60
 
 

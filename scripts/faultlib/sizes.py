@@ -1,6 +1,7 @@
 """Rows of much load and many keys: L2 and L4. No script of its own."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -25,7 +26,7 @@ def overload(bench):
         out = bench.folder / "overload"
         words = [ROOT / "scripts" / "overload", "--check", "--quorate", bench.binary, "--out", out, "--seconds", "2" if bench.options.short else "4"]
         words += ["--cases", "put" if bench.options.short else "put,get,mixed"]
-        code, said = ran(words, OVERLOAD_SECONDS_MAX)
+        code, said = ran(words, OVERLOAD_SECONDS_MAX, os.environ | bench.variant.env())
         if not (out / "results.json").exists():
             raise Failure(f"scripts/overload ended with {code}: {said[-1500:]}")
         rows = json.loads((out / "results.json").read_text())
@@ -37,11 +38,11 @@ def overload(bench):
         bench.trial(cases=len(rows))
 
 
-def ran(words, seconds):
+def ran(words, seconds, env):
     """Exit code and errors of another script. It is asked to end, so that it takes its nodes with it, if this one is or time is up."""
     # In a session of its own: a Ctrl-C and what is sent below would be two signals, of which the second breaks off its cleaning up.
     child = subprocess.Popen([str(word) for word in words], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
-                             start_new_session=True)
+                             start_new_session=True, env=env)
     try:
         _, said = child.communicate(timeout=seconds)
         return child.returncode, said

@@ -9,6 +9,7 @@ import subprocess
 import report
 from cluster import Failure
 from faultlib import Result, middle
+from faultlib.variants import DEFAULT
 
 FORMAT = "quorate-faults-1"
 SECTION = "faults"
@@ -83,6 +84,7 @@ def cell(text):
 
 def cells(result, runs):
     often = f"{result.trials:,} {result.unit}" if result.verdict != "skipped" else "–"
+    often += f" ({', '.join(result.variants)})" if result.variants != [DEFAULT] else ""
     judged = f"{result.operations:,}" if result.histories else "–"
     mine = [run for run in runs if "rows" not in run or any(row["id"] == result.id and row["verdict"] == result.verdict for row in run["rows"])]
     builds = ", ".join(dict.fromkeys(str(run["build"]) for run in mine))

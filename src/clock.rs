@@ -5,6 +5,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
+
 use crate::host;
 use crate::types::WallTime;
 
@@ -16,6 +18,33 @@ pub type Instant = tokio::time::Instant;
 pub fn now() -> Instant {
     #[expect(clippy::disallowed_methods, reason = "this module is the only reader of the clock")]
     Instant::now()
+}
+
+/// A point in time whose age includes the time in which the machine was suspended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Uptime {
+    monotonic: Instant,
+    since_boot: Duration,
+}
+
+impl Uptime {
+    pub(crate) fn now() -> Self {
+        Self { monotonic: now(), since_boot: since_boot() }
+    }
+
+    /// The longer of the two, because tests and simulations move only one clock.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.monotonic.elapsed().max(since_boot().saturating_sub(self.since_boot))
+    }
+}
+
+fn since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    const CLOCK: ClockId = ClockId::Boottime;
+    // On macOS this one continues during sleep.
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: ClockId = ClockId::Monotonic;
+    host::simulated_uptime().unwrap_or_else(|| Duration::try_from(clock_gettime(CLOCK)).unwrap_or_default())
 }
 
 /// Now, on the wall clock; the epoch if the clock stands before it.

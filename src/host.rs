@@ -50,6 +50,7 @@ impl fmt::Debug for Threads {
 #[derive(Debug)]
 struct Machine {
     wall: WallTime,
+    uptime: Duration,
     random: SmallRng,
     /// The longest pause before blocking work is done.
     pause_max: Duration,
@@ -72,6 +73,7 @@ impl SimulatedHost {
         let random = SmallRng::seed_from_u64(seed);
         Self(Arc::new(Mutex::new(Machine {
             wall: WallTime::ZERO,
+            uptime: Duration::ZERO,
             random,
             pause_max: Duration::ZERO,
             threads: Threads::default(),
@@ -81,6 +83,11 @@ impl SimulatedHost {
     /// Sets its wall clock, which moves only so.
     pub fn set_wall(&self, wall: WallTime) {
         self.0.lock().wall = wall;
+    }
+
+    /// Sets the clock that continues while the machine is suspended. Only read leases use it.
+    pub fn set_uptime(&self, uptime: Duration) {
+        self.0.lock().uptime = uptime;
     }
 
     /// From now on blocking work begins after a pause, drawn from none to `max`, in whole milliseconds.
@@ -130,6 +137,11 @@ pub fn is_simulated() -> bool {
 /// The wall clock of the made-up machine; `None` on a real one.
 pub(crate) fn simulated_wall() -> Option<WallTime> {
     simulated().map(|host| host.0.lock().wall)
+}
+
+/// The uptime of the simulated machine; `None` on a real one.
+pub(crate) fn simulated_uptime() -> Option<Duration> {
+    simulated().map(|host| host.0.lock().uptime)
 }
 
 /// A random number.

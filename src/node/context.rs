@@ -34,6 +34,8 @@ pub(super) struct Context {
     /// Since when the start waits, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
+    /// Whether read leases are enabled. Locked while `raft` is set, so that either order of the two works.
+    read_leases: Mutex<bool>,
 }
 
 impl Context {
@@ -54,12 +56,23 @@ impl Context {
             unreached: Unreached::default(),
             waits_for_peers_since: Mutex::default(),
             raft: OnceLock::new(),
+            read_leases: Mutex::default(),
         }
     }
 
     /// Makes Raft available to all parts. A node is started only once.
     pub(super) fn set_raft(&self, raft: RaftNode) -> &RaftNode {
+        let read_leases = self.read_leases.lock();
+        if *read_leases {
+            raft.enable_read_leases();
+        }
         self.raft.get_or_init(|| raft)
+    }
+
+    pub(super) fn enable_read_leases(&self) {
+        let mut read_leases = self.read_leases.lock();
+        *read_leases = true;
+        self.started().inspect(|raft| raft.enable_read_leases());
     }
 
     /// Raft once it has started, even if this node was removed since.

@@ -41,6 +41,12 @@ impl Node {
         let _ = self.0.audit.set(log);
     }
 
+    /// Lets this node serve linearizable reads without a round trip whenever it leads. That assumes that the members'
+    /// clocks run at rates within 10 % of each other. Call it before or after [`Self::start`].
+    pub fn enable_read_leases(&self) {
+        self.0.context.enable_read_leases();
+    }
+
     /// The handler of peer RPCs. It responds as soon as the node is open.
     #[must_use]
     pub fn peer_handler(&self) -> Arc<dyn PeerHandler> {

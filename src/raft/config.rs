@@ -61,6 +61,11 @@ impl Timers {
         self.election_max * CUT_OFF_ELECTIONS
     }
 
+    /// How long a leader may be silent before a voter suspects that it has failed.
+    pub(super) fn failover_silence(&self) -> Duration {
+        self.election_min * 7 / 5
+    }
+
     /// How long a leader may be silent before it is not called leader any more: in a connected majority another one was
     /// elected by then.
     #[must_use]

@@ -23,8 +23,17 @@ pub(super) struct LeaderProbe {
 }
 
 impl LeaderProbe {
-    /// Returns once the member at `address` does not respond, after two election timeouts at the earliest.
+    /// Returns once the member at `address` does not respond, or is being replaced because it has failed.
     pub(super) async fn unresponsive(&self, leader: NodeId, address: &str) {
+        tokio::select! {
+            biased;
+            () = self.leadership.detector().abandoned(leader) => {}
+            () = self.probes_fail(leader, address) => {}
+        }
+    }
+
+    /// Returns after two election timeouts at the earliest.
+    async fn probes_fail(&self, leader: NodeId, address: &str) {
         let timeout = self.timers.election_max;
         tokio::time::sleep(timeout).await;
         // Boxed, because few requests get this far.

@@ -21,8 +21,9 @@ use openraft::{Instant as _, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
 use super::config::Timers;
+use super::election::detector::FailureDetector;
 use super::membership_change::Roster;
-use super::types::TypeConfig;
+use super::types::{LeaderId, StoredMembership, TypeConfig, Vote};
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::types::{Member, NodeId, Term};
@@ -79,6 +80,7 @@ pub(super) struct Leadership {
     leader_lacks_quorum: Arc<AtomicBool>,
     /// What [`Self::watch_quorum`] found.
     outage: Arc<latest_value::Sender<Outage>>,
+    detector: FailureDetector,
 }
 
 impl Leadership {
@@ -94,12 +96,14 @@ impl Leadership {
             contacts,
             leader_lacks_quorum,
             outage,
+            detector: FailureDetector::default(),
         }
     }
 
     /// The leader called: it is alive, and reaches this node.
     pub(super) fn heard(&self) {
         self.note(&self.heard_ms);
+        self.detector.contact();
         // A leader in a minority still sends a heartbeat now and then.
         if self.leader_lacks_quorum.load(Ordering::Relaxed) {
             return;
@@ -271,6 +275,28 @@ impl Leadership {
     pub(super) fn roster(&self) -> Roster {
         let metrics = self.metrics.borrow_watched();
         Roster::of(&metrics.membership_config, &metrics.committed_membership_config)
+    }
+
+    pub(super) fn detector(&self) -> &FailureDetector {
+        &self.detector
+    }
+
+    /// The newest membership in this node's log. Raft's own task may be ahead of it.
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        self.metrics.borrow_watched().membership_config.clone()
+    }
+
+    /// This node's vote. Raft's own task may be ahead of it.
+    pub(super) fn vote(&self) -> Vote {
+        self.metrics.borrow_watched().vote
+    }
+
+    /// Returns once this node has voted for a later leader than `leader`, or follows one.
+    pub(super) async fn replaced(&self, leader: LeaderId) {
+        let mut changes = self.subscribe();
+        while self.vote().leader_id == leader {
+            changes.changed().await;
+        }
     }
 
     /// The current term.

@@ -1,4 +1,4 @@
-//! Metrics of proposals, applies, checkpoints and snapshots.
+//! Metrics of proposals, reads, elections, applies, checkpoints and snapshots.
 //!
 //! Recording costs one or two atomic operations. See also `collector` and `log_store::metrics`.
 
@@ -26,6 +26,27 @@ pub(super) struct StateMetrics {
     pub(super) checkpoint_records: Counter,
     pub(super) compacted_versions: Counter,
     pub(super) snapshot_seconds: Histogram,
+}
+
+/// Metrics of early commit, read leases and fast failover.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LatencyMetrics {
+    pub(super) early_commit_commands: Counter,
+    pub(super) lease_reads: Counter,
+    pub(super) fast_elections: Counter,
+}
+
+impl LatencyMetrics {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help = "Commands that this follower acknowledged without waiting for the leader's response";
+        registry.register("raft_early_commit_commands", help, metrics.early_commit_commands.clone());
+        let help = "Batches of linearizable reads that this leader served under its read lease";
+        registry.register("raft_lease_reads", help, metrics.lease_reads.clone());
+        let help = "Elections that this node started because a quorum found that the leader had failed";
+        registry.register("raft_fast_elections", help, metrics.fast_elections.clone());
+        metrics
+    }
 }
 
 impl ProposerMetrics {

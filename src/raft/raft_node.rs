@@ -10,10 +10,12 @@ mod open;
 mod outage;
 mod peers;
 mod repair;
+mod retry;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::RaftMetrics;
@@ -30,8 +32,8 @@ use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
 use super::leadership::{Leader, Leadership, LeadershipChanges};
 use super::log_store::LogStore;
 use super::membership_change::{self, ChangeError, Roster};
+use super::proposer::Proposer;
 use super::proposer::clocks::Clocks;
-use super::proposer::{ProposeError, Proposer};
 use super::read::barrier::{BarrierError, ReadBarrier};
 use super::replication::lost_entries::AckTracker;
 use super::replication::server::PeerServer;
@@ -40,7 +42,7 @@ use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::state::{Command, Level, Mirrors, Outcome, Quotas, StateReader, Targets, Users};
+use crate::state::{Level, Mirrors, Quotas, StateReader, Targets, Users};
 use crate::transport::PeerHandler;
 use crate::types::{InternalRevision, LogPosition, Member, NodeId, Term};
 
@@ -62,6 +64,7 @@ struct Inner {
     leader_transfer: LeaderTransfer,
     server: Arc<PeerServer>,
     acknowledged: Arc<AckTracker>,
+    may_campaign: Arc<AtomicBool>,
     fatal: Fatal,
     shutdown: CancellationToken,
     tasks: TaskTracker,
@@ -105,13 +108,10 @@ impl RaftNode {
         }
     }
 
-    /// Proposes one command and waits for its outcome, no longer than to `deadline`. A follower forwards it, one hop.
-    ///
-    /// # Errors
-    /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether it was or will be applied.
-    pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
-        let mut outcomes = self.0.proposer.submit(vec![command], true, deadline).await?;
-        outcomes.pop().ok_or_else(|| ProposeError::Unknown("the outcome is missing".into()))
+    /// Lets this node serve linearizable reads under a read lease whenever it leads. That assumes that the members'
+    /// clocks run at rates within 10 % of each other.
+    pub fn enable_read_leases(&self) {
+        self.0.server.read_index.lease.enable();
     }
 
     /// What is known of the members' clocks, by which this node stamps commands when it leads.
@@ -270,6 +270,7 @@ impl RaftNode {
 
     /// From now on this node does not ask for votes any more.
     pub fn stop_campaigning(&self) {
+        self.0.may_campaign.store(false, Ordering::Relaxed);
         self.0.raft.runtime_config().elect(false);
     }
 

@@ -37,6 +37,7 @@
 //! The log cannot distinguish a wiped directory from a new one. [`LogStore::created`] reports that there was no log,
 //! and the identity file says whether there should be one.
 
+mod append_watch;
 mod auth_entries;
 mod codec;
 mod end_mark;
@@ -67,6 +68,7 @@ use raft_log::RaftLog;
 pub use memory::{LogRecord, MemoryLog};
 pub use scan::LostEnd;
 
+pub(super) use append_watch::AppendWatch;
 pub(super) use flush::Fatal;
 pub(super) use metrics::{FlushTime, LogMetrics};
 pub(super) use origins::Origins;

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
+use super::append_watch::AppendWatches;
 use crate::clock::{self, Instant};
 use crate::telemetry::stages::{Stage, StageTimes};
 
@@ -39,6 +40,7 @@ pub(in crate::raft) struct LogProgress {
     pub(super) appended: Milestones,
     pub(super) flushed: Milestones,
     pub(super) committed: Milestones,
+    pub(in crate::raft) appends: AppendWatches,
 }
 
 impl LogProgress {

@@ -112,6 +112,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .into_iter()
             .map(|entry| {
                 self.enabling.note(&entry);
+                self.inner.context.progress.appends.note(&entry);
                 let (position, payload) = (LogPosition::from(entry.log_id), WalPayload::encode_entry(entry.payload)?);
                 Ok((position, payload.encrypted(self.inner.keyring.as_deref(), position)?))
             })

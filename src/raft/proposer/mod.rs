@@ -8,7 +8,7 @@
 //! complete, but no longer delays new rounds.
 //!
 //! - "Not proposed" is returned only for a command that was not and never will be proposed.
-//! - A command whose outcome is unknown is never retried.
+//! - A command whose outcome is unknown is never retried here.
 //! - A forwarded command takes one hop.
 //! - A queued command is dropped when its caller stops waiting.
 //! - The queue is bounded in count and in bytes.
@@ -25,14 +25,12 @@ pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
-use super::config::Timers;
+use super::early_commit::Origin;
 use super::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
 use super::log_store::{LogProgress, LogStore};
 use super::metrics::ProposerMetrics;
-use super::replication::network::Peers;
-use super::store::state_store::StateStore;
-use super::types::TypeConfig;
+use super::read::barrier::ReadIndexSource;
 use crate::clock::{self, Instant};
 use crate::state::{Command, Outcome};
 use crate::telemetry::stages::{self, Stage, StageTimes};
@@ -139,6 +137,8 @@ struct ProposalGroup {
     reply_bytes: usize,
     /// False for what was forwarded to this node already.
     may_forward: bool,
+    /// The follower that may commit them early.
+    origin: Option<Origin>,
     deadline: Instant,
     stage: Arc<ProposalStage>,
     reply: oneshot::Sender<Result<Vec<Outcome>, ProposeError>>,
@@ -178,18 +178,17 @@ pub(super) struct Proposer {
 impl Proposer {
     /// A proposer and the loop that drives it, at a pace that follows from the timers and the disk.
     pub(super) fn new(
-        raft: openraft::Raft<TypeConfig, StateStore>,
-        peers: Peers,
-        leadership: Leadership,
-        (timers, log): (Timers, &LogStore),
+        source: &ReadIndexSource,
+        log: &LogStore,
         metrics: ProposerMetrics,
         shutdown: CancellationToken,
     ) -> (Self, ProposerLoop) {
+        let ReadIndexSource { raft, peers, leadership, timers, early_commit, .. } = source.clone();
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
         let (pace, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
-        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics, log: log.clone() };
+        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics, log: log.clone(), early_commit };
         let queue_end = Queue::new(waiting, queued.clone());
         let driver = ProposerLoop::new(sender, leadership.clone(), pace, queue_end, shutdown);
         (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log }, driver)
@@ -198,6 +197,17 @@ impl Proposer {
     /// Proposes commands and waits for their outcomes, one each, no longer than to `deadline`.
     pub(super) async fn submit(
         &self,
+        commands: Vec<Command>,
+        may_forward: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, ProposeError> {
+        self.submit_from(None, commands, may_forward, deadline).await
+    }
+
+    /// Like [`Self::submit`]. The follower in `origin` may commit the commands early.
+    pub(super) async fn submit_from(
+        &self,
+        origin: Option<Origin>,
         commands: Vec<Command>,
         may_forward: bool,
         deadline: Instant,
@@ -214,7 +224,8 @@ impl Proposer {
         let bytes = commands.iter().map(payload_bytes).sum();
         let size = WaitingBytes::take(bytes, &self.waiting_bytes).ok_or(ProposeError::Overloaded)?;
         let reply_bytes = commands.iter().map(reply_weight).sum();
-        let group = ProposalGroup { commands, size, reply_bytes, may_forward, deadline, stage: stage.clone(), reply };
+        let group =
+            ProposalGroup { commands, size, reply_bytes, may_forward, origin, deadline, stage: stage.clone(), reply };
         // Counted before it can be taken out.
         let count = group.commands.len();
         self.queued.fetch_add(count, Ordering::Relaxed);

@@ -2,6 +2,7 @@
 //!
 //! Every group of commands gets a result, or is returned to `rounds` because it was certainly not proposed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use openraft::error::{ClientWriteError, RaftError};
 
 use super::{ProposalGroup, ProposeError, RoundProgress};
 use crate::clock;
+use crate::raft::early_commit::{EarlyCommit, ForwardedCommands};
 use crate::raft::leader_probe::LeaderProbe;
 use crate::raft::log_store::LogProgress;
 use crate::raft::metrics::ProposerMetrics;
@@ -34,6 +36,7 @@ pub(super) struct RoundSender {
     pub(super) probe: Arc<LeaderProbe>,
     pub(super) metrics: ProposerMetrics,
     pub(super) log: Arc<LogProgress>,
+    pub(super) early_commit: EarlyCommit,
 }
 
 impl RoundSender {
@@ -41,11 +44,12 @@ impl RoundSender {
     pub(super) async fn propose(self, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
         let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let stamp = self.peers.clocks.stamp();
-        let mut commands = Vec::with_capacity(groups.len());
+        let (mut commands, mut forwarded) = (Vec::with_capacity(groups.len()), Vec::new());
         for group in &mut groups {
             for command in &mut group.commands {
                 command.proposed_at = stamp;
             }
+            forwarded.extend(group.origin.map(|origin| ForwardedCommands { origin, offset: commands.len() }));
             commands.extend_from_slice(&group.commands);
         }
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
@@ -54,10 +58,13 @@ impl RoundSender {
         set_progress(&groups, RoundProgress::Proposed(started));
         // Without a quorum the response may never come. After the last deadline no caller waits for it.
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
+        let append = (!forwarded.is_empty()).then(|| self.log.appends.watch(&batch));
+        let offer = async { Some(self.early_commit.offer(append?, forwarded).await) };
         let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
         let result = tokio::select! {
             biased;
             result = write => result,
+            Some(never) = offer => match never {},
             () = self.probe.leadership.cut_off() => {
                 let reason = "the leader lost its quorum while the write was in flight";
                 return refuse(groups, |_| true, &ProposeError::Unknown(reason.into()));
@@ -96,12 +103,28 @@ impl RoundSender {
         let leaders_time = timeout - (timeout / RETURN_PART).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
-        let request = Request::Forward { commands: batch.as_bytes().clone(), timeout_ms };
+        let (encoded, ticket) = (batch.as_bytes().clone(), self.early_commit.ticket(&commands));
+        let request = match &ticket {
+            Some(ticket) => Request::ForwardWithTicket { commands: encoded, timeout_ms, ticket: ticket.number },
+            None => Request::Forward { commands: encoded, timeout_ms },
+        };
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
         set_progress(&groups, RoundProgress::Forwarded(started));
         let unresponsive = Box::pin(self.probe.unresponsive(leader, &member.peer_addr));
-        let result = self.peers.forward(leader, &member, &request, timeout, unresponsive).await;
+        let mut call = pin!(self.peers.forward(leader, &member, &request, timeout, unresponsive));
+        let result = tokio::select! {
+            biased;
+            outcomes = self.early_commit.outcomes(ticket) => {
+                self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
+                set_progress(&groups, RoundProgress::Ended(forwarded_times(started.elapsed(), None)));
+                answer(groups, outcomes.into_iter().map(Some));
+                // Cancelling the call would close its connection.
+                let _ = call.await;
+                return Vec::new();
+            }
+            result = &mut call => result,
+        };
         let took = started.elapsed();
         self.metrics.round_seconds.observe(took.as_secs_f64());
         let at_leader = result.as_ref().ok().and_then(|(_, times)| *times);
@@ -211,6 +234,7 @@ mod tests {
                     size: WaitingBytes::take(1, &all).unwrap(),
                     reply_bytes: 0,
                     may_forward: true,
+                    origin: None,
                     deadline: clock::now(),
                     stage: Arc::default(),
                     reply,

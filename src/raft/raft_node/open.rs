@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -13,14 +14,18 @@ use super::{Inner, RaftNode};
 use crate::host;
 use crate::raft::collector::RaftCollector;
 use crate::raft::config::{RaftConfig, Timers};
+use crate::raft::early_commit::EarlyCommit;
+use crate::raft::election::failover::Failover;
+use crate::raft::election::votes::VoteGate;
 use crate::raft::fatal::Fatal;
 use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
 use crate::raft::leadership::Leadership;
 use crate::raft::log_store::{LogError, LogStore};
 use crate::raft::maintenance::{Maintenance, watch_leadership};
-use crate::raft::metrics::{ProposerMetrics, StateMetrics};
+use crate::raft::metrics::{LatencyMetrics, ProposerMetrics, StateMetrics};
 use crate::raft::proposer::Proposer;
 use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
+use crate::raft::read::lease::ReadLease;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
 use crate::raft::replication::lost_entries::AckTracker;
@@ -36,7 +41,7 @@ use crate::raft::store::startup::{StartupError, open_machine};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::telemetry::Metrics;
-use crate::transport::Transport;
+use crate::transport::{BoxFuture, Transport};
 use crate::types::{ClusterId, NodeId};
 
 /// Why consensus can't start.
@@ -112,18 +117,18 @@ impl RaftNode {
         let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
 
         let (holds, transfers) = (LogHolds::default(), metrics.register(SnapshotTransferMetrics::register));
-        let network = network(config, identity, &state, &holds, &transfers, metrics);
+        let counters = metrics.register(LatencyMetrics::register);
+        let (votes, lease) = (VoteGate::new(log.voted_in().is_some()), ReadLease::new(counters.lease_reads.clone()));
+        let network = network(config, identity, &state, (&holds, &transfers), (&votes, &lease), metrics);
         let (peers, refusals) = (network.peers.clone(), network.refusals.clone());
         let acknowledged = network.acknowledged.clone();
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
         let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
         let leadership = Leadership::new(me, raft.server_metrics());
-        let (timing, stats) = ((timers, &log), metrics.register(ProposerMetrics::register));
+        let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
         let (proposer, proposer_loop) =
-            Proposer::new(raft.clone(), peers.clone(), leadership.clone(), timing, stats, shutdown.clone());
-        let source =
-            ReadIndexSource { raft: raft.clone(), peers: peers.clone(), leadership: leadership.clone(), timers };
+            Proposer::new(&source, &log, metrics.register(ProposerMetrics::register), shutdown.clone());
         let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), shutdown.clone());
         let server = Arc::new(PeerServer {
             cluster,
@@ -139,6 +144,7 @@ impl RaftNode {
             leadership: leadership.clone(),
             forwarded: forwarded(),
             refusals,
+            votes,
             unpacker: MessageDecompressor::default(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
@@ -157,6 +163,7 @@ impl RaftNode {
         tasks.spawn(barrier_loop.run());
         maintenance.spawn(&tasks, &shutdown);
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
+        let may_campaign = spawn_latency_tasks(&server, &counters);
         tasks.close();
         Ok(Self(Arc::new(Inner {
             leader_transfer: leader_transfer(&raft, &leadership, metrics),
@@ -169,6 +176,7 @@ impl RaftNode {
             leadership,
             server,
             acknowledged,
+            may_campaign,
             fatal,
             shutdown,
             tasks,
@@ -232,8 +240,8 @@ fn network(
     config: &RaftConfig,
     identity: RaftIdentity,
     state: &StateAccess,
-    holds: &LogHolds,
-    transfers: &SnapshotTransferMetrics,
+    (holds, transfers): (&LogHolds, &SnapshotTransferMetrics),
+    (votes, lease): (&VoteGate, &ReadLease),
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
@@ -245,7 +253,8 @@ fn network(
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
     let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
-    NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged }
+    let (votes, lease) = (votes.clone(), lease.clone());
+    NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged, votes, lease }
 }
 
 async fn start_openraft(
@@ -260,6 +269,47 @@ async fn start_openraft(
     let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
     quorum.watch(raft.metrics());
     Ok(raft)
+}
+
+fn read_index_source(
+    raft: &openraft::Raft<TypeConfig, StateStore>,
+    peers: &Peers,
+    leadership: &Leadership,
+    timers: Timers,
+    state: &StateAccess,
+    lease: ReadLease,
+    counters: &LatencyMetrics,
+) -> ReadIndexSource {
+    let (raft, peers, leadership) = (raft.clone(), peers.clone(), leadership.clone());
+    let commands = counters.early_commit_commands.clone();
+    let early_commit =
+        EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), commands);
+    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease }
+}
+
+/// Starts early commit, the renewal of read leases, and fast failover. Returns the switch for campaigns of the last.
+fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
+    let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
+    let failover = Failover {
+        raft: source.raft.clone(),
+        peers: source.peers.clone(),
+        leadership: source.leadership.clone(),
+        votes: server.votes.clone(),
+        timers: source.timers,
+        log: server.log.clone(),
+        state: server.state.clone(),
+        may_campaign: may_campaign.clone(),
+        elections: counters.fast_elections.clone(),
+    };
+    let tasks: [BoxFuture<'static, ()>; 3] = [
+        Box::pin(source.early_commit.clone().run()),
+        Box::pin(source.clone().renew_lease(server.votes.clone())),
+        Box::pin(failover.run()),
+    ];
+    for task in tasks {
+        host::spawn(&server.tasks, server.shutdown.clone().run_until_cancelled_owned(task));
+    }
+    may_campaign
 }
 
 fn leader_transfer(

@@ -9,10 +9,10 @@
 //!
 //! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
 //! trip (`confirmation`), or leaves that to the leader. A leader asks openraft, or on a high-latency network the
-//! members directly.
+//! members directly. A leader with a read lease (`lease`) asks nobody.
 //!
 //! Staleness is bounded without comparing clocks. Data applied up to a read index is at least as new as the moment when
-//! the request for it was *sent*, on this node's monotonic clock. There are no read leases.
+//! the request for it was *sent*, on this node's monotonic clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,10 +26,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::confirmation::Witnesses;
+use super::lease::ReadLease;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::batching::let_batch_fill;
 use crate::raft::config::Timers;
+use crate::raft::early_commit::EarlyCommit;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::replication::messages::{ReadIndexRefusal, Request, Response};
 use crate::raft::replication::network::{PeerError, Peers};
@@ -147,16 +149,12 @@ impl ReadBarrier {
         let mut last = None;
         loop {
             let mut changes = self.leadership.subscribe();
-            let term = self.leadership.term();
+            let leader = self.leadership.vote().leader_id;
             let error = match tokio::time::timeout_at(deadline, self.round()).await {
                 Ok(Ok(barrier)) => {
                     // A new leader may name its own first entry before that is committed: if another one is elected first, its log
                     // may be shorter, and stay so for as long as nobody writes.
-                    let overruled = async {
-                        while self.leadership.term() == term {
-                            changes.changed().await;
-                        }
-                    };
+                    let overruled = self.leadership.replaced(leader);
                     tokio::select! {
                         biased;
                         applied = self.wait_applied(barrier, deadline) => return applied,
@@ -218,6 +216,8 @@ pub(in crate::raft) struct ReadIndexSource {
     pub(in crate::raft) leadership: Leadership,
     /// They tell how long one round may take, and how many go at once.
     pub(in crate::raft) timers: Timers,
+    pub(in crate::raft) early_commit: EarlyCommit,
+    pub(in crate::raft) lease: ReadLease,
 }
 
 impl ReadIndexSource {
@@ -260,6 +260,9 @@ impl ReadIndexSource {
 
     /// The read index of this node, if it leads.
     pub(in crate::raft) async fn as_leader(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
+        if let Some(index) = self.read_by_lease().await {
+            return Ok(index);
+        }
         // Where appends are sent ahead of the answers to those before (`pipeline`), openraft takes the answer to one for that to a
         // later one without entries: its clock of confirmations proves no read there. Also, it has only one question to a member
         // under way at a time.
@@ -324,9 +327,14 @@ impl BarrierLoop {
 
 /// One round, for those that waited when it began.
 async fn round(source: &ReadIndexSource, readers: Vec<oneshot::Sender<Round>>) {
-    let sent_at = clock::now();
+    let (sent_at, leader) = (clock::now(), source.leadership.vote().leader_id.node_id);
     // The source has its own, shorter limit; this one holds even where it does not come to look at it.
-    let obtained = tokio::time::timeout(source.timeout() * 2, source.obtain()).await;
+    let obtained = tokio::select! {
+        biased;
+        obtained = tokio::time::timeout(source.timeout() * 2, source.obtain()) => obtained,
+        // The readers retry at the next leader.
+        () = source.leadership.detector().abandoned(leader) => Ok(Err(BarrierError::NoLeader)),
+    };
     let round = obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|index| Barrier { index, sent_at });
     for reader in readers {
         // A reader that has stopped waiting needs no answer.

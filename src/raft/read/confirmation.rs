@@ -27,9 +27,9 @@ use openraft::error::Fatal;
 
 use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
 use crate::clock;
+use crate::raft::quorum;
 use crate::raft::replication::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
 use crate::raft::replication::network::{PeerError, unexpected};
-use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::transport::Channel;
 use crate::types::{LogIndex, Member, NodeId};
@@ -50,25 +50,31 @@ pub(in crate::raft) enum Witnesses {
 /// Who has not answered for so long is asked last. Members ask each other for less than this (`node::cluster::probes`).
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
-/// This node's leadership status at some point during the call. It asks Raft's own task, because the published status
-/// may be older than the call.
-pub(in crate::raft) async fn leadership_status(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
-    raft.with_raft_state(|state: &RaftState<TypeConfig>| {
-        let membership = state.membership_state.effective();
-        let status = LeadershipStatus {
-            vote: *state.vote_ref(),
-            leads: state.server_state.is_leader(),
-            committed: state.local_committed().copied(),
-            membership: *membership.log_id(),
-        };
-        (status, membership.clone())
-    })
-    .await
-}
-
 impl ReadIndexSource {
+    /// This node's leadership status at some point during the call, with the commit index that reads must wait for.
+    pub(in crate::raft) async fn leadership_status(
+        &self,
+    ) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
+        let (mut status, membership) = self.raft_status().await?;
+        self.early_commit.raise_read_index(&mut status);
+        Ok((status, membership))
+    }
+
+    /// Asks Raft's own task, because the published status may be older than the call.
+    pub(super) async fn raft_status(&self) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
+        let status = self.raft.with_raft_state(|state: &RaftState<TypeConfig>| {
+            let membership = state.membership_state.effective();
+            let status = LeadershipStatus {
+                vote: *state.vote_ref(),
+                leads: state.server_state.is_leader(),
+                committed: state.local_committed().copied(),
+                membership: *membership.log_id(),
+            };
+            (status, membership.clone())
+        });
+        status.await
+    }
+
     /// The read index of this node, if it leads and a quorum says so within `timeout`.
     pub(in crate::raft) async fn confirmed_by_members(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
         let asking = async {
@@ -94,12 +100,9 @@ impl ReadIndexSource {
         member: Option<&Member>,
         whom: Witnesses,
     ) -> Result<Option<LogIndex>, BarrierError> {
-        let Ok((own, membership)) = leadership_status(&self.raft).await else { return Err(BarrierError::Stopping) };
+        let Ok((own, membership)) = self.leadership_status().await else { return Err(BarrierError::Stopping) };
         let me = self.peers.me;
-        let configs = membership.membership().get_joint_config();
-        let is_quorum = |confirmed: &BTreeSet<NodeId>| {
-            configs.iter().all(|config| config.intersection(confirmed).count() > config.len() / 2)
-        };
+        let is_quorum = |confirmed: &BTreeSet<NodeId>| quorum::is_quorum(&membership, confirmed);
         let witnesses = self.witnesses(leader, &membership, whom, is_quorum);
         let mut others: FuturesUnordered<_> =
             witnesses.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();

@@ -102,6 +102,47 @@ pub(in crate::raft) enum Request {
     },
     /// Asks a member for its leader, to confirm that no other node leads.
     LeadershipStatus,
+    /// [`Self::Forward`] from a follower that may commit the commands early.
+    ForwardWithTicket {
+        #[serde(deserialize_with = "shared::bytes")]
+        commands: Bytes,
+        timeout_ms: u64,
+        /// Names these commands in a [`Placement`].
+        ticket: u64,
+    },
+    /// Reports how far the sender has flushed a leader's log.
+    FlushNotice(FlushNotice),
+    /// [`Self::LeadershipStatus`] after a delay. The open call lets a follower notice at once that the leader has died.
+    WatchLeader { hold_ms: u64 },
+    /// Asks a voter to withhold its vote for a fixed time, so that the leader holds a read lease.
+    LeasePromise { leader: Vote },
+}
+
+impl Request {
+    /// The encoded commands, if this request forwards any.
+    pub(in crate::raft) fn forwarded_commands(&self) -> Option<&Bytes> {
+        match self {
+            Self::Forward { commands, .. } | Self::ForwardWithTicket { commands, .. } => Some(commands),
+            _ => None,
+        }
+    }
+}
+
+/// The sender has flushed the log up to `flushed` while it followed `leader`, or was that leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) struct FlushNotice {
+    pub(in crate::raft) leader: Vote,
+    pub(in crate::raft) flushed: LogId,
+    /// From the leader: where the commands are that the recipient has forwarded.
+    pub(in crate::raft) placements: Vec<Placement>,
+}
+
+/// The entry that holds a ticket's commands, and the position of the first among that entry's commands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) struct Placement {
+    pub(in crate::raft) ticket: u64,
+    pub(in crate::raft) entry: LogId,
+    pub(in crate::raft) offset: usize,
 }
 
 /// What a snapshot transfer is about.
@@ -155,6 +196,10 @@ pub(in crate::raft) enum Response {
     Refused(String),
     /// To [`Request::LeadershipStatus`].
     LeadershipStatus(LeadershipStatus),
+    /// To [`Request::FlushNotice`].
+    FlushNotice,
+    /// To [`Request::LeasePromise`]: whether the promise was made.
+    LeasePromise(bool),
 }
 
 /// A member's vote and commit index at one moment between the request and its response.
@@ -164,7 +209,7 @@ pub(in crate::raft) struct LeadershipStatus {
     pub(in crate::raft) vote: Vote,
     /// Whether it is that leader itself.
     pub(in crate::raft) leads: bool,
-    /// The last entry that it knew to be committed.
+    /// The last entry that it knew to be committed. A leader includes those that a follower may have committed early.
     pub(in crate::raft) committed: Option<LogId>,
     /// The entry that set the members it goes by.
     pub(in crate::raft) membership: Option<LogId>,
@@ -261,9 +306,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 fn payload_bytes(request: &Request) -> usize {
     match request {
         Request::Append(append) => append.entries.iter().map(entry_bytes).sum(),
-        Request::Forward { commands, .. } => commands.len(),
         Request::SnapshotPart(part) => part.bytes.len(),
-        _ => 0,
+        _ => request.forwarded_commands().map_or(0, Bytes::len),
     }
 }
 

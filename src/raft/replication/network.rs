@@ -31,8 +31,10 @@ use super::pipeline;
 use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
 use crate::clock::{self, Instant};
+use crate::raft::election::votes::VoteGate;
 use crate::raft::leadership::overdue;
 use crate::raft::proposer::clocks::Clocks;
+use crate::raft::read::lease::ReadLease;
 use crate::raft::store::snapshot_store::SnapshotHandle;
 use crate::raft::types::{LogId, Snapshot, TypeConfig, Vote};
 use crate::transport::{CallError, Channel, Pipe, Transport};
@@ -90,6 +92,23 @@ impl Peers {
         parse_response(&self.transport.call(&member.peer_addr, channel, bytes, deadline).await?)
     }
 
+    /// The member with the address at which it was last found.
+    pub(in crate::raft) fn located(&self, id: NodeId, member: &Member) -> Member {
+        Member { peer_addr: self.book.address(id).unwrap_or_else(|| member.peer_addr.clone()), ..member.clone() }
+    }
+
+    /// [`Self::call`] to the address at which the member was last found.
+    pub(in crate::raft) async fn call_located(
+        &self,
+        to: NodeId,
+        member: &Member,
+        channel: Channel,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, PeerError> {
+        self.call(to, &self.located(to, member), channel, request, timeout).await
+    }
+
     /// Forwards a request to the leader, and stops waiting once `abandoned` completes.
     pub(in crate::raft) async fn forward(
         &self,
@@ -106,11 +125,16 @@ impl Peers {
     }
 
     /// The bytes of a request to a member, packed where that is worth it.
-    async fn encode(&self, to: NodeId, member: &Member, request: &Request) -> Result<Bytes, PeerError> {
+    pub(in crate::raft) async fn encode(
+        &self,
+        to: NodeId,
+        member: &Member,
+        request: &Request,
+    ) -> Result<Bytes, PeerError> {
         let envelope = Envelope { cluster: self.cluster, from: self.me, to };
         let bytes = encode_request(envelope, request).map_err(|error| PeerError::Refused(error.to_string()))?;
         // Between data centres a byte costs more than the time to save it.
-        if matches!(request, Request::Append(_) | Request::Forward { .. })
+        if (matches!(request, Request::Append(_)) || request.forwarded_commands().is_some())
             && self.book.are_in_different_zones((self.me, &self.zone), (to, &member.zone))
         {
             return Ok(self.packer.pack(bytes).await);
@@ -176,6 +200,8 @@ pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) quorum: Quorum,
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
+    pub(in crate::raft) votes: VoteGate,
+    pub(in crate::raft) lease: ReadLease,
 }
 
 /// Whether a quorum answers this leader. Clones share it.
@@ -222,8 +248,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
         let (peers, member, outgoing) = (self.peers.clone(), member.clone(), Arc::clone(&self.outgoing));
         let (pipelined, quorum) = (self.pipelined, self.quorum.clone());
         let (refusals, acknowledged) = (self.refusals.clone(), self.acknowledged.clone());
-        let channel = Channel::Append;
-        PeerClient { peers, target, member, channel, outgoing, pipelined, quorum, refusals, acknowledged }
+        let (channel, votes, lease) = (Channel::Append, self.votes.clone(), self.lease.clone());
+        PeerClient { peers, target, member, channel, outgoing, pipelined, quorum, refusals, acknowledged, votes, lease }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> PeerClient {
@@ -247,6 +273,8 @@ pub(in crate::raft) struct PeerClient {
     outgoing: Arc<OutgoingTransfers>,
     pipelined: bool,
     quorum: Quorum,
+    votes: VoteGate,
+    lease: ReadLease,
 }
 
 impl PeerClient {
@@ -376,6 +404,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // This node has voted for itself. That vote counts only once others are asked.
+        if !rpc.leadership_transfer {
+            self.votes.promise_ended().await;
+        }
         self.ask_for_vote(Request::Vote(rpc), &option).await
     }
 
@@ -407,6 +439,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.lease.end(*request.from_leader());
         let request = Request::TransferLeader {
             from: *request.from_leader(),
             to: *request.to_node_id(),

@@ -271,8 +271,9 @@ mod tests {
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let quorum = Quorum::new(TIMEOUT);
-        let (refusals, acknowledged) = (Arc::default(), Arc::default());
-        let mut network = NetworkFactory { peers, outgoing, pipelined: true, quorum, refusals, acknowledged };
+        let (refusals, acknowledged, votes, lease) = Default::default();
+        let mut network =
+            NetworkFactory { peers, outgoing, pipelined: true, quorum, refusals, acknowledged, votes, lease };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

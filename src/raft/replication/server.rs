@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::compression::MessageDecompressor;
+use super::heartbeat;
 use super::messages::{
     ForwardRefusal, MessageError, Request, Response, decode_request, encode_response, encode_timed_response,
 };
@@ -22,12 +23,13 @@ use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
 use crate::clock;
 use crate::codec::shared;
+use crate::raft::early_commit::Origin;
+use crate::raft::election::votes::VoteGate;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::LogStore;
 use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
-use crate::raft::read::confirmation::leadership_status;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::TypeConfig;
 use crate::state::{Batch, Outcome};
@@ -58,22 +60,23 @@ pub(in crate::raft) struct PeerServer {
     /// Holds a token for each call with forwarded commands.
     pub(in crate::raft) forwarded: TaskTracker,
     pub(in crate::raft) refusals: Arc<Rejections>,
+    pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) unpacker: MessageDecompressor,
 }
 
 impl PeerHandler for PeerServer {
-    fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(None, request))
+    fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(None, channel, request))
     }
 
-    fn handle_of(&self, caller: &str, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(Some(caller.to_owned()), request))
+    fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.respond(Some(caller.to_owned()), channel, request))
     }
 }
 
 impl PeerServer {
     /// `caller` is the name in the peer's certificate, if it has one.
-    async fn respond(&self, caller: Option<String>, request: Bytes) -> Option<Bytes> {
+    async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
         let answer = async {
             // Its share of the memory limit is held until it is answered.
             let request = self.unpacker.unpack(request).await.map_err(io::Error::other)?;
@@ -86,7 +89,14 @@ impl PeerServer {
             let (envelope, decoded) = decoded.map_err(io::Error::other)?;
             let identity_mismatch = caller.and_then(|caller| {
                 // While there is no leader, the next one may be the newest member, which this node need not know yet.
-                let is_of_group = !matches!(decoded, Request::Forward { .. } | Request::ReadIndex { .. });
+                let is_of_group = !matches!(
+                    decoded,
+                    Request::Forward { .. }
+                        | Request::ForwardWithTicket { .. }
+                        | Request::ReadIndex { .. }
+                        | Request::FlushNotice(_)
+                        | Request::LeasePromise { .. }
+                );
                 let silence = self.read_index.timers.leader_silence();
                 let may_be_new = is_of_group && self.leadership.leader_heard(silence) == Leader::None;
                 self.read_index.peers.book.identity_mismatch(envelope.from, &caller, may_be_new)
@@ -95,11 +105,13 @@ impl PeerServer {
                 tracing::debug!(identity_mismatch, "rejected a message");
                 return Err(io::Error::other(identity_mismatch));
             }
-            if !matches!(decoded, Request::Forward { .. }) {
-                return Ok((self.answer(decoded).await?, None));
+            if decoded.forwarded_commands().is_none() {
+                return Ok((self.answer(envelope.from, channel, decoded).await?, None));
             }
             // The follower's slow-request log says where the time went here.
-            let timed = async { Ok((self.answer(decoded).await?, Some(stages::times_at(clock::now())))) };
+            let timed = async {
+                Ok((self.answer(envelope.from, channel, decoded).await?, Some(stages::times_at(clock::now()))))
+            };
             stages::scope(Stage::Queue, clock::now(), timed).await
         };
         match answer.await.unwrap_or_else(|error| (Response::Refused(error.to_string()), None)) {
@@ -108,18 +120,30 @@ impl PeerServer {
         }
     }
 
-    async fn answer(&self, request: Request) -> io::Result<Response> {
+    async fn answer(&self, from: NodeId, channel: Channel, request: Request) -> io::Result<Response> {
+        let detector = self.leadership.detector();
         Ok(match request {
-            Request::Append(rpc) => {
-                let response = self.raft.append_entries(rpc).await.map_err(io::Error::other)?;
+            Request::Append(mut rpc) => {
+                // A stale replication stream can send a later leader's commit index (openraft#2245).
+                rpc.leader_commit.take_if(|commit| commit.leader_id > rpc.vote.leader_id);
+                let response = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
+                    heartbeat::respond(&self.raft, rpc).await
+                } else {
+                    self.raft.append_entries(rpc).await
+                };
+                let response = response.map_err(io::Error::other)?;
                 // One of an older term is refused with the vote that deposed it.
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.leadership.heard();
                 }
                 Response::Append(response)
             }
-            Request::Vote(rpc) => Response::Vote(self.raft.vote(rpc).await.map_err(io::Error::other)?),
-            Request::PreVote(rpc) => Response::Vote(self.raft.pre_vote(rpc).await.map_err(io::Error::other)?),
+            Request::Vote(rpc) => {
+                Response::Vote(Box::pin(self.votes.vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?)
+            }
+            Request::PreVote(rpc) => Response::Vote(
+                Box::pin(self.votes.pre_vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?,
+            ),
             Request::TransferLeader { from, to, last_log_id } => {
                 let request = TransferLeaderRequest::new(from, to, last_log_id);
                 let result = self.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
@@ -138,15 +162,40 @@ impl PeerServer {
                 Response::ReadIndex(index.inspect(|index| self.read_index.peers.notices.awaited(index.get())))
             }
             Request::LeadershipStatus => {
-                let (status, _) = leadership_status(&self.raft).await.map_err(io::Error::other)?;
+                let (status, _) = self.read_index.leadership_status().await.map_err(io::Error::other)?;
                 self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
                 Response::LeadershipStatus(status)
             }
-            Request::Forward { commands, timeout_ms } => Response::Forward(self.propose(commands, timeout_ms).await),
+            Request::WatchLeader { hold_ms } => {
+                let hold = tokio::time::sleep(Duration::from_millis(hold_ms).min(CALL_TIMEOUT_MAX));
+                Box::pin(self.shutdown.run_until_cancelled(hold)).await;
+                Response::LeadershipStatus(self.read_index.leadership_status().await.map_err(io::Error::other)?.0)
+            }
+            Request::LeasePromise { leader } => {
+                let is_from_leader = leader.leader_id.node_id == from;
+                Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
+            }
+            Request::FlushNotice(notice) => {
+                self.read_index.early_commit.receive(from, notice);
+                Response::FlushNotice
+            }
+            Request::Forward { commands, timeout_ms } => {
+                Response::Forward(self.propose(commands, timeout_ms, None).await)
+            }
+            Request::ForwardWithTicket { commands, timeout_ms, ticket } => {
+                let origin =
+                    self.read_index.early_commit.can_complete_quorum(from).then_some(Origin { follower: from, ticket });
+                Response::Forward(self.propose(commands, timeout_ms, origin).await)
+            }
         })
     }
 
-    async fn propose(&self, commands: Bytes, timeout_ms: u64) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
+    async fn propose(
+        &self,
+        commands: Bytes,
+        timeout_ms: u64,
+        origin: Option<Origin>,
+    ) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
         let _at_work = self.forwarded.token();
         if self.state.integrity.is_fenced() {
             // The outcomes would come from a state that can't be trusted. The sender retries with the next leader.
@@ -155,7 +204,7 @@ impl PeerServer {
         let commands =
             Batch::from(commands).decode().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
-        let outcomes = self.proposer.submit(commands, false, deadline).await;
+        let outcomes = self.proposer.submit_from(origin, commands, false, deadline).await;
         outcomes.map(|outcomes| outcomes_that_fit(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {
             ProposeError::NotLeader(hint) => ForwardRefusal::NotLeader(hint),
             ProposeError::Unknown(reason) => ForwardRefusal::Unknown(reason),

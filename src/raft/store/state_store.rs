@@ -25,6 +25,7 @@ use crate::clock;
 use crate::host;
 use crate::latest_value;
 use crate::raft::background;
+use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
 use crate::raft::fatal::Fatal;
 use crate::raft::integrity::Integrity;
 use crate::raft::log_store::Origins;
@@ -73,6 +74,7 @@ pub(in crate::raft) struct StateAccess {
     mirrors: latest_value::Receiver<Mirrors>,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
     pub(in crate::raft) integrity: Integrity,
+    pub(in crate::raft) outcomes: AwaitedOutcomes,
 }
 
 impl StateAccess {
@@ -129,6 +131,7 @@ pub(in crate::raft) struct StateStore {
     mirrors: latest_value::Sender<Mirrors>,
     snapshots: Arc<SnapshotStore>,
     integrity: Integrity,
+    outcomes: AwaitedOutcomes,
     metrics: StateMetrics,
     fatal: Fatal,
 }
@@ -168,6 +171,7 @@ impl StateStore {
             mirrors: mirrors_rx,
             snapshots: snapshots.clone(),
             integrity: integrity.clone(),
+            outcomes: AwaitedOutcomes::default(),
         };
         Ok((
             Self {
@@ -188,6 +192,7 @@ impl StateStore {
                 mirrors,
                 snapshots,
                 integrity,
+                outcomes: access.outcomes.clone(),
                 metrics,
                 fatal,
             },
@@ -248,7 +253,7 @@ impl StateStore {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
         let started = clock::now();
-        let mut replies = Vec::new();
+        let (mut replies, mut deliveries) = (Vec::new(), Vec::new());
         let (mut count, mut spent) = (0_u32, 0);
         while let Some((entry, responder)) = entries.try_next().await? {
             while !self.has_capacity() {
@@ -257,11 +262,14 @@ impl StateStore {
                 self.checkpoint.wait_for_checkpoint().await;
                 self.fatal.check()?;
             }
+            let log_id = entry.log_id;
             let reply = self.apply_entry(entry, &mut spent).await?;
             self.integrity.note_applied(self.machine.lock().applied());
             count += 1;
             if let Some(responder) = responder {
                 replies.push((responder, reply));
+            } else {
+                self.outcomes.claim(log_id, &reply.0, &mut deliveries);
             }
         }
         let applied = self.machine.lock().publish();
@@ -269,6 +277,7 @@ impl StateStore {
         for (responder, reply) in replies {
             responder.send(reply);
         }
+        deliveries.into_iter().for_each(Delivery::send);
         self.metrics.entries_per_apply.observe(f64::from(count));
         self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
         Ok(())

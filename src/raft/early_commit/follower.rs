@@ -1,0 +1,218 @@
+//! The follower's side of early commit: collects flush notices, and commits an entry once a quorum has flushed it.
+
+use std::collections::BTreeMap;
+
+use openraft::raft::AppendEntriesRequest;
+
+use super::EarlyCommit;
+use super::notifier::Announcement;
+use super::outcomes::Ticket;
+use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
+use crate::raft::replication::heartbeat::submit_append;
+use crate::raft::replication::messages::FlushNotice;
+use crate::raft::types::{LogId, StoredMembership, Vote};
+use crate::state::{Command, Operation, Outcome};
+use crate::types::{Member, NodeId};
+
+/// Up to this many voters, the leader and one follower are a quorum.
+const DIRECT_VOTERS_MAX: usize = 3;
+
+/// The notices for the newest leader that there are any for.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ReceivedNotices {
+    leader: Option<Vote>,
+    /// By member, the last of that leader's own entries that it has flushed.
+    flushed: BTreeMap<NodeId, LogId>,
+}
+
+impl ReceivedNotices {
+    fn add(&mut self, from: NodeId, leader: Vote, flushed: LogId) {
+        if self.leader.is_none_or(|known| known < leader) {
+            *self = Self { leader: Some(leader), flushed: BTreeMap::new() };
+        }
+        // An earlier leader's entry is not committed just because a quorum has it (the Raft paper, figure 8).
+        if self.leader == Some(leader) && flushed.leader_id == leader.leader_id {
+            self.flushed.entry(from).and_modify(|known| *known = flushed.max(*known)).or_insert(flushed);
+        }
+    }
+
+    /// The last entry that the leader's read index is known to cover.
+    fn announced(&self) -> Option<LogId> {
+        self.flushed.get(&self.leader?.leader_id.node_id).copied()
+    }
+
+    /// The last entry up to `limit` that a quorum has flushed. `membership` is the newest in a log that has `limit`.
+    fn committed(&self, limit: LogId, membership: &StoredMembership) -> Option<LogId> {
+        let has_quorum = |entry: &LogId| {
+            let holders = self.flushed.iter().filter(|(_, flushed)| *flushed >= entry);
+            is_quorum(membership, &holders.map(|(id, _)| *id).collect())
+        };
+        let entry = self.flushed.values().map(|flushed| limit.min(*flushed)).filter(has_quorum).max()?;
+        let is_in_effect = membership.log_id().is_some_and(|change| change.index < entry.index);
+        (is_in_effect && !is_joint(membership)).then_some(entry)
+    }
+}
+
+impl EarlyCommit {
+    /// A ticket for commands that this node is about to forward; `None` if they must wait for the leader's response.
+    pub(in crate::raft) fn ticket(&self, commands: &[Command]) -> Option<Ticket> {
+        // After an admin command is acknowledged, the leader's own state is expected to show it.
+        let are_txns = || commands.iter().all(|command| matches!(command.operation, Operation::Txn(_)));
+        (self.0.timers.far() && self.is_level_reached() && are_txns())
+            .then(|| self.0.state.outcomes.ticket(commands.len()))
+    }
+
+    /// The outcomes of a ticket's commands, once they are applied here. Never returns if that can't be relied on.
+    pub(in crate::raft) async fn outcomes(&self, ticket: Option<Ticket>) -> Vec<Outcome> {
+        if let Some(ticket) = ticket
+            && let Some(outcomes) = ticket.outcomes().await
+        {
+            let integrity = self.0.state.integrity.status();
+            if !integrity.is_fenced && !integrity.is_disputed {
+                self.0.commands.inc_by(outcomes.len() as u64);
+                return outcomes;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Handles a flush notice from another member.
+    pub(in crate::raft) fn receive(&self, from: NodeId, notice: FlushNotice) {
+        if !is_voter(&self.0.leadership.membership(), from) {
+            return;
+        }
+        // First, so that the outcomes are awaited when the entry is applied.
+        for placement in notice.placements.iter().filter(|placement| placement.entry.leader_id.node_id == from) {
+            self.0.state.outcomes.place(placement);
+        }
+        self.0.received.send_modify(|received| received.add(from, notice.leader, notice.flushed));
+    }
+
+    /// Commits entries as notices arrive and this node's log is flushed.
+    pub(super) async fn complete_quorums(&self) {
+        let (mut received, mut progress) = (self.0.received.subscribe(), self.0.raft.watch_log_progress());
+        let (mut relayed, mut committed) = (None, None);
+        loop {
+            let (mut notices, point) = (received.borrow_and_update().clone(), progress.get());
+            let announced = notices.announced();
+            let waits_for_flush = point.as_ref().and_then(|point| point.last_log_id) < announced;
+            // openraft would commit an entry that it has merely accepted, so the flush is checked here.
+            let flushed = point.filter(|point| Some(point.vote) == notices.leader).and_then(|point| point.last_log_id);
+            if let (Some(leader), Some(own)) = (notices.leader, flushed.min(announced))
+                && own.leader_id == leader.leader_id
+                && Some(own) > committed
+            {
+                let membership = self.0.raft.with_raft_state(|state| state.membership_state.effective().clone());
+                let Ok(membership) = membership.await else { return };
+                if relayed.replace(own) < Some(own) {
+                    let recipients = relay_recipients(&membership, self.0.leadership.me(), leader.leader_id.node_id);
+                    self.0.notifier.announce(Announcement { leader, flushed: own, recipients });
+                }
+                notices.add(self.0.leadership.me(), leader, own);
+                let entry = notices.committed(own, &membership);
+                if entry > committed {
+                    committed = entry;
+                    let commit = AppendEntriesRequest {
+                        vote: leader,
+                        prev_log_id: entry,
+                        entries: vec![],
+                        leader_commit: entry,
+                    };
+                    if submit_append(&self.0.raft, commit).await.is_err() {
+                        return;
+                    }
+                }
+            }
+            tokio::select! {
+                biased;
+                _ = received.changed() => {}
+                changed = progress.changed(), if waits_for_flush => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+/// The followers that a notice of this follower reaches no later than the leader's own.
+fn relay_recipients(membership: &StoredMembership, me: NodeId, leader: NodeId) -> BTreeMap<NodeId, Member> {
+    let voters = voters(membership);
+    if voters.len() <= DIRECT_VOTERS_MAX {
+        return BTreeMap::new();
+    }
+    let zone = |id| membership.membership().get_node(&id).map(|member| &member.zone);
+    let followers = voters.into_iter().filter(|(id, _)| *id != me && *id != leader);
+    let reached = followers.filter(|(id, _)| zone(me) == zone(leader) || zone(me) == zone(*id));
+    reached.map(|(id, member)| (id, member.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::raft::types::Membership;
+    use crate::types::Term;
+
+    fn leader(node: u64) -> Vote {
+        Vote::new_committed(Term::new(3), NodeId::new(node))
+    }
+
+    fn entry(node: u64, index: u64) -> LogId {
+        LogId { leader_id: leader(node).leader_id, index }
+    }
+
+    /// Members 1 to 6, two in each zone, as of entry 5.
+    fn membership(configs: &[&[u64]]) -> StoredMembership {
+        let ids = |config: &&[u64]| config.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
+        let member = |id: u64| (NodeId::new(id), Member { zone: id.div_ceil(2).to_string(), ..Member::default() });
+        let members: BTreeMap<_, _> = (1..=6).map(member).collect();
+        StoredMembership::new(Some(entry(1, 5)), Membership::new(configs.iter().map(ids).collect(), members).unwrap())
+    }
+
+    /// What member 1's notices commit, given the last index that each member has flushed.
+    fn committed(configs: &[&[u64]], flushed: &[(u64, u64)], limit: u64) -> Option<u64> {
+        let mut notices = ReceivedNotices::default();
+        flushed.iter().for_each(|(id, index)| notices.add(NodeId::new(*id), leader(1), entry(1, *index)));
+        notices.committed(entry(1, limit), &membership(configs)).map(|entry| entry.index)
+    }
+
+    #[test]
+    fn an_entry_is_committed_once_a_majority_of_the_voters_has_flushed_it() {
+        assert_eq!(committed(&[&[1, 2, 3]], &[(1, 9), (2, 8)], 8), Some(8));
+        assert_eq!(committed(&[&[1, 2, 3, 4, 5]], &[(1, 9), (2, 9)], 9), None);
+        assert_eq!(committed(&[&[1, 2, 3, 4, 5]], &[(1, 9), (2, 9), (5, 7)], 9), Some(7));
+        assert_eq!(committed(&[&[1, 2, 3, 4, 5]], &[(1, 8), (2, 9), (4, 9), (5, 9)], 8), Some(8), "not announced");
+    }
+
+    #[test]
+    fn learners_and_a_demoted_leader_do_not_count() {
+        assert_eq!(committed(&[&[1, 2, 3]], &[(1, 9), (6, 9)], 9), None);
+        assert_eq!(committed(&[&[2, 3, 4]], &[(1, 9), (2, 9)], 9), None);
+    }
+
+    #[test]
+    fn nothing_is_committed_during_or_before_a_membership_change() {
+        assert_eq!(committed(&[&[1, 2, 3], &[1, 2, 4]], &[(1, 9), (2, 9)], 9), None);
+        assert_eq!(committed(&[&[1, 2, 3]], &[(1, 5), (2, 5)], 5), None);
+    }
+
+    #[test]
+    fn notices_for_different_leaders_of_one_term_are_not_combined() {
+        let mut notices = ReceivedNotices::default();
+        notices.add(NodeId::new(4), leader(1), entry(1, 9));
+        notices.add(NodeId::new(2), leader(2), entry(2, 9));
+        notices.add(NodeId::new(5), leader(1), entry(1, 9));
+        notices.add(NodeId::new(3), leader(2), entry(1, 8));
+        assert_eq!(notices.flushed, BTreeMap::from([(NodeId::new(2), entry(2, 9))]));
+    }
+
+    #[test]
+    fn a_follower_notifies_its_own_zone_or_everybody_if_it_is_in_the_leaders() {
+        let recipients = |voters: &[u64], me, leader| -> Vec<u64> {
+            let recipients = relay_recipients(&membership(&[voters]), NodeId::new(me), NodeId::new(leader));
+            recipients.keys().map(|id| id.get()).collect()
+        };
+        assert_eq!(recipients(&[1, 2, 3, 4, 5], 2, 1), [3, 4, 5]);
+        assert_eq!(recipients(&[1, 2, 3, 4, 5], 3, 5), [4]);
+        assert!(recipients(&[1, 2, 3], 2, 1).is_empty());
+    }
+}

@@ -1,0 +1,98 @@
+//! The leader's side of early commit: which entries get a flush notice, and the read index that covers them.
+
+use std::convert::Infallible;
+
+use parking_lot::Mutex;
+
+use super::EarlyCommit;
+use super::notifier::Announcement;
+use crate::clock::{self, Instant};
+use crate::latest_value;
+use crate::raft::log_store::AppendWatch;
+use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
+use crate::raft::replication::messages::{LeadershipStatus, Placement};
+use crate::raft::types::LogId;
+use crate::types::NodeId;
+
+/// The follower that has forwarded commands, and its ticket for them.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::raft) struct Origin {
+    pub(in crate::raft) follower: NodeId,
+    pub(in crate::raft) ticket: u64,
+}
+
+/// Forwarded commands, and the position of the first among the commands of their entry.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::raft) struct ForwardedCommands {
+    pub(in crate::raft) origin: Origin,
+    pub(in crate::raft) offset: usize,
+}
+
+/// The entries that followers would commit early.
+#[derive(Default)]
+pub(super) struct Offers {
+    newest: latest_value::Sender<Option<LogId>>,
+    /// A read waits for every entry with a notice, so none is sent while commits are slow.
+    suspended_until: Mutex<Option<Instant>>,
+}
+
+impl Offers {
+    fn is_suspended(&self) -> bool {
+        self.suspended_until.lock().is_some_and(|until| clock::now() < until)
+    }
+}
+
+impl EarlyCommit {
+    /// Whether `follower` can learn of a quorum before this leader can, from members in its zone and in the leader's.
+    pub(in crate::raft) fn can_complete_quorum(&self, follower: NodeId) -> bool {
+        let membership = self.0.leadership.membership();
+        let zone = |id| membership.membership().get_node(&id).map(|member| &member.zone);
+        let zones = [zone(self.0.leadership.me()), zone(follower)];
+        let near = voters(&membership).into_iter().filter(|(_, member)| zones.contains(&Some(&member.zone)));
+        let is_stable = !is_joint(&membership) && is_voter(&membership, follower);
+        self.0.timers.far() && is_stable && is_quorum(&membership, &near.map(|(id, _)| id).collect())
+    }
+
+    /// Offers an entry for early commit once it is appended. Never returns: drop it when the entry is committed.
+    pub(in crate::raft) async fn offer(&self, append: AppendWatch, forwarded: Vec<ForwardedCommands>) -> Infallible {
+        let Self(shared) = self;
+        if let Some(entry) = append.log_id().await {
+            for ForwardedCommands { origin, offset } in forwarded {
+                shared.notifier.queue(origin.follower, Placement { ticket: origin.ticket, entry, offset });
+            }
+            shared.offers.newest.send_modify(|newest| *newest = (*newest).max(Some(entry)));
+        }
+        loop {
+            tokio::time::sleep(shared.timers.heartbeat).await;
+            *shared.offers.suspended_until.lock() = Some(clock::now() + shared.timers.election_max);
+        }
+    }
+
+    /// Sends a notice for each offered entry once it is flushed here.
+    pub(super) async fn announce_offers(&self) {
+        let Self(shared) = self;
+        let (mut offers, mut progress) = (shared.offers.newest.subscribe(), shared.raft.watch_log_progress());
+        let mut last = None;
+        while let Ok(Some(entry)) = offers.wait_for(|newest| *newest > last).await {
+            last = Some(entry);
+            let flushed = progress.wait_until(|point| point.as_ref().is_some_and(|point| point.last_log_id >= last));
+            let Ok(Some(point)) = flushed.await else { return };
+            if point.vote.leader_id != entry.leader_id || shared.offers.is_suspended() {
+                continue;
+            }
+            // First, because a follower may acknowledge the entry as soon as the notice leaves.
+            *shared.read_floor.lock() = Some(entry);
+            let membership = shared.leadership.membership();
+            let others = voters(&membership).into_iter().filter(|(id, _)| *id != shared.leadership.me());
+            let recipients = others.map(|(id, member)| (id, member.clone())).collect();
+            shared.notifier.announce(Announcement { leader: point.vote, flushed: entry, recipients });
+        }
+    }
+
+    /// Makes the commit index in this node's status cover every entry that a follower may have committed early.
+    pub(in crate::raft) fn raise_read_index(&self, status: &mut LeadershipStatus) {
+        // A later leader's first entry covers those of earlier leaders that were committed. The others may be gone.
+        let floor = self.0.read_floor.lock().filter(|floor| floor.leader_id == status.vote.leader_id);
+        status.committed = status.committed.max(floor);
+    }
+}

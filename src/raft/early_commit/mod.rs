@@ -1,0 +1,73 @@
+//! Early commit: a follower completes the quorum itself, so that a write there takes one round trip (ADR 22).
+//!
+//! 1. The follower forwards its commands with a ticket.
+//! 2. The leader appends them and replicates the entry. When it has flushed the entry, it raises its read index to the
+//!    entry and sends each voter a flush notice. The notice to the follower says where the ticket's commands are.
+//! 3. With more than three voters, some followers pass on flush notices of their own.
+//! 4. A voter that has flushed the entry, and has notices from the leader and the rest of a quorum, applies it.
+//! 5. The follower responds to its clients with its own outcomes. The leader's response remains as the fallback.
+//!
+//! Notices may be lost, repeated or reordered. Only members with timers for a high-latency network use them.
+
+mod follower;
+mod leader;
+mod notifier;
+pub(super) mod outcomes;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use self::follower::ReceivedNotices;
+use self::leader::Offers;
+pub(super) use self::leader::{ForwardedCommands, Origin};
+use self::notifier::Notifier;
+use super::config::Timers;
+use super::leadership::Leadership;
+use super::replication::network::Peers;
+use super::store::state_store::{StateAccess, StateStore};
+use super::types::{LogId, TypeConfig};
+use crate::latest_value;
+use crate::state::Level;
+
+/// See the module. Clones share their state.
+#[derive(Clone)]
+pub(super) struct EarlyCommit(Arc<Shared>);
+
+struct Shared {
+    raft: openraft::Raft<TypeConfig, StateStore>,
+    leadership: Leadership,
+    timers: Timers,
+    state: StateAccess,
+    offers: Offers,
+    /// The last entry for which this node, as leader, has sent a notice.
+    read_floor: Mutex<Option<LogId>>,
+    received: latest_value::Sender<ReceivedNotices>,
+    notifier: Notifier,
+    commands: Counter,
+}
+
+impl EarlyCommit {
+    pub(super) fn new(
+        raft: openraft::Raft<TypeConfig, StateStore>,
+        peers: Peers,
+        leadership: Leadership,
+        timers: Timers,
+        state: StateAccess,
+        commands: Counter,
+    ) -> Self {
+        let (offers, read_floor, received) = Default::default();
+        let notifier = Notifier::new(peers, timers);
+        Self(Arc::new(Shared { raft, leadership, timers, state, offers, read_floor, received, notifier, commands }))
+    }
+
+    /// Whether every member knows tickets, flush notices and lease promises.
+    pub(super) fn is_level_reached(&self) -> bool {
+        *self.0.state.levels().borrow() >= Level::CHECKED_APPLY
+    }
+
+    pub(super) async fn run(self) {
+        futures::future::join3(self.announce_offers(), self.complete_quorums(), self.0.notifier.run()).await;
+    }
+}

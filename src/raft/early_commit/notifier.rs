@@ -1,0 +1,133 @@
+//! Sends flush notices to other voters, without waiting for the responses to earlier ones.
+//!
+//! A notice replaces all earlier ones, so a slow member only gets fewer. A failed notice is not sent again.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+use crate::clock;
+use crate::latest_value;
+use crate::raft::config::Timers;
+use crate::raft::replication::messages::{FlushNotice, Placement, Request};
+use crate::raft::replication::network::{PeerError, Peers};
+use crate::raft::types::{LogId, Vote};
+use crate::transport::{Channel, Pipe};
+use crate::types::{Member, NodeId};
+
+/// The most notices in flight to one member.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// The most placements that wait for a notice, for all members together. The oldest is dropped first.
+const PLACEMENTS_MAX: usize = 1_024;
+
+/// The last entry of a leader that this node has flushed, and the members to notify.
+#[derive(Debug, Clone)]
+pub(super) struct Announcement {
+    pub(super) leader: Vote,
+    pub(super) flushed: LogId,
+    pub(super) recipients: BTreeMap<NodeId, Member>,
+}
+
+pub(super) struct Notifier {
+    peers: Peers,
+    timers: Timers,
+    newest: latest_value::Sender<Option<Announcement>>,
+    placements: Mutex<VecDeque<(NodeId, Placement)>>,
+}
+
+impl Notifier {
+    pub(super) fn new(peers: Peers, timers: Timers) -> Self {
+        Self { peers, timers, newest: latest_value::Sender::default(), placements: Mutex::default() }
+    }
+
+    /// Adds a placement to the next notice to `follower`.
+    pub(super) fn queue(&self, follower: NodeId, placement: Placement) {
+        let mut placements = self.placements.lock();
+        if placements.len() == PLACEMENTS_MAX {
+            placements.pop_front();
+        }
+        placements.push_back((follower, placement));
+    }
+
+    pub(super) fn announce(&self, announcement: Announcement) {
+        if !announcement.recipients.is_empty() {
+            self.newest.send_replace(Some(announcement));
+        }
+    }
+
+    pub(super) async fn run(&self) {
+        let mut announcements = self.newest.subscribe();
+        let (mut busy, mut links) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            for id in announcements.borrow_and_update().iter().flat_map(|newest| newest.recipients.keys()) {
+                if busy.insert(*id) {
+                    links.push(self.link(*id));
+                }
+            }
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(id) = links.next() => busy.remove(&id),
+                    _ = announcements.changed() => break,
+                };
+            }
+        }
+    }
+
+    async fn link(&self, to: NodeId) -> NodeId {
+        if let Err(error) = self.notify(to).await {
+            tracing::debug!(member = to.get(), %error, "can't send a flush notice");
+            tokio::time::sleep(self.timers.heartbeat).await;
+        }
+        to
+    }
+
+    /// Sends notices to one member, until it has responded to the newest.
+    async fn notify(&self, to: NodeId) -> Result<(), PeerError> {
+        let (mut announcements, timeout) = (self.newest.subscribe(), self.timers.election_max);
+        let (mut pipe, mut deadlines): (Option<Box<dyn Pipe>>, _) = (None, VecDeque::new());
+        loop {
+            let notice = self.notice(to, announcements.borrow_and_update().as_ref());
+            match notice {
+                Some((member, request)) if self.peers.transport.has_pipes() => {
+                    let deadline = clock::now() + timeout;
+                    let open = match pipe.take() {
+                        Some(open) => open,
+                        None => self.peers.transport.pipe(&member.peer_addr, Channel::Control, deadline).await?,
+                    };
+                    let request = self.peers.encode(to, &member, &request).await?;
+                    pipe.insert(open).send(request, deadline).await?;
+                    deadlines.push_back(deadline);
+                }
+                Some((member, request)) => {
+                    drop(self.peers.call(to, &member, Channel::Control, &request, timeout).await?)
+                }
+                None => {}
+            }
+            while let (Some(pipe), Some(deadline)) = (&mut pipe, deadlines.front().copied()) {
+                tokio::select! {
+                    biased;
+                    response = pipe.answer(deadline) => drop((response?, deadlines.pop_front())),
+                    _ = announcements.changed(), if deadlines.len() < IN_FLIGHT_MAX => break,
+                }
+            }
+            if deadlines.is_empty() && !announcements.has_changed() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn notice(&self, to: NodeId, announcement: Option<&Announcement>) -> Option<(Member, Request)> {
+        let Announcement { leader, flushed, recipients } = announcement?;
+        let member = self.peers.located(to, recipients.get(&to)?);
+        let mut placements = Vec::new();
+        self.placements.lock().retain(|(follower, placement)| {
+            placements.extend((*follower == to).then_some(*placement));
+            *follower != to
+        });
+        Some((member, Request::FlushNotice(FlushNotice { leader: *leader, flushed: *flushed, placements })))
+    }
+}

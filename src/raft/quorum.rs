@@ -1,0 +1,27 @@
+//! The voters of a membership, and whether a set of members is a quorum of it.
+
+use std::collections::BTreeSet;
+
+use super::types::StoredMembership;
+use crate::types::{Member, NodeId};
+
+/// The voters; during a membership change, those of both configurations.
+pub(super) fn voters(membership: &StoredMembership) -> Vec<(NodeId, &Member)> {
+    let members = membership.membership().nodes();
+    members.filter(|(id, _)| is_voter(membership, **id)).map(|(id, member)| (*id, member)).collect()
+}
+
+pub(super) fn is_voter(membership: &StoredMembership, id: NodeId) -> bool {
+    membership.membership().get_joint_config().iter().any(|config| config.contains(&id))
+}
+
+/// Whether the voters are being changed, so that a quorum needs a majority of two configurations.
+pub(super) fn is_joint(membership: &StoredMembership) -> bool {
+    membership.membership().get_joint_config().len() != 1
+}
+
+/// Whether `members` include a majority of the voters of each configuration.
+pub(super) fn is_quorum(membership: &StoredMembership, members: &BTreeSet<NodeId>) -> bool {
+    let configs = membership.membership().get_joint_config();
+    !configs.is_empty() && configs.iter().all(|config| config.intersection(members).count() > config.len() / 2)
+}

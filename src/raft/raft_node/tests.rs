@@ -6,6 +6,7 @@
 
 mod committed;
 mod delayed_responses;
+mod distance;
 mod elections;
 mod idle;
 mod proposing;

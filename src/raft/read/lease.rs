@@ -79,7 +79,7 @@ impl ReadLease {
 
 impl ReadIndexSource {
     /// The read index of this node, if it leads and holds a lease.
-    pub(super) async fn read_by_lease(&self) -> Option<LogIndex> {
+    pub(in crate::raft) async fn read_by_lease(&self) -> Option<LogIndex> {
         if !*self.lease.is_enabled.borrow() {
             return None;
         }

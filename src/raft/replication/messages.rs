@@ -561,6 +561,24 @@ mod tests {
     }
 
     #[test]
+    fn the_bytes_of_the_messages_added_at_level_nine_are_frozen() {
+        let placements = vec![Placement { ticket: 300, entry: log_id(9), offset: 4 }];
+        let notice = FlushNotice { leader: vote(), flushed: log_id(9), placements };
+        let forward = Request::ForwardWithTicket { commands: Bytes::from("c"), timeout_ms: 5, ticket: 300 };
+        let requests: [(Request, &[u8]); 4] = [
+            (forward, b"\x0A\x01c\x05\xAC\x02"),
+            (Request::FlushNotice(notice), b"\x0B\x03\x01\x01\x03\x01\x09\x01\xAC\x02\x03\x01\x09\x04"),
+            (Request::WatchLeader { hold_ms: 5 }, b"\x0C\x05"),
+            (Request::LeasePromise { leader: vote() }, b"\x0D\x03\x01\x01"),
+        ];
+        for (request, body) in requests {
+            assert_eq!(encode_request(ENVELOPE, &request).unwrap(), [b"\x02\x00\x07\x01\x02", body].concat());
+        }
+        assert_eq!(encode_response(&Response::FlushNotice).unwrap(), b"\x02\x00\x09"[..]);
+        assert_eq!(encode_response(&Response::LeasePromise(true)).unwrap(), b"\x02\x00\x0A\x01"[..]);
+    }
+
+    #[test]
     fn the_leaders_times_are_optional_in_both_directions() {
         let response = Response::Forward(Err(ForwardRefusal::Unknown("why".into())));
         let times = StageTimes::default().with(Stage::Queue, Duration::ZERO).with(Stage::Fsync, Duration::from_secs(2));

@@ -103,7 +103,7 @@ impl Notifier {
                     deadlines.push_back(deadline);
                 }
                 Some((member, request)) => {
-                    drop(self.peers.call(to, &member, Channel::Control, &request, timeout).await?)
+                    drop(self.peers.call(to, &member, Channel::Control, &request, timeout).await?);
                 }
                 None => {}
             }

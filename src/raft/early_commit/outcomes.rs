@@ -102,7 +102,7 @@ mod tests {
         outcomes
     }
 
-    fn outcome(limit: usize) -> Outcome {
+    fn outcome(limit: u64) -> Outcome {
         Err(Rejection::TooManyKeys { limit })
     }
 

@@ -29,7 +29,7 @@ use crate::raft::replication::network::{PeerError, Peers};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;
-use crate::types::{Member, NodeId};
+use crate::types::Member;
 
 /// Silence is counted in this many steps, so that time in which this process did not run does not count.
 const SILENCE_STEPS: u32 = 14;

@@ -77,6 +77,9 @@ async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Fail
     probes.iter().for_each(|probes| server.answer_probes(probes));
     config.console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
     server.configure_verification(config.verify);
+    if config.read_leases {
+        server.node().enable_read_leases();
+    }
     server.publish_settings(config.effective_settings());
     server.set_slow_request_threshold(config.slow_request_threshold);
     tracing::info!(

@@ -3,7 +3,6 @@
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::raft::read::confirmation::leadership_status;
 use crate::transport::memory::MemoryTransport;
 use crate::transport::{CallError, Pipe};
 
@@ -142,7 +141,7 @@ async fn late_answers_prove_no_read_of_a_leader_that_was_overtaken() {
         pin!(futures::future::join(source.as_leader(Duration::from_millis(limit)), old.read_barrier(soon(limit))));
     assert!(futures::poll!(&mut reads).is_pending());
     // What openraft was asked before this it has worked on.
-    leadership_status(&old.0.raft).await.unwrap();
+    old.0.server.read_index.leadership_status().await.unwrap();
     let sent = held.counted(3)[0];
     held.release(2);
     until("the news that it is committed is under way to the other one", || held.counted(3)[0] > sent).await;

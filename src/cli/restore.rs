@@ -26,6 +26,8 @@ use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
 use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
+use crate::backup::seal::Identities;
+use crate::backup::stage::StagedFiles;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
@@ -184,15 +186,7 @@ impl Restore {
         self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
-        let stage = emptied.stage();
-        let (restore, snapshot) = OverlappedRestore::begin(emptied, plan.cluster).map_err(restore_failure)?;
-        let staged = match fetch_and_share(&repository, &plan, &identities, &stage, Some(snapshot)).await {
-            Ok(staged) => staged,
-            Err(failure) => {
-                restore.abandon().await;
-                return Err(failure);
-            }
-        };
+        let (restore, staged) = download(emptied, &repository, &plan, &identities).await?;
         let fetched = started.elapsed();
         let bar = archive::bytes_bar("applying", staged.log_bytes());
         let (counted, raise) = (bar.clone(), self.raise(&plan));
@@ -325,6 +319,24 @@ impl Restore {
         ];
         fields.extend(plan.astray.iter().flat_map(untrusted));
         fields
+    }
+}
+
+/// Downloads the objects of a plan, and loads its snapshot meanwhile.
+async fn download(
+    directory: RestoreDirectory,
+    repository: &Repository,
+    plan: &Plan,
+    identities: &Identities,
+) -> Result<(OverlappedRestore, StagedFiles), Failure> {
+    let stage = directory.stage();
+    let (restore, snapshot) = OverlappedRestore::begin(directory, plan.cluster).map_err(restore_failure)?;
+    match fetch_and_share(repository, plan, identities, &stage, Some(snapshot)).await {
+        Ok(staged) => Ok((restore, staged)),
+        Err(failure) => {
+            restore.abandon().await;
+            Err(failure)
+        }
     }
 }
 

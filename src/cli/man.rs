@@ -47,14 +47,14 @@ impl Man {
 }
 
 /// Adds the file name and content of the page of a command, and of its visible subcommands.
-fn add_pages(pages: &mut Vec<(String, Vec<u8>)>, parents: &[&str], command: &Command) -> io::Result<()> {
+fn add_pages(pages: &mut Vec<(String, String)>, parents: &[&str], command: &Command) -> io::Result<()> {
     let words = [parents, &[command.get_name()]].concat();
     pages.push((format!("{}.1", words.join("-")), page(&words, command)?));
     let mut children = command.get_subcommands().filter(|child| !child.is_hide_set());
     children.try_for_each(|child| add_pages(pages, &words, child))
 }
 
-fn page(words: &[&str], command: &Command) -> io::Result<Vec<u8>> {
+fn page(words: &[&str], command: &Command) -> io::Result<String> {
     let name = words.join("-");
     let mut named = command.clone().display_name(&name).bin_name(words.join(" ")).disable_help_subcommand(true);
     // The library's own synopsis lists every option, without its value.
@@ -81,7 +81,16 @@ fn page(words: &[&str], command: &Command) -> io::Result<Vec<u8>> {
     examples(&mut rest, command);
     see_also(&mut rest, words);
     rest.to_writer(&mut page)?;
-    Ok(page)
+    Ok(escaped(&String::from_utf8_lossy(&page)))
+}
+
+/// The page in ASCII, because troff reads other bytes as Latin-1.
+fn escaped(page: &str) -> String {
+    let escape = |character: char| match character {
+        ascii if ascii.is_ascii() => ascii.to_string(),
+        other => format!("\\[u{:04X}]", u32::from(other)),
+    };
+    page.chars().map(escape).collect()
 }
 
 fn environment(roff: &mut Roff, command: &Command) {
@@ -111,7 +120,7 @@ fn examples(roff: &mut Roff, command: &Command) {
         None => &text,
     };
     roff.control("SH", ["EXAMPLES"]);
-    let lines: Vec<_> = text.lines().filter(|line| *line != "Example:").collect();
+    let lines: Vec<_> = text.lines().filter(|line| !matches!(*line, "Example:" | "Examples:")).collect();
     for group in lines.chunk_by(|one, next| one.starts_with(' ') == next.starts_with(' ')) {
         let is_code = group[0].starts_with(' ');
         if is_code {

@@ -24,7 +24,7 @@ fn every_command_has_a_page() {
     let written = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(written.collect::<BTreeSet<_>>(), expected);
     let page = |name: &str| fs::read_to_string(dir.join(name)).unwrap().replace("\\-", "-");
-    assert!(expected.iter().all(|name| !page(name).contains("hunter2")));
+    assert!(expected.iter().all(|name| page(name).is_ascii() && !page(name).contains("hunter2")));
     for (name, parts) in [
         ("quorate.1", &[".TH QUORATE 1 \"\" \"Quorate ", "--context", "quorate-member(1)", "EXIT STATUS"][..]),
         ("quorate-serve.1", &["--data-dir", "QUORATE_DATA_DIR", ".EX\n  quorate serve --name n1"]),

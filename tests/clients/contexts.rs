@@ -230,6 +230,16 @@ fn a_broken_file_is_kept_and_stops_only_the_commands_that_need_it() {
 }
 
 #[test]
+fn a_current_context_that_does_not_exist_is_reported_and_can_be_replaced() {
+    let home = Home::new();
+    fs::write(home.file(), fs::read_to_string(home.file()).unwrap().replace("= \"a\"", "= \"A\"")).unwrap();
+    assert!(home.run("context list").errors.contains("the current context 'A' does not exist"));
+    assert!(home.run("get k").errors.contains("there is no context 'A'"));
+    home.ok("context use b");
+    assert_eq!(home.reached("get k").0, ["B Bearer token-b"]);
+}
+
+#[test]
 fn a_linked_file_stays_a_link_and_may_have_relative_paths() {
     let (home, url) = (Home::new(), |home: &Home| home.servers[2].url.clone());
     let linked = home.dir.path().join("dotfiles.toml");

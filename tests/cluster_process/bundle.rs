@@ -16,12 +16,12 @@ use crate::process::{Cluster, Settings, address};
 /// Part of every secret and value that the test makes up.
 const PLANTED: &str = "hunter2";
 
-fn run(home: &Path, line: &str) -> Output {
+pub(crate) fn run(home: &Path, line: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.env_clear().env("HOME", home).current_dir(home).args(line.split(' ')).output().unwrap()
 }
 
-fn quorate(home: &Path, line: &str) -> String {
+pub(crate) fn quorate(home: &Path, line: &str) -> String {
     let output = run(home, line);
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()

@@ -19,6 +19,7 @@ mod catch_up;
 mod clocks;
 mod compaction;
 mod config_check;
+mod contexts;
 mod crashes;
 mod cut_off;
 mod cuts;

@@ -230,6 +230,11 @@ fn list(global: &Global, path: &Path) -> Result<(), Failure> {
         }
     }
     out.finish()?;
+    if let Some(current) = all.current.as_ref().filter(|current| !all.contexts.contains_key(*current)) {
+        note(&format!(
+            "warning: the current context '{current}' does not exist; choose one with 'quorate context use'"
+        ));
+    }
     warn_of_variables(global, all.current.as_deref());
     Ok(())
 }

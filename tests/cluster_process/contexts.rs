@@ -1,0 +1,30 @@
+//! Contexts and `restore --into`, which names an endpoint by an option of its own.
+
+use std::fs;
+
+use crate::bundle::{quorate, run};
+use crate::process::{Cluster, Settings};
+
+#[apply(concurrent_test!)]
+async fn a_restore_gets_the_credentials_of_a_context_only_at_its_endpoints() {
+    let cluster = Cluster::start(&Settings::default()).await;
+    let (home, own, other) = (cluster.dir.path(), cluster.nodes[0].url(""), cluster.nodes[1].url(""));
+    fs::create_dir(home.join("archive")).unwrap();
+    let archive = format!("file://{}/archive", home.display());
+    quorate(home, &format!("context set test --endpoint {own} --timeout 60s"));
+    quorate(home, "context use test");
+    quorate(home, "put a/1 archived");
+    quorate(home, &format!("backup add main {archive}"));
+    quorate(home, "backup run main --wait");
+    fs::write(home.join("root"), quorate(home, "auth enable")).unwrap();
+    quorate(home, "context set test --token-file root");
+
+    let restore = format!("restore --yes --from {archive} --prefix a/ --replace --into");
+    for (more, code, why) in [("", 1, "authentication required"), (" --context test", 2, "not an endpoint of")] {
+        let output = run(home, &format!("{restore} {other}{more}"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && said.contains(why), "{more}: {said}");
+    }
+    quorate(home, &format!("{restore} {own}"));
+    assert_eq!(quorate(home, "get a/1"), "archived");
+}

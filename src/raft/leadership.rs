@@ -4,7 +4,7 @@
 //! leader until it hears of a successor. Here it counts as no leader, and waiting requests are rejected at once instead
 //! of at their deadlines.
 //!
-//! A member is *cut off* after several election timeouts without a leader that has a quorum, and without a new term.
+//! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a new term.
 //! With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member that
 //! is cut off lets no request wait for a leader, so that its clients try another member.
 //!
@@ -78,6 +78,8 @@ pub(super) struct Leadership {
     contacts: Arc<AtomicU64>,
     /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
     leader_lacks_quorum: Arc<AtomicBool>,
+    /// Whether this node's last probe of the leader got no response.
+    leader_is_unreachable: Arc<AtomicBool>,
     /// What [`Self::watch_quorum`] found.
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
@@ -95,6 +97,7 @@ impl Leadership {
             handed_ms: never(),
             contacts,
             leader_lacks_quorum,
+            leader_is_unreachable: Arc::default(),
             outage,
             detector: FailureDetector::default(),
         }
@@ -104,8 +107,8 @@ impl Leadership {
     pub(super) fn heard(&self) {
         self.note(&self.heard_ms);
         self.detector.contact();
-        // A leader in a minority still sends a heartbeat now and then.
-        if self.leader_lacks_quorum.load(Ordering::Relaxed) {
+        // A leader in a minority still sends a heartbeat now and then, and a link can fail in one direction.
+        if self.leader_lacks_quorum.load(Ordering::Relaxed) || self.leader_is_unreachable.load(Ordering::Relaxed) {
             return;
         }
         self.contacts.fetch_add(1, Ordering::SeqCst);
@@ -117,6 +120,10 @@ impl Leadership {
     /// Records whether the leader could be reached for a read index, and then had no quorum to confirm it.
     pub(super) fn set_leader_lacks_quorum(&self, lacks_quorum: bool) {
         self.leader_lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_leader_unreachable(&self, is_unreachable: bool) {
+        self.leader_is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
     /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.

@@ -1,6 +1,7 @@
 //! The leader's side of early commit: which entries get a flush notice, and the read index that covers them.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -13,6 +14,9 @@ use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{LeadershipStatus, Placement};
 use crate::raft::types::LogId;
 use crate::types::NodeId;
+
+/// How long no notice is sent after a slow commit.
+const SUSPENSION: Duration = Duration::from_secs(30);
 
 /// The follower that has forwarded commands, and its ticket for them.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +68,7 @@ impl EarlyCommit {
         }
         loop {
             tokio::time::sleep(shared.timers.heartbeat).await;
-            *shared.offers.suspended_until.lock() = Some(clock::now() + shared.timers.election_max);
+            *shared.offers.suspended_until.lock() = Some(clock::now() + SUSPENSION);
         }
     }
 

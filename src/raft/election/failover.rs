@@ -48,7 +48,9 @@ enum Probe {
     Failed,
     /// The member is of an older version.
     Unsupported,
-    /// There was no response in time, or an election is in progress.
+    /// There was no response in time.
+    Silent,
+    /// An election is in progress.
     Inconclusive,
 }
 
@@ -84,6 +86,7 @@ impl Failover {
                 () = changes.changed() => {}
                 () = watch => {}
             }
+            self.leadership.set_leader_unreachable(false);
             if self.leadership.vote() != vote {
                 self.detector().leave_leader();
             }
@@ -105,6 +108,7 @@ impl Failover {
             if matches!(probe, Probe::Failed | Probe::Unsupported) {
                 probe = self.probe(vote, leader, &Request::LeadershipStatus, self.timers.election_max).await;
             }
+            self.leadership.set_leader_unreachable(matches!(probe, Probe::Failed | Probe::Silent));
             if probe == Probe::Failed {
                 self.detector().suspect(vote, self.detector().contacts());
                 tokio::time::sleep(backoff).await;
@@ -130,6 +134,7 @@ impl Failover {
                 }
             }
             Err(PeerError::Call(_)) if clock::now() < deadline => Probe::Failed,
+            Err(PeerError::Call(_)) => Probe::Silent,
             Err(PeerError::Refused(_)) => Probe::Unsupported,
             Ok(_) | Err(_) => Probe::Inconclusive,
         }

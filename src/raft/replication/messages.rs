@@ -112,7 +112,7 @@ pub(in crate::raft) enum Request {
     },
     /// Reports how far the sender has flushed a leader's log.
     FlushNotice(FlushNotice),
-    /// [`Self::LeadershipStatus`] after a delay. The open call lets a follower notice at once that the leader has died.
+    /// Asks for the vote and role after a delay. The open call lets a follower notice at once that the leader has died.
     WatchLeader { hold_ms: u64 },
     /// Asks a voter to withhold its vote for a fixed time, so that the leader holds a read lease.
     LeasePromise { leader: Vote },
@@ -194,7 +194,7 @@ pub(in crate::raft) enum Response {
     Forward(Result<Vec<Option<Outcome>>, ForwardRefusal>),
     /// The addressee could not act on the message.
     Refused(String),
-    /// To [`Request::LeadershipStatus`].
+    /// To [`Request::LeadershipStatus`] and [`Request::WatchLeader`].
     LeadershipStatus(LeadershipStatus),
     /// To [`Request::FlushNotice`].
     FlushNotice,

@@ -17,7 +17,8 @@ use tokio_util::task::TaskTracker;
 use super::compression::MessageDecompressor;
 use super::heartbeat;
 use super::messages::{
-    ForwardRefusal, MessageError, Request, Response, decode_request, encode_response, encode_timed_response,
+    ForwardRefusal, LeadershipStatus, MessageError, Request, Response, decode_request, encode_response,
+    encode_timed_response,
 };
 use super::rejections::Rejections;
 use super::snapshot_transfer::Receiver;
@@ -169,7 +170,9 @@ impl PeerServer {
             Request::WatchLeader { hold_ms } => {
                 let hold = tokio::time::sleep(Duration::from_millis(hold_ms).min(CALL_TIMEOUT_MAX));
                 Box::pin(self.shutdown.run_until_cancelled(hold)).await;
-                Response::LeadershipStatus(self.read_index.leadership_status().await.map_err(io::Error::other)?.0)
+                // Not from Raft's own task, which waits for an fsync whenever the log starts a new file.
+                let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
+                Response::LeadershipStatus(LeadershipStatus { vote, leads, committed: None, membership: None })
             }
             Request::LeasePromise { leader } => {
                 let is_from_leader = leader.leader_id.node_id == from;

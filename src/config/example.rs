@@ -162,8 +162,9 @@ mod tests {
             config.map(|config| ServeConfig { said: Default::default(), ..config })
         };
         let lines = uncommented(&text).into_iter().take_while(|line| !line.starts_with('['));
-        // Asking for off-site copies needs a backup target.
-        let defaults: Vec<_> = lines.filter(|line| !line.contains('<') && !line.starts_with("offsite_min")).collect();
+        // These two are valid only with other settings: a backup target, and JWT keys.
+        let lines = lines.filter(|line| !line.starts_with("offsite_min_copies") && !line.starts_with("jwt_claim"));
+        let defaults: Vec<_> = lines.filter(|line| !line.contains('<')).collect();
         for expected in ["rtt = \"10ms\"", "rejoin = true", "connections_max = 4096", "offsite_prefixes = []"] {
             assert!(defaults.contains(&expected), "{expected} is not in {defaults:?}");
         }

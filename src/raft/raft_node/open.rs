@@ -148,20 +148,9 @@ impl RaftNode {
             unpacker: MessageDecompressor::default(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
-        let maintenance = Maintenance {
-            raft: raft.clone(),
-            log: log.clone(),
-            state: state.clone(),
-            barrier: barrier.clone(),
-            me,
-            snapshot_log_bytes: config.snapshot_log_bytes,
-            holds,
-            receiver: server.receiver.clone(),
-            fatal: fatal.clone(),
-        };
         tasks.spawn(proposer_loop.run());
         tasks.spawn(barrier_loop.run());
-        maintenance.spawn(&tasks, &shutdown);
+        maintenance(config, &server, &barrier, holds, &fatal).spawn(&tasks, &shutdown);
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
         let may_campaign = spawn_latency_tasks(&server, &counters);
         tasks.close();
@@ -269,6 +258,26 @@ async fn start_openraft(
     let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
     quorum.watch(raft.metrics());
     Ok(raft)
+}
+
+fn maintenance(
+    config: &RaftConfig,
+    server: &PeerServer,
+    barrier: &ReadBarrier,
+    holds: LogHolds,
+    fatal: &Fatal,
+) -> Maintenance {
+    Maintenance {
+        raft: server.raft.clone(),
+        log: server.log.clone(),
+        state: server.state.clone(),
+        barrier: barrier.clone(),
+        me: server.me,
+        snapshot_log_bytes: config.snapshot_log_bytes,
+        holds,
+        receiver: server.receiver.clone(),
+        fatal: fatal.clone(),
+    }
 }
 
 fn read_index_source(

@@ -87,9 +87,10 @@ test_tarball() {
     serves_console_and_grpc single http://127.0.0.1:7480
 
     say "every setting that the configuration suggests is valid"
-    on single "quorate tls init --node n1=n1.example
+    on single "systemctl stop quorate; rm -r /var/lib/quorate
+        quorate tls init --node n1=n1.example
         cp tls/ca.crt /etc/quorate; cp tls/n1.crt /etc/quorate/node.crt; cp tls/n1.key /etc/quorate/node.key
-        printf '%064x\\n' \$RANDOM\$RANDOM | sha256sum | cut -c -64 >/etc/quorate/data.key
+        head -c 32 /dev/urandom | sha256sum | cut -c -64 >/etc/quorate/data.key
         sed -E 's/^#([a-z[])/\\1/' /usr/local/share/quorate/quorate.toml >suggested.toml
         quorate config check suggested.toml"
 }

@@ -72,7 +72,7 @@ property() { attempt "$1" "systemctl show --value --property $2 quorate"; }
 has() { prints "$1" "systemctl show --value --property $2 quorate" "^$3\$"; }
 
 # logged MACHINE PATTERN: waits for such a line in the service's journal.
-logged() { eventually "$1" "journalctl --unit quorate --output cat | grep -E ${2@Q}"; }
+logged() { eventually "$1" "journalctl --unit quorate --output cat | grep -E -- ${2@Q}"; }
 
 # manual WORDS: prints the one block of commands in docs/install.md that has these words.
 manual() {

@@ -3,6 +3,8 @@
 
 readonly RUN=quorate-package-test-$$
 readonly WAIT_SECONDS_MAX=150
+# apt takes minutes on a busy disk.
+readonly COMMAND_SECONDS_MAX=600
 work=$(mktemp -d)
 machines=()
 # Removed at the end, in reverse order: "KIND NAME" for `docker KIND rm`.
@@ -41,7 +43,7 @@ trap 'echo "package-test: ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
 # attempt MACHINE SCRIPT: runs it as root in /root.
 attempt() {
     docker exec --workdir /root "${variables[@]/#/--env=}" "$RUN-$1" \
-        timeout "$WAIT_SECONDS_MAX" bash -Eeuo pipefail -c "$2"
+        timeout "$COMMAND_SECONDS_MAX" bash -Eeuo pipefail -c "$2"
 }
 
 # on MACHINE SCRIPT: must succeed. Its output is shown only if it does not.

@@ -1,0 +1,43 @@
+{{/* Rejects combinations of values. values.schema.json checks each value alone. */}}
+{{- define "quorate.checkValues" -}}
+{{- $owners := dict
+  "name" "fullnameOverride" "data_dir" "persistence" "initial_cluster" "replicas" "join" "bootstrap" "replaces" "bootstrap"
+  "learner" "replicas" "client_addr" "listenAddress" "peer_addr" "listenAddress" "probe_listen" "listenAddress"
+  "advertise_client_url" "clusterDomain" "advertise_peer_addr" "clusterDomain"
+  "tls_cert" "tls.enabled" "tls_key" "tls.enabled" "tls_ca" "tls.caSecret" "tls_client_ca" "tls.clientAuth" "tls_optional" "tls.optional"
+  "jwt_keys" "auth.jwt" "jwt_issuer" "auth.jwt" "jwt_audience" "auth.jwt" "jwt_claim" "auth.jwt"
+  "setup_secret_file" "auth.setupSecret" "backup" "backup.targets" -}}
+{{- range $key, $_ := .Values.config -}}
+  {{- with get $owners $key -}}
+    {{- fail (printf "config.%s is managed by the chart; remove it, and see the value %s" $key .) -}}
+  {{- end -}}
+{{- end -}}
+{{- if and .Values.encryption.keySecret .Values.config.encryption_key_from -}}
+  {{- fail "encryption.keySecret and config.encryption_key_from are both set; remove one" -}}
+{{- end -}}
+{{- with .Values.tls -}}
+  {{- range $key, $value := dict "issuerRef.name" .issuerRef.name "caSecret" .caSecret "clientAuth" .clientAuth "optional" .optional -}}
+    {{- if and $value (not $.Values.tls.enabled) }}{{ fail (printf "tls.%s needs tls.enabled=true" $key) }}{{ end -}}
+  {{- end -}}
+  {{- if and .clientCaSecret (not .clientAuth) }}{{ fail "tls.clientCaSecret needs tls.clientAuth=true" }}{{ end -}}
+{{- end -}}
+{{- with .Values.auth.jwt -}}
+  {{- if and (or .keysSecret .issuer .audience) (not (and .keysSecret .issuer .audience)) -}}
+    {{- fail "auth.jwt needs all of keysSecret, issuer and audience" -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Rejects scaling down while a pod that would be deleted is ready. A removed member is not ready. */}}
+{{- define "quorate.checkScaleDown" -}}
+{{- $name := include "quorate.name" . -}}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 -}}
+{{- range untilStep (int .Values.replicas) (int $current) 1 -}}
+  {{- $pod := printf "%s-%d" $name . -}}
+  {{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list -}}
+    {{- if and (eq .type "Ready") (eq .status "True") -}}
+      {{- fail (printf "replicas=%d would delete %s, which is still a member; run 'quorate member remove %s', and wait until the pod is no longer ready" (int $.Values.replicas) $pod $pod) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}

@@ -10,6 +10,7 @@ from cluster import ROOT, Failure, run, say
 
 CONDA_FORGE = {
     "kubernetes": ("kubernetes-server=1.34", "kubernetes-client=1.34"),
+    "helm": ("kubernetes-helm=4.2",),
     "vault": ("vault=2.0",),
     "postgresql": ("postgresql=18",),
     "coredns": ("coredns=1.8.4",),

@@ -69,6 +69,8 @@ fn is_run_elsewhere(block: &Block) -> bool {
         ("api", _) => true,
         // tests/cluster_process/runbook.rs
         ("recovery", "All disks are gone, and there is an off-site archive") => true,
+        // scripts/helm-test, which fails if it leaves out a block
+        ("kubernetes", _) => true,
         _ => false,
     }
 }

@@ -15,7 +15,9 @@ write() {
     written+=("$1")
     for node in "${NODES[@]}"; do
         for key in "${written[@]}"; do
-            prints "$node" "quorate get --endpoint https://$node.example:7480 $key" "^value-of-$key\$"
+            # Only exit code 3 is retried: on a busy machine, an election can come at any time.
+            prints "$node" "until quorate get --endpoint https://$node.example:7480 $key; do [ \$? = 3 ]; done" \
+                "^value-of-$key\$"
         done
     done
 }
@@ -68,7 +70,7 @@ bootstrap() {
     local node token
     say "each node starts before the next exists"
     on n1 "$(manual 'tls init')"
-    docker cp --quiet "$RUN-n1:/root/tls" "$work/tls"
+    docker cp --quiet "$RUN-n1:/opt/tls" "$work/tls"
     variables=(QUORATE_CACERT=/etc/quorate/ca.crt CURL_CA_BUNDLE=/etc/quorate/ca.crt
         "QUORATE_ENDPOINT=https://n1.example:7480,https://n2.example:7480,https://n3.example:7480")
     for node in "${NODES[@]}"; do

@@ -40,9 +40,9 @@ cleanup() {
 trap cleanup EXIT
 trap 'echo "package-test: ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
 
-# attempt MACHINE SCRIPT: runs it as root in /root.
+# attempt MACHINE SCRIPT: runs it as root in /opt.
 attempt() {
-    docker exec --workdir /root "${variables[@]/#/--env=}" "$RUN-$1" \
+    docker exec --workdir /opt "${variables[@]/#/--env=}" "$RUN-$1" \
         timeout "$COMMAND_SECONDS_MAX" bash -Eeuo pipefail -c "$2"
 }
 
@@ -92,7 +92,7 @@ released() {
     echo "$files/$found"
 }
 
-copy() { docker cp --quiet "$2" "$RUN-$1:${3:-/root/}"; }
+copy() { docker cp --quiet "$2" "$RUN-$1:${3:-/opt/}"; }
 
 prepare_machines() {
     [[ ${resources[*]} != *network* ]] || return 0
@@ -120,6 +120,8 @@ boot() {
         >/dev/null
     machines+=("$name")
     booted "$name"
+    # As in Debian's own images: an fsync for each file makes apt very slow.
+    on "$name" 'echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/unsafe-io'
 }
 
 booted() { eventually "$1" 'systemctl is-active multi-user.target'; }

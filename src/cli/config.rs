@@ -32,7 +32,7 @@ pub(super) enum ConfigCommand {
 /// QUORATE_* variables and all options of 'quorate serve' override the file, as they do there. Run the check as the
 /// node's user. The exit code is 0 if the configuration is valid, and 2 if it is not.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate config check /etc/quorate/quorate.toml")]
+#[command(after_help = "Example:\n  quorate config check /etc/quorate.toml")]
 #[command(mut_args(hide_if_setting))]
 pub(super) struct Check {
     /// TOML configuration file
@@ -115,7 +115,10 @@ fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failur
     ] {
         let Some(address) = address.map(ToString::to_string) else { continue };
         results.push(match check_address(&address) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => {
+                warnings.push(format!("{address} is in use; assuming that the running node has it"));
+                Ok(())
+            }
             result => result
                 .map_err(|source| Failure::usage(ServerError::Listen { address, purpose, flag, source }.to_string())),
         });

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::failure::note;
 use super::{Failure, secret_file};
 use crate::client::{Builder, Client};
 use crate::codec::secret;
@@ -60,9 +61,22 @@ impl Connection {
         self.build(Client::builder().endpoints(endpoints).retry_writes(true))
     }
 
-    /// A client of one endpoint that tries once.
+    /// A client of one endpoint that tries once. A member's advertised URL cannot downgrade credentials to plaintext.
     pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
-        self.build(Client::builder().endpoints([endpoint]).attempts_max(1))
+        let builder = Client::builder().endpoints([endpoint]).attempts_max(1);
+        if self.is_downgrade(endpoint) && matches!(self.credentials(), Ok(Some(_))) {
+            note(&format!(
+                "warning: no credentials are sent to {endpoint}, because it does not use TLS; correct that member's \
+                 --advertise-client-url, or add the URL to --endpoint"
+            ));
+            return Ok(builder.timeout(self.timeout).build()?);
+        }
+        self.build(builder)
+    }
+
+    fn is_downgrade(&self, endpoint: &str) -> bool {
+        let uses_tls = |url: &str| url::Url::parse(url.trim()).is_ok_and(|url| url.scheme() == "https");
+        !uses_tls(endpoint) && self.endpoints.iter().all(|given| uses_tls(given))
     }
 
     fn build(&self, builder: Builder) -> Result<Client, Failure> {
@@ -150,4 +164,32 @@ impl Connection {
 /// Whether a text has the form of a token of a cluster, or of a JWT.
 fn is_token(text: &str) -> bool {
     text.len() > 60 && !text.contains('/') && (text.starts_with("quorate_") || text.starts_with("eyJ"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_downgrade(given: &[&str], advertised: &str) -> bool {
+        let connection = Connection {
+            endpoints: given.iter().map(ToString::to_string).collect(),
+            timeout: Duration::from_secs(1),
+            token_file: None,
+            token: None,
+            login: None,
+            password_file: None,
+            cacert: None,
+            cert: None,
+            cert_key: None,
+            context: None,
+        };
+        connection.is_downgrade(advertised)
+    }
+
+    #[test]
+    fn credentials_go_to_a_plaintext_member_only_if_a_plaintext_endpoint_was_given() {
+        assert!(is_downgrade(&["https://a:7480", "HTTPS://b:7480"], "http://c:7480"));
+        assert!(!is_downgrade(&["https://a:7480"], "https://c:7480"));
+        assert!(!is_downgrade(&["https://a:7480", "http://b:7480"], "http://c:7480"));
+    }
 }

@@ -4,6 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use super::connect::Global;
+use super::failure::note;
 use super::output::Format;
 use super::{Failure, Output, run_server};
 use crate::config::{CLIENT_PORT_DEFAULT, ServeConfig};
@@ -27,7 +29,13 @@ pub(super) struct Dev {
 }
 
 impl Dev {
-    pub(super) fn run(self) -> Result<(), Failure> {
+    pub(super) fn run(self, global: &Global) -> Result<(), Failure> {
+        if let Some(name) = global.connection().ok().and_then(|connection| connection.context.as_ref()) {
+            note(&format!(
+                "warning: other commands use the context '{name}'; to reach this cluster, pass --endpoint http://127.0.0.1:{}",
+                self.port
+            ));
+        }
         let nodes = ServeConfig::dev(self.nodes, &self.data_dir, self.port)?;
         let banner = banner(&nodes, &self.data_dir);
         run_server::run_dev(nodes, move || {

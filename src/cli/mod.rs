@@ -186,7 +186,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
-        Command::Dev(dev) => dev.run(),
+        Command::Dev(dev) => dev.run(global),
         Command::Config(command) => command.run(global, unknown),
         Command::Tls(command) => command.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),

@@ -4,6 +4,7 @@
 //! paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that names the file
 //! and line. [`super::ServeConfig::resolve`] adds the defaults.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -429,7 +430,12 @@ impl Settings {
         if size > FILE_BYTES_MAX {
             return Err(unreadable(format!("it has {size} bytes; the maximum is {FILE_BYTES_MAX}")));
         }
-        let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+        // A pipe or a device reports no size.
+        let mut bytes = Vec::new();
+        let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| unreadable(error.to_string()))? as u64 > FILE_BYTES_MAX {
+            return Err(unreadable(format!("it has more than the maximum of {FILE_BYTES_MAX} bytes")));
+        }
         let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;
         // TOML does not accept CR alone as a line end.
         let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };

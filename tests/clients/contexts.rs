@@ -117,6 +117,8 @@ fn credentials_never_go_to_endpoints_that_were_given_another_way() {
         ("QUORATE_ENDPOINT=\"@C\" get k", "C -"),
         ("QUORATE_CONTEXT=b get k --endpoint @C", "C -"),
         ("QUORATE_ENDPOINT=@C QUORATE_TOKEN=mine get k", "C Bearer mine"),
+        ("QUORATE_CONTEXT=a QUORATE_TOKEN=mine get k --context b", "B Bearer token-b"),
+        ("QUORATE_CONTEXT=b QUORATE_TOKEN=mine get k --context b", "B Bearer mine"),
         ("QUORATE_ENDPOINT=@C QUORATE_TOKEN=mine get k --context b", "B Bearer token-b"),
         ("QUORATE_ENDPOINT=@C QUORATE_TOKEN_FILE=other.token get k --context b", "B Bearer token-b"),
     ] {

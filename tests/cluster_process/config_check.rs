@@ -41,6 +41,8 @@ async fn the_check_rejects_what_serve_rejects() {
     for text in [valid.clone(), format!("\u{feff}{}", valid.replace('\n', "\r\n"))] {
         assert_eq!(check(dir, &text), (Some(0), "node.toml is valid for node n1\n".to_owned()));
     }
+    let (code, said) = quorate(dir, &[], "config check /dev/zero");
+    assert!(code == Some(2) && said.contains("more than the maximum"), "{said}");
     let taken_port = format!("probe_listen = '{}'", taken.local_addr().unwrap());
     for (line, words) in [
         ("rtt = 'soon'", "node.toml:6: "),
@@ -80,7 +82,8 @@ async fn the_check_passes_beside_a_running_node_and_knows_whose_data_it_is() {
         node.client_addr, node.peer_addr
     );
     let valid = format!("{plain}encryption_key_from = '{key}'");
-    assert_eq!(check(dir, &valid).0, Some(0));
+    let (code, said) = check(dir, &valid);
+    assert!(code == Some(0) && said.contains("is in use; assuming that the running node has it"), "{said}");
     assert!(node.terminate().await.success());
 
     let before = contents(&node.dir);

@@ -4,6 +4,7 @@
 //! with its own endpoints.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
@@ -29,6 +30,8 @@ pub(in crate::cli) enum Source {
 pub(in crate::cli) struct Sources {
     options: BTreeMap<String, Source>,
     file: Option<PathBuf>,
+    /// The value of `QUORATE_CONTEXT`, even if a flag overrides it.
+    context_variable: Option<String>,
 }
 
 impl Sources {
@@ -48,6 +51,10 @@ impl Sources {
         Self {
             options: options.map(|option| (option.get_id().to_string(), source(option))).collect(),
             file: file::locate(variables),
+            context_variable: variables
+                .get(OsStr::new("QUORATE_CONTEXT"))
+                .map(|value| bare(&value.to_string_lossy()).to_owned())
+                .filter(|name| !name.is_empty()),
         }
     }
 
@@ -92,6 +99,10 @@ pub(in crate::cli) fn resolve(
     let all = Contexts::read(path)?;
     let Some(name) = named.map(Name::as_str).or(all.current.as_deref()) else { return Ok(given) };
     let context = all.get(name, path)?;
+    // The other variables were set for the cluster of QUORATE_CONTEXT.
+    let is_overridden =
+        of_context == Source::Flag && sources.context_variable.as_ref().is_some_and(|other| other != name);
+    let given = if is_overridden { sources.without_variables(given) } else { given };
     let mut connection = match (of_endpoint, of_context) {
         (Source::Default, _) => Connection { endpoints: context.endpoints.clone(), ..given },
         // The other variables were set for the cluster at QUORATE_ENDPOINT.

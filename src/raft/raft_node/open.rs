@@ -193,6 +193,8 @@ async fn open_state(
 ) -> Result<(StateStore, StateAccess), OpenError> {
     let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
     let home = generations(config);
+    // First, because loading a snapshot may need the space.
+    home.remove_temporary();
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)

@@ -183,12 +183,16 @@ impl Generations {
         }
     }
 
-    /// Removes the other generations and the temporary states that earlier runs left behind.
+    /// Removes the other generations that earlier runs left behind.
     pub(in crate::raft) fn remove_others(&self, keep: &Generation) {
         let Ok(numbers) = self.numbers() else { return };
         for number in numbers.into_iter().filter(|number| *number != keep.number) {
             remove(&self.dir.join(number.to_string()), &self.engines);
         }
+    }
+
+    /// Removes the temporary states that earlier runs left behind.
+    pub(in crate::raft) fn remove_temporary(&self) {
         for path in std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
             let is_numbered = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()).is_some();
             if is_numbered && path.extension().is_some_and(|extension| extension == TEMPORARY) {

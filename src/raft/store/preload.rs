@@ -69,7 +69,7 @@ impl Preloader {
                 // If the transfer is gone, the state is removed here.
                 Ok(state) => return loaded.send(state).ok(),
                 Err(LoadError::Engine(error)) => {
-                    tracing::warn!(%error, "can't load a snapshot during its transfer; loading snapshots afterwards from now on");
+                    tracing::warn!(%error, "can't load a snapshot during its transfer; restart this node to release the disk space of that attempt");
                     *home = None;
                 }
                 Err(error) => tracing::info!(%error, "stopped loading a snapshot during its transfer"),

@@ -7,13 +7,18 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::TransferMetrics;
+use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::store::preload::{Preload, Preloader};
 use crate::types::LogPosition;
+
+/// A transfer without a part for this long releases the threads and memory of its load. Its next part restarts the load.
+const STALL_MAX: Duration = Duration::from_secs(120);
 
 /// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
 /// that disk.
@@ -56,6 +61,7 @@ struct Incoming {
     synced: u64,
     /// Starts with the first part that is stored, and is aborted with the transfer.
     preload: Option<Preload>,
+    last_part_at: Instant,
 }
 
 /// A complete file that is on disk, and not verified yet.
@@ -101,6 +107,9 @@ impl Receiver {
         if outdated {
             self.current = None;
         }
+        if let Some(stalled) = self.current.as_mut().filter(|current| current.last_part_at.elapsed() > STALL_MAX) {
+            stalled.preload = None;
+        }
         if self.current.is_some() || !(outdated || (follows && !self.swept)) {
             return Ok(());
         }
@@ -131,7 +140,15 @@ impl Receiver {
             Ok((path, file, received))
         };
         let (path, file, received) = run_blocking(open).await?;
-        self.current = Some(Incoming { offer, path, file: Arc::new(file), received, synced: 0, preload: None });
+        self.current = Some(Incoming {
+            offer,
+            path,
+            file: Arc::new(file),
+            received,
+            synced: 0,
+            preload: None,
+            last_part_at: clock::now(),
+        });
         Ok(received)
     }
 
@@ -169,7 +186,7 @@ impl Receiver {
             }
         }
         if is_next {
-            current.received = end;
+            (current.received, current.last_part_at) = (end, clock::now());
             current.synced = if syncs { end } else { current.synced };
             self.metrics.received.inc_by(end - offset);
             if let Some(preloader) = &self.preloader {

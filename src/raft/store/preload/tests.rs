@@ -151,6 +151,7 @@ async fn after_a_crash_a_preloaded_state_is_ignored_and_removed() {
     std::fs::create_dir(scene.dir.path().join("state/notes.tmp")).unwrap();
     let current = scene.home.open_newest().unwrap();
     assert_eq!(current.number(), 1);
+    scene.home.remove_temporary();
     scene.home.remove_others(&current);
     assert_eq!(scene.states(), ["1", "notes.tmp"]);
 }

@@ -39,6 +39,8 @@ pub(crate) struct Op {
     pub(crate) floor: Revision,
     /// The oldest one that can be read, as far as an operator was told before it was called.
     pub(crate) oldest: Revision,
+    /// The steps for which its machine's monotonic clock has stopped.
+    pub(crate) suspended: u64,
 }
 
 /// The request of an operation.
@@ -133,6 +135,17 @@ pub(crate) const PLAIN: &str = "h";
 
 /// How many of them there are.
 const PLAIN_KEYS: usize = 3;
+
+/// The operation of a client that only writes.
+pub(crate) fn put(id: u64) -> OpKind {
+    let put = TxnOp::Put { key: key(0), value: Bytes::from(id.to_string()), lease: LeaseId::ZERO };
+    OpKind::Write(Txn { success: vec![put], ..Txn::default() })
+}
+
+/// The operation of a client that only reads. Its revision must cover the writes to other keys too.
+pub(crate) fn linearizable_read() -> OpKind {
+    OpKind::Read { consistency: Consistency::Linearizable, at: None, of: ReadScope::Key(key(1)) }
+}
 
 /// Draws an operation.
 pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision, lease: Option<LeaseId>) -> OpKind {

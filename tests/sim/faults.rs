@@ -28,6 +28,8 @@ pub(crate) struct ActiveFault {
 
 enum FaultEffect {
     Cuts(Vec<(MachineIndex, MachineIndex)>),
+    Reset(MachineIndex, MachineIndex),
+    SlowLink(MachineIndex, MachineIndex, u64),
     Storm(LinkConditions),
     SlowDisk(MachineIndex, DiskBehaviour),
     Store(StoreBehaviour),
@@ -58,10 +60,12 @@ impl World {
                     self.crash(place, Crash::PowerCut(*kept), Some(back_at))?;
                 }
             }
-            Fault::Pause { place, steps } => {
+            Fault::Pause { place, steps } | Fault::Suspend { place, steps } => {
                 let machine = &mut self.machines[*place];
                 if machine.runs() {
                     machine.paused_until = self.now + steps;
+                    machine.is_suspended = matches!(fault, Fault::Suspend { .. });
+                    machine.suspended += if machine.is_suspended { *steps } else { 0 };
                 }
             }
             Fault::DiskFailure { place, .. } => self.machines[*place].fail_disk(),
@@ -81,6 +85,8 @@ impl World {
             }
             Fault::Partition { .. }
             | Fault::OneWay { .. }
+            | Fault::Reset { .. }
+            | Fault::SlowLink { .. }
             | Fault::Storm { .. }
             | Fault::SlowDisk { .. }
             | Fault::Store { .. }
@@ -143,6 +149,14 @@ impl World {
                 (*steps, FaultEffect::Cuts(cuts))
             }
             Fault::OneWay { from, to, steps } => (*steps, FaultEffect::Cuts(vec![(*from, *to)])),
+            Fault::Reset { from, to, steps } => {
+                self.wire.begin_reset(*from, *to);
+                (*steps, FaultEffect::Reset(*from, *to))
+            }
+            Fault::SlowLink { from, to, delay, steps } => {
+                self.wire.delays[*from][*to] += delay;
+                (*steps, FaultEffect::SlowLink(*from, *to, *delay))
+            }
             Fault::Storm { weather, steps } => {
                 self.wire.set_weather(*weather);
                 (*steps, FaultEffect::Storm(*weather))
@@ -181,6 +195,8 @@ impl World {
     fn end(&mut self, what: FaultEffect) {
         match what {
             FaultEffect::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| self.wire.cut(from, to, false)),
+            FaultEffect::Reset(from, to) => self.wire.end_reset(from, to),
+            FaultEffect::SlowLink(from, to, delay) => self.wire.delays[from][to] -= delay,
             // Where several overlap, the youngest of those that are left goes on.
             FaultEffect::Storm(_) => {
                 let storm = |under: &ActiveFault| match under.what {

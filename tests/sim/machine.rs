@@ -37,6 +37,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
+use crate::geography::{Geography, TRUE_RATE};
+use crate::measures::FastPaths;
 use crate::network::{Load, MachineIndex, Outbox, Packet, address};
 use crate::old_level::Advertising;
 use crate::plan::MACHINES;
@@ -62,6 +64,8 @@ pub(crate) struct Settings {
     pub(crate) founders: usize,
     /// How they archive, if they do.
     pub(crate) archive: Option<Archiving>,
+    pub(crate) geography: Geography,
+    pub(crate) read_leases: bool,
 }
 
 /// How nodes archive.
@@ -115,10 +119,12 @@ struct Process {
     handler: Arc<dyn PeerHandler>,
     /// Its HTTP API, in a run with users.
     router: Option<Router>,
+    metrics: Metrics,
     /// What has threads of its own on a real machine. Before the runtime as well.
     threads: LocalSet,
     runtime: Runtime,
     epoch: Instant,
+    /// The step at which it began, plus the steps for which it was suspended.
     begun_at: u64,
     /// What goes through a pipe is answered one by one.
     pipes: BTreeMap<u64, mpsc::UnboundedSender<Packet>>,
@@ -171,6 +177,12 @@ pub(crate) struct Machine {
     pub(crate) skew: i64,
     /// Until when its process stands still.
     pub(crate) paused_until: u64,
+    /// Whether that pause is a suspend, in which the monotonic clock stops.
+    pub(crate) is_suspended: bool,
+    /// The steps of all suspends of this process, one in progress included.
+    pub(crate) suspended: u64,
+    /// See [`Geography::clock_rates`].
+    clock_rate: u64,
     /// When its process is started again; `None` if it runs, or is not to.
     pub(crate) back_at: Option<u64>,
     /// A planted bug: it says that it has synced, and has not.
@@ -212,6 +224,9 @@ impl Machine {
             mood,
             skew: 0,
             paused_until: 0,
+            is_suspended: false,
+            suspended: 0,
+            clock_rate: TRUE_RATE,
             back_at: None,
             lies: false,
             disk_fails: false,
@@ -247,6 +262,7 @@ impl Machine {
             name: name(self.place),
             peer_addr: address(self.place),
             client_url: format!("http://{}", name(self.place)),
+            zone: settings.geography.zones[self.place].into(),
             ..Member::default()
         };
         let raft = RaftConfig {
@@ -276,15 +292,20 @@ impl Machine {
         assert!(self.process.is_none(), "one process at a time");
         let config = self.config(settings);
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+        self.clock_rate = settings.geography.clock_rates[self.place];
         self.tell_host(now);
         let _host = self.host.enter();
         let inside = runtime.enter();
         let node = Node::open(&config, outbox.transport(self.place)).map_err(|error| error.to_string())?;
         node.configure_verification(verification());
+        if settings.read_leases {
+            node.enable_read_leases();
+        }
+        let metrics = Metrics::new();
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
-        let (told, outside) = (Arc::clone(&started), self.outside.clone());
+        let (told, outside, registry) = (Arc::clone(&started), self.outside.clone(), metrics.clone());
         runtime.spawn(async move {
-            let result = starting.start(&config, &Metrics::new()).await;
+            let result = starting.start(&config, &registry).await;
             let outside = outside.filter(|_| result.is_ok());
             *told.lock() = Some(result.map_err(|error| error.to_string()));
             if let Some(outside) = outside {
@@ -305,6 +326,7 @@ impl Machine {
             node,
             handler,
             router,
+            metrics,
             threads,
             runtime,
             epoch,
@@ -313,13 +335,25 @@ impl Machine {
             started,
         });
         self.lives += 1;
-        (self.back_at, self.paused_until) = (None, 0);
+        (self.back_at, self.paused_until, self.suspended) = (None, 0, 0);
         Ok(())
+    }
+
+    /// The time that this machine's clocks count in so many steps.
+    fn counted(&self, steps: u64) -> Duration {
+        Duration::from_millis(steps * self.clock_rate / TRUE_RATE)
+    }
+
+    /// The counters of the process that runs.
+    pub(crate) fn fast_paths(&self) -> FastPaths {
+        let of_process = |process: &Process| self.within(|_, _| FastPaths::of(&process.metrics));
+        self.process.as_ref().and_then(of_process).unwrap_or_default()
     }
 
     fn tell_host(&self, now: u64) {
         let wall = (WALL_BEGIN + now).saturating_add_signed(self.skew);
         self.host.set_wall(WallTime::new(wall));
+        self.host.set_uptime(self.counted(now));
         self.host.set_pause(Duration::from_millis(self.mood.work));
     }
 
@@ -371,10 +405,10 @@ impl Machine {
     pub(crate) fn crash(&mut self, how: Crash) {
         let Some(process) = self.process.take() else { return };
         let _host = self.host.enter();
-        let Process { node, handler, router, threads, runtime, .. } = process;
+        let Process { node, handler, router, metrics, threads, runtime, .. } = process;
         {
             let _inside = runtime.enter();
-            drop((node, handler, router, threads));
+            drop((node, handler, router, metrics, threads));
         }
         drop(runtime);
         // What was to begin never does.
@@ -546,7 +580,9 @@ impl Machine {
 
     /// Lets the process live up to the moment `now`.
     pub(crate) fn run(&mut self, now: u64) {
-        if self.process.is_none() || now < self.paused_until {
+        let Some(process) = &mut self.process else { return };
+        if now < self.paused_until {
+            process.begun_at += u64::from(self.is_suspended);
             return;
         }
         self.tell_host(now);
@@ -557,7 +593,7 @@ impl Machine {
             let _inside = process.runtime.enter();
             self.drive_disk(now);
         }
-        let until = process.epoch + Duration::from_millis(now - process.begun_at);
+        let until = process.epoch + self.counted(now - process.begun_at);
         let woke_up = now == self.paused_until && now > 0;
         for begin in host.take_threads() {
             process.threads.spawn_local(begin());

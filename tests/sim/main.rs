@@ -3,17 +3,22 @@
 //! `cargo test --test sim` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
 //! variables. docs/testing.md lists what the simulation does not cover.
 
+mod calls;
 mod clients;
+mod episodes;
 mod faults;
+mod geography;
 mod invariants;
 mod jwt;
 mod machine;
+mod measures;
 mod network;
 mod old_level;
 mod plan;
 mod processes;
 mod repair;
 mod requests;
+mod scenarios;
 mod shrink;
 mod store;
 mod syncs;
@@ -26,6 +31,7 @@ use std::collections::BTreeMap;
 
 use invariants::{AccessEvents, Events, FEED_DELIVERS, MIRROR_IS_SOURCE, NO_DISCLOSURE, NO_EFFECT, VerifyEvents};
 use machine::{DiskBehaviour, Settings};
+use measures::FastPaths;
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
 use quorate::state::Level;
@@ -292,13 +298,16 @@ fn the_invariants_hold_in_every_seed() {
             .with_writer(std::io::stdout)
             .init();
     }
-    let mut failed = Vec::new();
+    let (mut failed, mut used) = (Vec::new(), FastPaths::default());
     for seed in asked.from..asked.from + asked.seeds {
         let plan = asked.plan(seed);
         println!("{plan}");
         let began = std::time::Instant::now();
         match run(&plan, Options { loud: asked.loud, planted: None }) {
-            Ok(report) => println!("  passed in {:.1?}: {report}", began.elapsed()),
+            Ok(report) => {
+                println!("  passed in {:.1?}: {report}", began.elapsed());
+                used += report.measures.fast_paths;
+            }
             Err(failure) => {
                 tell(&plan, *failure, asked.shrink && asked.only.is_none());
                 failed.push(seed);
@@ -306,6 +315,9 @@ fn the_invariants_hold_in_every_seed() {
         }
     }
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), asked.seeds);
+    if asked.seeds >= SEEDS && asked.steps >= STEPS {
+        assert!(used.early_commits > 0 && used.lease_reads > 0 && used.fast_elections > 0, "{used:?}");
+    }
 }
 
 #[test]

@@ -20,6 +20,8 @@ use rand::rngs::SmallRng;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
+use crate::geography::{Geography, LinkDelays};
+
 /// A call of which a parcel was lost breaks after so many steps, if its machines can reach each other by then: TCP sends
 /// again, and who knows nothing of the connection says so. Without this a call would be silent until its deadline, which for
 /// a part of a snapshot is a minute and for its installation a quarter of an hour, as no connection is. The deadlines of
@@ -256,6 +258,9 @@ pub(crate) struct Network {
     weather: LinkConditions,
     /// Directions in which nothing passes, with how many cuts lie over each.
     cuts: BTreeMap<(MachineIndex, MachineIndex), u32>,
+    /// Callers whose connections to a machine are reset, once for each fault.
+    resets: Vec<(MachineIndex, MachineIndex)>,
+    pub(crate) delays: LinkDelays,
     under_way: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, (MachineIndex, MachineIndex, Answered)>,
     /// Calls that will have no answer, by when their callers hear so.
@@ -271,12 +276,34 @@ impl Network {
             random,
             weather,
             cuts: BTreeMap::new(),
+            resets: Vec::new(),
+            delays: Geography::LOCAL.delays,
             under_way: BTreeMap::new(),
             waiting: BTreeMap::new(),
             dead: BTreeSet::new(),
             pipes: BTreeMap::new(),
             numbers: 0,
         }
+    }
+
+    pub(crate) fn with_delays(self, delays: LinkDelays) -> Self {
+        Self { delays, ..self }
+    }
+
+    /// Breaks the open calls of `from` to `to`. New connections are accepted and then closed, as by a proxy.
+    pub(crate) fn begin_reset(&mut self, from: MachineIndex, to: MachineIndex) {
+        self.resets.push((from, to));
+        let pipes = self.pipes.iter().filter(|(_, state)| state.ends == Some((from, to)));
+        for pipe in pipes.map(|(pipe, _)| *pipe).collect::<Vec<_>>() {
+            self.break_pipe(pipe);
+        }
+        // A caller sees a dropped sender as a broken connection.
+        self.waiting.retain(|_, (caller, callee, _)| (*caller, *callee) != (from, to));
+    }
+
+    pub(crate) fn end_reset(&mut self, from: MachineIndex, to: MachineIndex) {
+        let position = self.resets.iter().position(|reset| *reset == (from, to));
+        self.resets.swap_remove(position.expect("the reset has begun"));
     }
 
     pub(crate) fn set_weather(&mut self, weather: LinkConditions) {
@@ -372,7 +399,7 @@ impl Network {
         let LinkConditions { delay, lost, late, .. } = self.weather;
         let is_lost = self.random.random_range(0..1_000) < lost;
         let factor = if self.random.random_range(0..1_000) < late { 10 } else { 1 };
-        let mut at = now + self.random.random_range(delay.0..=delay.1) * factor;
+        let mut at = now + self.random.random_range(delay.0..=delay.1) * factor + self.delays[packet.from][packet.to];
         let goes = !is_lost && !self.is_cut(packet.from, packet.to);
         if let Some(pipe) = packet.pipe {
             let state = self.pipes.entry(pipe).or_default();
@@ -411,7 +438,12 @@ impl Network {
             let packet = first.remove();
             let broken = |pipe: u64| self.pipes.get(&pipe).is_some_and(|state| state.broken);
             let cut = self.is_cut(packet.from, packet.to);
-            if !cut && !packet.pipe.is_some_and(broken) {
+            let is_reset = matches!(packet.load, Load::Request(..)) && self.resets.contains(&(packet.from, packet.to));
+            if is_reset && !cut && packet.pipe.is_none() {
+                self.dispatch(now, Packet { from: packet.to, to: packet.from, load: Load::NoAnswer(true), ..packet });
+                continue;
+            }
+            if !cut && !is_reset && !packet.pipe.is_some_and(broken) {
                 return Some(packet);
             }
             match packet.pipe {

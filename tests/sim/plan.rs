@@ -13,6 +13,8 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use crate::episodes;
+use crate::geography::Geography;
 use crate::machine::{Archiving, Damage, DiskBehaviour, Settings};
 use crate::network::{LinkConditions, MachineIndex};
 use crate::store::StoreBehaviour;
@@ -53,10 +55,16 @@ pub(crate) enum Fault {
     Blackout { kept: u32, back_after: u64 },
     /// A process stands still.
     Pause { place: MachineIndex, steps: u64 },
+    /// A machine is suspended: its process stands still, and its monotonic clock stops.
+    Suspend { place: MachineIndex, steps: u64 },
     /// Nothing passes between these and the others, in either direction.
     Partition { side: Vec<MachineIndex>, steps: u64 },
     /// Nothing passes from one to the other.
     OneWay { from: MachineIndex, to: MachineIndex, steps: u64 },
+    /// The connections that one machine has opened to the other are reset, and so is each new one.
+    Reset { from: MachineIndex, to: MachineIndex, steps: u64 },
+    /// Packets from one machine to the other take `delay` steps longer.
+    SlowLink { from: MachineIndex, to: MachineIndex, delay: u64, steps: u64 },
     /// The network is like this.
     Storm { weather: LinkConditions, steps: u64 },
     /// A disk is like this.
@@ -97,6 +105,7 @@ impl Fault {
             | Self::Restart { place, .. }
             | Self::PowerCut { place, .. }
             | Self::Pause { place, .. }
+            | Self::Suspend { place, .. }
             | Self::SlowDisk { place, .. }
             | Self::DiskFailure { place, .. }
             | Self::Damage { place, .. }
@@ -110,7 +119,9 @@ impl Fault {
             | Self::Join { place }
             | Self::Remove { place }
             | Self::Vote { place, .. } => vec![place],
-            Self::OneWay { from, to, .. } => vec![from, to],
+            Self::OneWay { from, to, .. } | Self::Reset { from, to, .. } | Self::SlowLink { from, to, .. } => {
+                vec![from, to]
+            }
             Self::Partition { side, .. } => side.iter_mut().collect(),
             Self::Blackout { .. } | Self::Storm { .. } | Self::Store { .. } => Vec::new(),
         }
@@ -145,6 +156,27 @@ impl Access {
     }
 }
 
+/// The clusters that get clock drift, read leases and episodes besides their other faults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    /// No zones, and any timers.
+    Local,
+    /// So many voters in three zones, with another delay in each direction of each link.
+    Zoned(usize),
+}
+
+impl Layout {
+    /// Seven of sixteen seeds have one. Seed 10 also has users.
+    fn of(seed: u64) -> Option<Self> {
+        match seed % 16 {
+            1 | 9 | 10 => Some(Self::Zoned(FOUNDERS)),
+            5 | 13 => Some(Self::Zoned(MACHINES)),
+            4 | 12 => Some(Self::Local),
+            _ => None,
+        }
+    }
+}
+
 /// All of a run that is drawn before it.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
@@ -155,6 +187,9 @@ pub(crate) struct Plan {
     pub(crate) mood: DiskBehaviour,
     pub(crate) store: StoreBehaviour,
     pub(crate) clients: usize,
+    /// The machines of further clients that only write, and of those that only read.
+    pub(crate) writers: Vec<MachineIndex>,
+    pub(crate) readers: Vec<MachineIndex>,
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
     pub(crate) keys: usize,
@@ -224,12 +259,17 @@ impl Plan {
             1 => (Timers { rtt: ms(10), heartbeat: ms(50), election_min: ms(200), election_max: ms(400) }, 1),
             _ => (Timers::for_rtt(ms(40)), 18),
         };
+        let layout = Layout::of(seed);
+        let (timers, near) =
+            if let Some(Layout::Zoned(_)) = layout { (Timers::for_rtt(ms(50)), 1) } else { (timers, near) };
         let settings = Settings {
             timers,
             snapshot_log_bytes: *[24 << 10, 96 << 10, 1 << 20].choose(&mut random).expect("not empty"),
             overlay_bytes: *[32 << 10, 256 << 10].choose(&mut random).expect("not empty"),
             founders: FOUNDERS,
             archive: random.random_bool(0.5).then(|| archiving(&mut random)),
+            geography: Geography::LOCAL,
+            read_leases: false,
         };
         let far = near + random.random_range(0..6);
         let weather = LinkConditions { delay: (near, far), lost: 0, doubled: random.random_range(0..10), late: 2 };
@@ -249,7 +289,44 @@ impl Plan {
         let pace = Pace::draw(&mut random, &timers);
         let actions = actions(&mut random, &kinds, pace, steps);
         let (clients_from, access) = (600, Access::of(seed));
-        Self { seed, steps, settings, weather, mood, store, clients, clients_from, keys, kinds, actions, access }
+        let (writers, readers) = (Vec::new(), Vec::new());
+        let mut plan = Self {
+            seed,
+            steps,
+            settings,
+            weather,
+            mood,
+            store,
+            clients,
+            writers,
+            readers,
+            clients_from,
+            keys,
+            kinds,
+            actions,
+            access,
+        };
+        if let Some(layout) = layout {
+            plan.lay_out(layout);
+        }
+        plan
+    }
+
+    fn lay_out(&mut self, layout: Layout) {
+        let mut random = random_for(self.seed, 20);
+        let (voters, geography) = match layout {
+            Layout::Local => (FOUNDERS, Geography::LOCAL),
+            Layout::Zoned(voters) => (voters, Geography::zoned(|| random.random_range(3..28))),
+        };
+        let geography = geography.with_drift(&mut random);
+        let read_leases = layout == Layout::Local || random.random_bool(0.6);
+        self.settings = Settings { founders: voters, geography, read_leases, ..self.settings };
+        self.clients = self.clients.min(3);
+        self.writers = (0..2).map(|_| random.random_range(0..voters)).collect();
+        self.readers = (0..voters).collect();
+        let episodes = episodes::draw(&mut random, voters, self.steps);
+        self.actions.extend(episodes.into_iter().map(|(at, fault)| Action { at, fault }));
+        self.actions.sort_by_key(|action| action.at);
     }
 
     /// The same with only those actions that are named, by their place in the list.
@@ -393,6 +470,11 @@ impl fmt::Display for Plan {
             self.kinds,
             if self.settings.archive.is_some() { ", archived" } else { "" }
         )?;
+        if !self.readers.is_empty() {
+            let Settings { founders, geography: Geography { zones, clock_rates, .. }, read_leases, .. } = self.settings;
+            let leases = if read_leases { "on" } else { "off" };
+            write!(f, ", episodes, zones {:?}, clock rates {clock_rates:?}, read leases {leases}", &zones[..founders])?;
+        }
         self.access.map_or(Ok(()), |access| write!(f, ", users and syncs at level {}", access.level))
     }
 }

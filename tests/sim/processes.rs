@@ -70,6 +70,7 @@ impl World {
     pub(crate) fn crash(&mut self, place: MachineIndex, how: Crash, back_at: Option<u64>) -> Result<(), Violation> {
         if self.machines[place].runs() {
             self.crashes += 1;
+            self.measures.fast_paths += self.machines[place].fast_paths();
             self.machines[place].crash(how);
             self.look_at_log(place)?;
             let image = self.machines[place].log.image().map_err(|error| Violation::new("log", error.to_string()))?;

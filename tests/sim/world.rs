@@ -5,24 +5,23 @@
 //! first violation. `plan` draws plans, and `shrink` minimizes one that fails.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate::node::{Node, NodeStatus, Role, WriteError};
 use quorate::state::{StateMachine, Work};
 use quorate::types::{NodeId, Revision};
-use rand::Rng;
 use rand::rngs::SmallRng;
 use tempfile::TempDir;
 
-use crate::clients::{self, End, Ends, Op};
+use crate::calls::Client;
+use crate::clients::{Ends, LEASE_MS};
 use crate::faults::ActiveFault;
 use crate::invariants::{Checks, Events, Violation, check_converged, is_converged};
 use crate::machine::{Crash, Machine, WALL_BEGIN};
+use crate::measures::Measures;
 use crate::network::{Load, MachineIndex, Network};
 use crate::plan::{Kind, MACHINES, Plan, random_for};
 use crate::store::Store;
@@ -63,12 +62,6 @@ const COUNTED_WITHIN: u64 = 5_000;
 /// How long it may take until members have removed what can't be read any more, in steps.
 const REMOVED_WITHIN: u64 = 5_000;
 
-/// A client waits so long for an answer, in milliseconds.
-const PATIENCE: Duration = Duration::from_millis(1_500);
-
-/// How much longer than it waits an answer may take: a node that works through its queue, on a disk that is slow.
-const ANSWER_SLACK: u64 = 1_000;
-
 /// What a run came to.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
@@ -84,11 +77,13 @@ pub(crate) struct Report {
     pub(crate) came_about: Events,
     /// Steps until all had come to the same.
     pub(crate) converged_after: u64,
+    pub(crate) measures: Measures,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { trace, events, steps, entries, writes, reads, crashes, struck, came_about, converged_after } = self;
+        let Self { trace, events, steps, entries, writes, reads, crashes, struck, came_about, converged_after, .. } =
+            self;
         let Events { reigns, memberships, truncations, purges, installations, votes, archived, .. } = came_about;
         let Events { compactions, refused, compacted, quotas: (quotas, by_others, over), .. } = came_about;
         let Events { repeated, watched, leases, .. } = came_about;
@@ -100,6 +95,7 @@ impl fmt::Display for Report {
              {installations} installations, {votes} votes and acceptances, {compactions} compactions on {compacted} machines, {refused} reads refused for them, {quotas} quotas counted, {by_others} of them by the next leader, {over} writes refused for them, {repeated} writes came again, {watched} changes watched, {leases} leases ended, {archived} entries archived in {objects} objects, {restored} points restored, the same everywhere after {converged_after} steps",
             struck.0, struck.1
         )?;
+        write!(f, "; {:?}", self.measures.fast_paths)?;
         let Events { access, delivered, mirrored, level, .. } = came_about;
         match access.changes {
             0 => Ok(()),
@@ -153,29 +149,6 @@ pub(crate) enum Planted {
 /// Answers to orders to give up history before a revision.
 pub(crate) type Compactions = Arc<Mutex<Vec<(Revision, Result<Revision, WriteError>)>>>;
 
-pub(crate) struct Client {
-    pub(crate) busy: Option<Op>,
-    /// What it is to ask for again.
-    again: Option<Op>,
-    next_at: u64,
-}
-
-impl Client {
-    fn is_idle(&self) -> bool {
-        self.busy.is_none() && self.again.is_none()
-    }
-
-    /// Nobody will answer what it has asked for; gives that if it does not ask again.
-    pub(crate) fn give_up(&mut self) -> Option<Op> {
-        let op = self.busy.take()?;
-        if !op.is_open(None) {
-            return Some(op);
-        }
-        self.again = Some(op);
-        None
-    }
-}
-
 /// One run.
 pub(crate) struct World {
     pub(crate) plan: Plan,
@@ -207,7 +180,8 @@ pub(crate) struct World {
     outside: Outside,
     /// What operators were told since the last step.
     pub(crate) compactions: Compactions,
-    ops: u64,
+    pub(crate) ops: u64,
+    pub(crate) measures: Measures,
     _home: TempDir,
 }
 
@@ -268,16 +242,15 @@ impl World {
             machine.advertise_level(access.level);
         }
         store.set_forgets(options.planted == Some(Planted::LostObject));
-        let wire = Network::new(random_for(plan.seed, 2), plan.weather);
-        let clients =
-            (0..plan.clients).map(|_| Client { busy: None, again: None, next_at: plan.clients_from }).collect();
+        let wire = Network::new(random_for(plan.seed, 2), plan.weather).with_delays(plan.settings.geography.delays);
+        let (clients, lease_steps) = (Client::all(&plan), plan.settings.geography.shortest(LEASE_MS));
         let founders = plan.settings.founders;
         Self {
             now: 0,
             machines,
             wire,
             trace: Trace::new(options.loud),
-            checks: Checks::new(MACHINES, plan.settings.archive.map(|_| &store), home.path()),
+            checks: Checks::new(MACHINES, plan.settings.archive.map(|_| &store), home.path(), lease_steps),
             store,
             random: random_for(plan.seed, 3),
             options,
@@ -295,6 +268,7 @@ impl World {
             outside,
             compactions: Compactions::default(),
             ops: 0,
+            measures: Measures::default(),
             _home: home,
             plan,
         }
@@ -302,6 +276,8 @@ impl World {
 
     fn report(&self, converged_after: u64) -> Report {
         let (writes, reads) = self.checks.judged();
+        let mut measures = self.measures.clone();
+        self.machines.iter().for_each(|machine| measures.fast_paths += machine.fast_paths());
         Report {
             trace: self.trace.hash(),
             events: self.trace.events(),
@@ -313,6 +289,7 @@ impl World {
             struck: self.struck,
             came_about: self.checks.came_about(),
             converged_after,
+            measures,
         }
     }
 
@@ -518,6 +495,13 @@ impl World {
         let records = self.machines[place].log.take_records();
         records.iter().for_each(|record| self.trace.record(self.now, place as u64, record));
         self.checks.written(place, &records)?;
+        if self.checks.reigns() > self.measures.elections.len() {
+            self.measures.elections.push((self.now, place));
+        }
+        if self.checks.memberships() > self.measures.voters.len() {
+            let voters = self.checks.members().map_or(0, |members| members.voter_ids().count());
+            self.measures.voters.resize(self.checks.memberships(), (self.now, voters));
+        }
         for (place, vote) in self.wire.outbox.take_given() {
             self.checks.given(place, vote, &self.machines[place].log)?;
         }
@@ -548,85 +532,11 @@ impl World {
         self.checks.quotas(place, &status, &quotas)
     }
 
-    /// Whoever asks hears something in time, from a process that runs.
-    fn look_at_waiting(&self) -> Result<(), Violation> {
-        let patience = u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX) + ANSWER_SLACK;
-        for op in self.clients.iter().filter_map(|client| client.busy.as_ref()) {
-            let machine = &self.machines[op.place];
-            // Who slept has slept through the deadline.
-            let asked = op.asked.max(machine.paused_until);
-            if machine.runs() && self.now > asked + patience {
-                let what = format!("{op:?} is not answered after {} ms", self.now - op.asked);
-                return Err(Violation::new("every request is answered", what));
-            }
-        }
-        Ok(())
-    }
-
-    /// Those who are free ask for something; in the end only for what they have asked for before.
-    fn clients_call(&mut self, anew: bool) {
-        for number in 0..self.clients.len() {
-            let client = &mut self.clients[number];
-            if client.busy.is_some() || client.next_at > self.now || !(anew || client.again.is_some()) {
-                continue;
-            }
-            let place = self.random.random_range(0..MACHINES);
-            if let Some(op) = client.again.take() {
-                let op = Op { place, asked: self.now, repeats: op.repeats + 1, ..op };
-                self.call(number, op);
-                continue;
-            }
-            let (floor, oldest) = (self.checks.floor(), self.checks.oldest());
-            self.ops += 1;
-            let what = clients::draw(&mut self.random, self.ops, self.plan.keys, floor, self.checks.lease());
-            let (called, is_named) = (self.now, self.checks.keeps_answers());
-            let op = Op { id: self.ops, place, what, called, asked: called, repeats: 0, is_named, floor, oldest };
-            self.call(number, op);
-        }
-    }
-
-    fn call(&mut self, number: usize, op: Op) {
-        let client = &mut self.clients[number];
-        if clients::call(&self.machines[op.place], &op, PATIENCE, &self.ends, self.options.planted) {
-            client.busy = Some(op);
-        } else {
-            client.next_at = self.now + 5;
-            if op.repeats > 0 {
-                // Nobody was there to ask: that does not count.
-                client.again = Some(Op { repeats: op.repeats - 1, ..op });
-            }
-        }
-    }
-
     fn hear_operators(&mut self) -> Result<(), Violation> {
         for (asked, answer) in std::mem::take(&mut *self.compactions.lock()) {
             let told = answer.as_ref().map_or_else(ToString::to_string, |oldest| format!("{oldest} is the oldest"));
             self.trace.tell(self.now, format!("history before {asked} is to go: {told}"));
             self.checks.compaction_answered(asked, &answer)?;
-        }
-        Ok(())
-    }
-
-    fn hear_clients(&mut self) -> Result<(), Violation> {
-        let ends: BTreeMap<u64, End> = std::mem::take(&mut *self.ends.lock()).into_iter().collect();
-        for (id, end) in ends {
-            let Some(number) =
-                self.clients.iter().position(|client| client.busy.as_ref().is_some_and(|op| op.id == id))
-            else {
-                continue;
-            };
-            let Some(op) = self.clients[number].busy.take() else { continue };
-            self.clients[number].next_at = self.now + self.random.random_range(1..25);
-            self.trace.note(&[self.now, id], end.to_string().as_bytes());
-            if op.is_open(Some(&end)) {
-                self.clients[number].again = Some(op);
-                continue;
-            }
-            let end = match end {
-                End::Refused(why) if op.repeats > 0 => End::Unknown(why),
-                end => end,
-            };
-            self.checks.ended(&op, &end, self.now, &self.machines)?;
         }
         Ok(())
     }

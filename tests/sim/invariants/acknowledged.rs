@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::types::{LogPosition, Revision};
+use quorate::types::{LogPosition, NodeId, Revision};
 
 use super::Violation;
 use super::committed_log::CommittedLog;
@@ -53,6 +53,7 @@ impl Acknowledged {
         reference: &Reference,
         committed_log: &CommittedLog,
         machines: &[Machine],
+        ids: &[Option<NodeId>],
     ) -> Result<(), Violation> {
         let OpKind::Write(_) = op.what else { return Ok(()) };
         let reply = match end {
@@ -76,7 +77,7 @@ impl Acknowledged {
             return Err(Violation::new("linearizable writes", what));
         }
         self.written += 1;
-        self.outlived += u64::from(on_a_majority(op, applied.index, committed_log, machines)?);
+        self.outlived += u64::from(on_a_majority(op, applied.index, committed_log, machines, ids)?);
         Ok(())
     }
 
@@ -105,11 +106,20 @@ impl Acknowledged {
 }
 
 /// What was answered must be on the disks of a majority of those who vote. Tells whether it takes a disk that has lost it since.
-fn on_a_majority(op: &Op, index: u64, committed_log: &CommittedLog, machines: &[Machine]) -> Result<bool, Violation> {
+fn on_a_majority(
+    op: &Op,
+    index: u64,
+    committed_log: &CommittedLog,
+    machines: &[Machine],
+    ids: &[Option<NodeId>],
+) -> Result<bool, Violation> {
     let Some(entry) = committed_log.get(index) else { return Ok(false) };
     let position = LogPosition::from(entry.log_id);
-    let holders = machines.iter().filter(|machine| machine.log.durably_holds(position)).count();
-    // Machines are not told from each other: a learner counts too, so this is a lower bound for what must be.
+    let learners: Vec<NodeId> =
+        committed_log.membership_at(index).iter().flat_map(|members| members.learner_ids()).collect();
+    let may_vote = |machine: &&Machine| ids[machine.place].is_none_or(|id| !learners.contains(&id));
+    let holders = machines.iter().filter(may_vote).filter(|machine| machine.log.durably_holds(position)).count();
+    // During a membership change this is a lower bound.
     let needed = committed_log.membership_at(index).map_or(1, |membership| {
         let sizes = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1);
         sizes.min().unwrap_or(1)

@@ -10,10 +10,11 @@ use quorate::types::LeaseId;
 
 use super::Violation;
 use super::reference::Reference;
-use crate::clients::{End, LEASE_MS, Op, OpKind};
+use crate::clients::{End, Op, OpKind};
 
-#[derive(Default)]
 pub(super) struct Leases {
+    /// The TTL in steps, on the fastest clock.
+    ttl: u64,
     /// Up to which step each lives, as far as anybody was told.
     lives: BTreeMap<LeaseId, u64>,
     /// How many ended by themselves.
@@ -21,6 +22,10 @@ pub(super) struct Leases {
 }
 
 impl Leases {
+    pub(super) fn new(ttl: u64) -> Self {
+        Self { ttl, lives: BTreeMap::new(), ended: 0 }
+    }
+
     /// One that lives as far as anybody knows: the newest.
     pub(super) fn newest(&self) -> Option<LeaseId> {
         self.lives.last_key_value().map(|(lease, _)| *lease)
@@ -44,7 +49,7 @@ impl Leases {
         };
         // When an attempt was made that was answered before is not known.
         let lives = self.lives.entry(lease).or_default();
-        *lives = (*lives).max(op.called + LEASE_MS);
+        *lives = (*lives).max(op.called + self.ttl);
     }
 
     /// Leases have ended by themselves.

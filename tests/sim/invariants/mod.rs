@@ -178,8 +178,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// `store` is where nodes archive, if they do; `home` is a folder.
-    pub(crate) fn new(machines: usize, store: Option<&Store>, home: &Path) -> Self {
+    /// `store` is where nodes archive, if they do; `home` is a folder. A client's lease lasts `lease_steps` at least.
+    pub(crate) fn new(machines: usize, store: Option<&Store>, home: &Path, lease_steps: u64) -> Self {
         Self {
             logs: (0..machines).map(|_| NodeLog::default()).collect(),
             ids: vec![None; machines],
@@ -190,7 +190,7 @@ impl Checks {
             acknowledged: Acknowledged::default(),
             reads: Reads::default(),
             history: History::default(),
-            leases: Leases::default(),
+            leases: Leases::new(lease_steps),
             no_false_alarm: NoFalseAlarm::default(),
             order: Order::new(machines),
             votes: Votes::new(machines),
@@ -240,6 +240,16 @@ impl Checks {
             level: self.level(),
             ..self.events
         }
+    }
+
+    /// How many leaders have written an entry.
+    pub(crate) fn reigns(&self) -> usize {
+        self.election.reigns()
+    }
+
+    /// How many memberships are committed.
+    pub(crate) fn memberships(&self) -> usize {
+        self.committed_log.memberships()
     }
 
     /// The node on a machine, if that is known.
@@ -395,7 +405,7 @@ impl Checks {
 
     /// What a client was told.
     pub(crate) fn ended(&mut self, op: &Op, end: &End, step: u64, machines: &[Machine]) -> Result<(), Violation> {
-        self.acknowledged.ended(op, end, &self.reference, &self.committed_log, machines)?;
+        self.acknowledged.ended(op, end, &self.reference, &self.committed_log, machines, &self.ids)?;
         self.reads.ended(op, end, &self.reference, &self.acknowledged)?;
         self.history.ended(op, end, &self.reference)?;
         self.acknowledged.told(step, end);

@@ -45,8 +45,8 @@ impl Reads {
             (None, Consistency::Linearizable) => op.floor,
             (None, Consistency::Bounded { max_staleness }) => {
                 let millis = u64::try_from(max_staleness.as_millis()).unwrap_or(u64::MAX);
-                // A step more: what was told within one step has no order.
-                known.floor_at(op.called.saturating_sub(millis + 1)).min(op.floor)
+                // A step more: what was told within one step has no order. The bound is on the monotonic clock.
+                known.floor_at(op.called.saturating_sub(millis + 1 + op.suspended)).min(op.floor)
             }
             (None, Consistency::Stale) => Revision::ZERO,
         };

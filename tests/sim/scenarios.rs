@@ -1,0 +1,214 @@
+//! Directed runs for early commit, read leases and fast failover.
+//!
+//! The invariants check their safety. The assertions here check their speed, and that each run has reached the state
+//! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
+
+use std::time::Duration;
+
+use quorate::raft::Timers;
+
+use crate::episodes::{Episode, Roles, Schedule, resets, slow_disks};
+use crate::geography::{Geography, RATE_MAX, TRUE_RATE};
+use crate::machine::{DiskBehaviour, Settings};
+use crate::measures::{Measures, latency};
+use crate::network::{LinkConditions, MachineIndex};
+use crate::plan::{Fault, LEADER, Plan};
+use crate::{run_through, staged};
+
+/// The round trip between two zones, in steps.
+const RTT: u64 = 50;
+
+/// A request that takes one round trip stays below this, and one that takes two does not.
+const ONE_ROUND_TRIP: u64 = RTT * 3 / 2;
+
+/// By this step the cluster is at the newest format level, machine 0 leads, and the clients have begun.
+const READY: u64 = 2_400;
+
+const THREE: Roles = Roles { leader: 0, follower: 1, voters: 3 };
+
+struct Scenario {
+    settings: Settings,
+    writers: Vec<MachineIndex>,
+    readers: Vec<MachineIndex>,
+}
+
+impl Scenario {
+    /// Voters in three zones, with read leases.
+    fn far(founders: usize, writers: &[MachineIndex], readers: &[MachineIndex]) -> Self {
+        let settings = Settings {
+            timers: Timers::for_rtt(Duration::from_millis(RTT)),
+            snapshot_log_bytes: 1 << 20,
+            overlay_bytes: 256 << 10,
+            founders,
+            archive: None,
+            // Each packet takes two more steps.
+            geography: Geography::zoned(|| RTT / 2 - 2),
+            read_leases: true,
+        };
+        Self { settings, writers: writers.to_vec(), readers: readers.to_vec() }
+    }
+
+    fn without_leases(self) -> Self {
+        Self { settings: Settings { read_leases: false, ..self.settings }, ..self }
+    }
+
+    fn run(self, steps: u64, faults: Schedule) -> Measures {
+        let Self { settings, writers, readers } = self;
+        let setup = [(1_200, Fault::FirstRevision { place: 0 }), (READY - 500, Fault::Transfer { to: 0 })];
+        let plan = Plan {
+            settings,
+            weather: LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 },
+            mood: DiskBehaviour { sync: (0, 1), work: 0 },
+            clients: 0,
+            clients_from: READY - 150,
+            writers,
+            readers,
+            ..staged(steps, setup.into_iter().chain(faults))
+        };
+        let report = run_through(&plan);
+        let measures = report.measures.clone();
+        println!("{report}\nelections: {:?}\nvoters: {:?}", measures.elections, measures.voters);
+        assert_eq!(measures.leader_at(READY), Some(0));
+        measures
+    }
+}
+
+#[test]
+fn a_write_at_a_follower_takes_one_round_trip_and_so_does_a_read_at_the_other() {
+    let calm = READY..READY + 700;
+    let measures = Scenario::far(3, &[1, 1, 1], &[2]).without_leases().run(calm.end, Vec::new());
+    assert!(latency(&measures.writes, 1, calm.clone(), 50) < ONE_ROUND_TRIP);
+    assert!(latency(&measures.reads, 2, calm, 75) < ONE_ROUND_TRIP);
+}
+
+#[test]
+fn early_commits_are_durable_and_visible_at_every_member() {
+    let (mut faults, mut at) = (Schedule::new(), READY);
+    for episode in [
+        Episode::SlowAcknowledgement,
+        Episode::SlowFollowerDisks,
+        Episode::FastFollowerDisk,
+        Episode::TransferWithSlowDisks,
+    ] {
+        at = episode.add(&mut faults, at, THREE);
+    }
+    let end = Episode::LeaderLosesPower.add(&mut faults, at, Roles { leader: 1, follower: 0, voters: 3 });
+    let measures = Scenario::far(3, &[0, 1], &[0, 1, 2]).run(end, faults);
+    assert!(measures.fast_paths.early_commits >= 10 && measures.fast_paths.lease_reads >= 10);
+    assert!(measures.leader_at(at) == Some(1) && measures.elections_in(at..end) > 0);
+}
+
+#[test]
+fn five_voters_commit_early_with_the_leader_in_any_zone() {
+    let (paired, roles) = (READY..READY + 500, Roles { leader: 2, follower: 1, voters: 5 });
+    let mut faults = Schedule::new();
+    let transfer = Episode::SlowAcknowledgement.add(&mut faults, paired.end, Roles { leader: 0, ..roles }) + 150;
+    faults.push((transfer, Fault::Transfer { to: roles.leader }));
+    let (lone, at) = (transfer + 400..transfer + 800, transfer + 900);
+    let end = Episode::LeaderInMinority.add(&mut faults, at, roles);
+    let measures = Scenario::far(5, &[1, 1, 2, 3], &[2]).run(end, faults);
+    assert_eq!(measures.leader_at(lone.start), Some(roles.leader));
+    assert!(latency(&measures.writes, 1, paired, 50) < ONE_ROUND_TRIP);
+    assert!(latency(&measures.writes, 1, lone, 50) < ONE_ROUND_TRIP);
+    assert!(measures.elections_in(at..end) > 0);
+}
+
+#[test]
+fn early_commit_counts_the_voters_of_the_current_membership() {
+    let (grown, shrunk) = (READY + 2_400, READY + 4_000);
+    let changes = vec![
+        (READY, Fault::Join { place: 3 }),
+        (READY + 900, Fault::Join { place: 4 }),
+        (grown + 400, Fault::Vote { place: 4, votes: false }),
+        (grown + 1_000, Fault::Vote { place: 3, votes: false }),
+    ];
+    // Each time, only the leader and a machine with a writer flush quickly, and these two are no quorum.
+    let disks = [slow_disks(grown, [2, 3, 4], 80, 400), slow_disks(shrunk, [1, 2, 4], 80, 400)];
+    let measures = Scenario::far(3, &[1, 3], &[0]).run(shrunk + 400, [changes, disks.concat()].concat());
+    assert_eq!((measures.voters_at(grown), measures.voters_at(shrunk)), (Some(5), Some(3)));
+    assert!(measures.leader_at(shrunk) == Some(0) && measures.fast_paths.early_commits >= 10);
+}
+
+#[test]
+fn slow_disks_delay_no_read_and_depose_no_leader() {
+    let (all_slow, end) = (READY + 1_400, READY + 4_000);
+    let faults = [slow_disks(READY, [1, 2], 400, 1_400), slow_disks(all_slow, 0..3, 1_500, end - all_slow)];
+    let measures = Scenario::far(3, &[1], &[0, 2]).run(end, faults.concat());
+    // The first notice is sent before the leader can know that the followers are slow.
+    assert!(latency(&measures.reads, 0, READY + 600..all_slow, 100) <= 2);
+    assert!(latency(&measures.reads, 0, end - 1_000..end, 100) <= 2);
+    assert!(latency(&measures.reads, 2, end - 1_000..end, 50) < ONE_ROUND_TRIP);
+    assert_eq!(measures.elections_in(READY..u64::MAX), 0);
+}
+
+/// Runs episodes against the lease of machine 0. The links are short, so that a new leader commits a write as early as
+/// possible, and the voters' clocks are as fast as allowed.
+fn check_lease(episodes: &[Episode]) {
+    let mut scenario = Scenario::far(3, &[2], &[0]);
+    let clock_rates = [TRUE_RATE, RATE_MAX, RATE_MAX, RATE_MAX, RATE_MAX];
+    scenario.settings.geography = Geography { clock_rates, ..Geography::LOCAL };
+    scenario.settings.timers = Timers::default();
+    let (mut faults, roles) = (Schedule::new(), Roles { follower: 2, ..THREE });
+    let mut ends = vec![episodes[0].add(&mut faults, READY, roles)];
+    for (number, episode) in episodes[1..].iter().enumerate() {
+        ends.push(episode.add_after_transfer(&mut faults, ends[number], roles));
+    }
+    let measures = scenario.run(ends[ends.len() - 1], faults);
+    assert!(ends.iter().all(|end| measures.leader_at(*end) != Some(0)), "an episode had no failover: {ends:?}");
+    assert_eq!(measures.elections.iter().filter(|(at, place)| *at > READY && *place == 0).count(), ends.len() - 1);
+    assert!(measures.fast_paths.lease_reads >= 10);
+}
+
+#[test]
+fn a_lease_ends_before_the_promises_that_it_rests_on() {
+    check_lease(&[Episode::LeaderIsReset, Episode::LatePromises]);
+}
+
+#[test]
+fn a_lease_runs_out_while_the_leader_is_suspended() {
+    check_lease(&[Episode::LeaderIsSuspended]);
+}
+
+#[test]
+fn a_lease_is_safe_across_a_transfer_and_the_restart_of_a_voter() {
+    check_lease(&[Episode::UnnoticedTransfer, Episode::PromiserRestarts]);
+}
+
+#[test]
+fn a_failed_leader_is_replaced_without_waiting_for_the_election_timer() {
+    let (killed, restarted, reset, frozen) = (READY + 300, READY + 1_500, READY + 2_400, READY + 3_500);
+    let faults = [
+        // This follower suspects the leader first, but its log is too short to win.
+        resets(READY, 0, [2], 300),
+        vec![
+            (killed, Fault::Kill { place: LEADER, back_after: 300 }),
+            (restarted, Fault::Kill { place: LEADER, back_after: 1 }),
+            (frozen, Fault::Pause { place: LEADER, steps: 1_300 }),
+        ],
+        resets(reset, LEADER, 0..3, 600),
+    ];
+    let measures = Scenario::far(3, &[0, 1, 2], &[]).without_leases().run(frozen + 1_300, faults.concat());
+    // openraft's own timer takes 1,500 steps at least. A silent leader is suspected after 700.
+    for (at, limit) in [(killed, 10 * RTT), (restarted, 10 * RTT), (reset, 10 * RTT), (frozen, 700 + 10 * RTT)] {
+        let outage = measures.longest_outage(at..at + limit + 100);
+        println!("no write for {outage} steps after step {at}");
+        assert!(outage < limit && measures.elections_in(at..at + limit) > 0, "{outage} steps after step {at}");
+    }
+    assert!(measures.fast_paths.fast_elections >= 4);
+}
+
+#[test]
+fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
+    let faults = [
+        vec![(READY, Fault::Reset { from: 1, to: 0, steps: 300 })],
+        // By now the first follower must have dropped its suspicion.
+        resets(READY + 600, 0, [2], 400),
+        vec![(READY + 1_400, Fault::OneWay { from: 1, to: 0, steps: 300 })],
+        // Long enough for openraft's own election timer.
+        vec![(READY + 1_700, Fault::OneWay { from: 0, to: 1, steps: 2_200 })],
+    ];
+    let end = READY + 4_300;
+    let measures = Scenario::far(3, &[0], &[]).without_leases().run(end, faults.concat());
+    assert_eq!((measures.elections_in(READY..u64::MAX), measures.fast_paths.fast_elections), (0, 0));
+    assert!(measures.longest_outage(READY..end) < 3 * RTT);
+}

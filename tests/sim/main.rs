@@ -226,7 +226,7 @@ fn an_empty_store_takes_its_first_revision_while_members_crash() {
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
 #[test]
 fn quotas_count_what_is_there_while_members_crash() {
-    let rounds = (0..28).flat_map(|round| {
+    let rounds = (0..44).flat_map(|round| {
         let (at, place, prefix) = (1_500 + 500 * round, round as usize % 3, round as usize % 4);
         let limit = Some(200 + 150 * (round % 4));
         let quota = |limit| Fault::Quota { place, prefix, limit, force: true };
@@ -236,7 +236,7 @@ fn quotas_count_what_is_there_while_members_crash() {
         };
         [(at, quota(None)), (at + 60, quota(limit)), (at + 70 + 10 * (round % 5), crash)]
     });
-    let plan = staged(16_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
+    let plan = staged(24_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
     // It takes long to count.
     let report = run_through(&Plan { mood: DiskBehaviour { work: 100, ..plan.mood }, ..plan });
     let (counted, by_others, refused) = report.came_about.quotas;
@@ -247,7 +247,7 @@ fn quotas_count_what_is_there_while_members_crash() {
 #[test]
 fn writes_are_done_once_leases_end_in_time_and_watches_miss_nothing_while_leaders_crash() {
     let crashes = (0..12).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
-    let Events { repeated, watched, leases, .. } = run_through(&staged(10_000, crashes)).came_about;
+    let Events { repeated, watched, leases, .. } = run_through(&staged(13_000, crashes)).came_about;
     assert!(repeated >= 5 && watched >= 500 && leases >= 3, "{repeated}, {watched}, {leases}");
 }
 

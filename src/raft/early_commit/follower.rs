@@ -6,12 +6,12 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::EarlyCommit;
 use super::notifier::Announcement;
-use super::outcomes::Ticket;
+use super::outcomes::{EarlyOutcomes, Ticket};
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
-use crate::state::{Command, Operation, Outcome};
+use crate::state::{Command, Operation};
 use crate::types::{Member, NodeId};
 
 /// Up to this many voters, the leader and one follower are a quorum.
@@ -63,14 +63,14 @@ impl EarlyCommit {
     }
 
     /// The outcomes of a ticket's commands, once they are applied here. Never returns if that can't be relied on.
-    pub(in crate::raft) async fn outcomes(&self, ticket: Option<Ticket>) -> Vec<Outcome> {
+    pub(in crate::raft) async fn outcomes(&self, ticket: Option<Ticket>) -> EarlyOutcomes {
         if let Some(ticket) = ticket
-            && let Some(outcomes) = ticket.outcomes().await
+            && let Some(early) = ticket.outcomes().await
         {
             let integrity = self.0.state.integrity.status();
             if !integrity.is_fenced && !integrity.is_disputed {
-                self.0.commands.inc_by(outcomes.len() as u64);
-                return outcomes;
+                self.0.commands.inc_by(early.outcomes.len() as u64);
+                return early;
             }
         }
         std::future::pending().await

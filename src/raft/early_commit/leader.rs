@@ -13,6 +13,7 @@ use crate::raft::log_store::AppendWatch;
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{LeadershipStatus, Placement};
 use crate::raft::types::LogId;
+use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::NodeId;
 
 /// How long no notice is sent after a slow commit.
@@ -23,6 +24,7 @@ const SUSPENSION: Duration = Duration::from_secs(30);
 pub(in crate::raft) struct Origin {
     pub(in crate::raft) follower: NodeId,
     pub(in crate::raft) ticket: u64,
+    pub(in crate::raft) received_at: Instant,
 }
 
 /// Forwarded commands, and the position of the first among the commands of their entry.
@@ -62,7 +64,8 @@ impl EarlyCommit {
         let Self(shared) = self;
         if let Some(entry) = append.log_id().await {
             for ForwardedCommands { origin, offset } in forwarded {
-                shared.notifier.queue(origin.follower, Placement { ticket: origin.ticket, entry, offset });
+                let times = StageTimes::default().with(Stage::Queue, origin.received_at.elapsed()).into();
+                shared.notifier.queue(origin.follower, Placement { ticket: origin.ticket, entry, offset, times });
             }
             shared.offers.newest.send_modify(|newest| *newest = (*newest).max(Some(entry)));
         }

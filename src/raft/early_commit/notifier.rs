@@ -8,12 +8,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::config::Timers;
 use crate::raft::replication::messages::{FlushNotice, Placement, Request};
 use crate::raft::replication::network::{PeerError, Peers};
 use crate::raft::types::{LogId, Vote};
+use crate::telemetry::stages::{Stage, StageTimes};
 use crate::transport::{Channel, Pipe};
 use crate::types::{Member, NodeId};
 
@@ -35,7 +36,8 @@ pub(super) struct Notifier {
     peers: Peers,
     timers: Timers,
     newest: latest_value::Sender<Option<Announcement>>,
-    placements: Mutex<VecDeque<(NodeId, Placement)>>,
+    /// Each with its recipient, and the time when its entry was appended.
+    placements: Mutex<VecDeque<(NodeId, Placement, Instant)>>,
 }
 
 impl Notifier {
@@ -43,13 +45,13 @@ impl Notifier {
         Self { peers, timers, newest: latest_value::Sender::default(), placements: Mutex::default() }
     }
 
-    /// Adds a placement to the next notice to `follower`.
+    /// Adds a placement to the first notice to `follower` that covers its entry.
     pub(super) fn queue(&self, follower: NodeId, placement: Placement) {
         let mut placements = self.placements.lock();
         if placements.len() == PLACEMENTS_MAX {
             placements.pop_front();
         }
-        placements.push_back((follower, placement));
+        placements.push_back((follower, placement, clock::now()));
     }
 
     pub(super) fn announce(&self, announcement: Announcement) {
@@ -124,9 +126,13 @@ impl Notifier {
         let Announcement { leader, flushed, recipients } = announcement?;
         let member = self.peers.located(to, recipients.get(&to)?);
         let mut placements = Vec::new();
-        self.placements.lock().retain(|(follower, placement)| {
-            placements.extend((*follower == to).then_some(*placement));
-            *follower != to
+        self.placements.lock().retain(|(follower, placement, appended_at)| {
+            let is_due = *follower == to && placement.entry <= *flushed;
+            if is_due {
+                let times = StageTimes::from(placement.times).with(Stage::Fsync, appended_at.elapsed()).into();
+                placements.push(Placement { times, ..*placement });
+            }
+            !is_due
         });
         Some((member, Request::FlushNotice(FlushNotice { leader: *leader, flushed: *flushed, placements })))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::replication::messages::Placement;
 use crate::raft::types::LogId;
@@ -17,20 +18,28 @@ pub(in crate::raft) struct AwaitedOutcomes(Arc<Mutex<BTreeMap<u64, AwaitedRound>
 
 struct AwaitedRound {
     commands: usize,
-    /// The entry with the round's commands, and the position of the first.
-    position: Option<(LogId, usize)>,
-    reply: oneshot::Sender<Vec<Outcome>>,
+    /// Where the round's commands are, and when this node learned that.
+    position: Option<(Placement, Instant)>,
+    reply: oneshot::Sender<EarlyOutcomes>,
+}
+
+/// The outcomes of a forwarded round, from this node's own state machine.
+pub(in crate::raft) struct EarlyOutcomes {
+    pub(in crate::raft) outcomes: Vec<Outcome>,
+    pub(in crate::raft) placement: Placement,
+    /// When the leader's notice arrived.
+    pub(in crate::raft) noticed_at: Instant,
 }
 
 /// Identifies one forwarded round until it is dropped.
 pub(in crate::raft) struct Ticket {
     pub(in crate::raft) number: u64,
-    outcomes: oneshot::Receiver<Vec<Outcome>>,
+    outcomes: oneshot::Receiver<EarlyOutcomes>,
     awaited: AwaitedOutcomes,
 }
 
 /// Outcomes that are applied, and may be sent once they are visible to reads.
-pub(in crate::raft) struct Delivery(oneshot::Sender<Vec<Outcome>>, Vec<Outcome>);
+pub(in crate::raft) struct Delivery(oneshot::Sender<EarlyOutcomes>, EarlyOutcomes);
 
 impl AwaitedOutcomes {
     pub(super) fn ticket(&self, commands: usize) -> Ticket {
@@ -42,24 +51,29 @@ impl AwaitedOutcomes {
 
     pub(super) fn place(&self, placement: &Placement) {
         if let Some(round) = self.0.lock().get_mut(&placement.ticket) {
-            round.position = Some((placement.entry, placement.offset));
+            round.position = Some((*placement, clock::now()));
         }
     }
 
     /// Takes the rounds whose commands are in `entry`, each with its share of the entry's outcomes.
     pub(in crate::raft) fn claim(&self, entry: LogId, outcomes: &[Outcome], deliveries: &mut Vec<Delivery>) {
         let mut rounds = self.0.lock();
-        let in_entry = rounds.iter().filter(|(_, round)| round.position.is_some_and(|(placed, _)| placed == entry));
+        let in_entry =
+            rounds.iter().filter(|(_, round)| round.position.is_some_and(|(placed, _)| placed.entry == entry));
         let tickets: Vec<u64> = in_entry.map(|(ticket, _)| *ticket).collect();
         for round in tickets.iter().filter_map(|ticket| rounds.remove(ticket)) {
-            let share = round.position.and_then(|(_, offset)| outcomes.get(offset..)?.get(..round.commands));
-            deliveries.extend(share.map(|share| Delivery(round.reply, share.to_vec())));
+            if let Some((placement, noticed_at)) = round.position
+                && let Some(share) = outcomes.get(placement.offset..).and_then(|rest| rest.get(..round.commands))
+            {
+                deliveries
+                    .push(Delivery(round.reply, EarlyOutcomes { outcomes: share.to_vec(), placement, noticed_at }));
+            }
         }
     }
 }
 
 impl Ticket {
-    pub(super) async fn outcomes(mut self) -> Option<Vec<Outcome>> {
+    pub(super) async fn outcomes(mut self) -> Option<EarlyOutcomes> {
         (&mut self.outcomes).await.ok()
     }
 }
@@ -84,6 +98,7 @@ mod tests {
     use super::*;
     use crate::raft::types::LeaderId;
     use crate::state::Rejection;
+    use crate::telemetry::stages::StageTimes;
     use crate::types::{NodeId, Term};
 
     fn entry(leader: u64) -> LogId {
@@ -94,10 +109,15 @@ mod tests {
     fn delivered(offset: usize, applied: LogId) -> Option<Vec<Outcome>> {
         let (awaited, mut deliveries) = (AwaitedOutcomes::default(), Vec::new());
         let ticket = awaited.ticket(2);
-        awaited.place(&Placement { ticket: ticket.number, entry: entry(1), offset });
+        awaited.place(&Placement {
+            ticket: ticket.number,
+            entry: entry(1),
+            offset,
+            times: StageTimes::default().into(),
+        });
         awaited.claim(applied, &[0, 1, 2, 3].map(outcome), &mut deliveries);
         deliveries.into_iter().for_each(Delivery::send);
-        let outcomes = ticket.outcomes().now_or_never().flatten();
+        let outcomes = ticket.outcomes().now_or_never().flatten().map(|early| early.outcomes);
         assert!(awaited.0.lock().is_empty());
         outcomes
     }

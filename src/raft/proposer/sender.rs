@@ -9,7 +9,8 @@ use std::time::Duration;
 use openraft::error::{ClientWriteError, RaftError};
 
 use super::{ProposalGroup, ProposeError, RoundProgress};
-use crate::clock;
+use crate::clock::{self, Instant};
+use crate::raft::early_commit::outcomes::EarlyOutcomes;
 use crate::raft::early_commit::{EarlyCommit, ForwardedCommands};
 use crate::raft::leader_probe::LeaderProbe;
 use crate::raft::log_store::LogProgress;
@@ -115,10 +116,10 @@ impl RoundSender {
         let mut call = pin!(self.peers.forward(leader, &member, &request, timeout, unresponsive));
         let result = tokio::select! {
             biased;
-            outcomes = self.early_commit.outcomes(ticket) => {
+            early = self.early_commit.outcomes(ticket) => {
                 self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
-                set_progress(&groups, RoundProgress::Ended(forwarded_times(started.elapsed(), None)));
-                answer(groups, outcomes.into_iter().map(Some));
+                set_progress(&groups, RoundProgress::Ended(early_times(&self.log, started, &early)));
+                answer(groups, early.outcomes.into_iter().map(Some));
                 // Cancelling the call would close its connection.
                 let _ = call.await;
                 return Vec::new();
@@ -161,6 +162,15 @@ fn set_progress(groups: &[ProposalGroup], progress: RoundProgress) {
 fn forwarded_times(took: Duration, at_leader: Option<LeaderTimes>) -> StageTimes {
     let times = at_leader.map(StageTimes::from).unwrap_or_default();
     times.with(Stage::Forwarding, took.saturating_sub(times.total()))
+}
+
+/// Divides the time of a round that was committed early. After the leader's notice, it waited for the followers' disks.
+fn early_times(log: &LogProgress, started: Instant, early: &EarlyOutcomes) -> StageTimes {
+    let here = log.stage_times(Some(early.placement.entry.index), early.noticed_at, clock::now());
+    let apply = here.get(Stage::Apply).unwrap_or_default();
+    forwarded_times(early.noticed_at.saturating_duration_since(started), Some(early.placement.times))
+        .with(Stage::Replication, here.total().saturating_sub(apply))
+        .with(Stage::Apply, apply)
 }
 
 /// Has the groups tried again: they surely were not proposed.

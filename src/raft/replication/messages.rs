@@ -143,6 +143,8 @@ pub(in crate::raft) struct Placement {
     pub(in crate::raft) ticket: u64,
     pub(in crate::raft) entry: LogId,
     pub(in crate::raft) offset: usize,
+    /// How long the commands were queued at the leader, and then waited for its fsync.
+    pub(in crate::raft) times: LeaderTimes,
 }
 
 /// What a snapshot transfer is about.
@@ -562,12 +564,13 @@ mod tests {
 
     #[test]
     fn the_bytes_of_the_messages_added_at_level_nine_are_frozen() {
-        let placements = vec![Placement { ticket: 300, entry: log_id(9), offset: 4 }];
+        let placements =
+            vec![Placement { ticket: 300, entry: log_id(9), offset: 4, times: StageTimes::default().into() }];
         let notice = FlushNotice { leader: vote(), flushed: log_id(9), placements };
         let forward = Request::ForwardWithTicket { commands: Bytes::from("c"), timeout_ms: 5, ticket: 300 };
         let requests: [(Request, &[u8]); 4] = [
             (forward, b"\x0A\x01c\x05\xAC\x02"),
-            (Request::FlushNotice(notice), b"\x0B\x03\x01\x01\x03\x01\x09\x01\xAC\x02\x03\x01\x09\x04"),
+            (Request::FlushNotice(notice), b"\x0B\x03\x01\x01\x03\x01\x09\x01\xAC\x02\x03\x01\x09\x04\0\0\0\0"),
             (Request::WatchLeader { hold_ms: 5 }, b"\x0C\x05"),
             (Request::LeasePromise { leader: vote() }, b"\x0D\x03\x01\x01"),
         ];

@@ -186,8 +186,11 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, None).await)
             }
             Request::ForwardWithTicket { commands, timeout_ms, ticket } => {
-                let origin =
-                    self.read_index.early_commit.can_complete_quorum(from).then_some(Origin { follower: from, ticket });
+                let origin = self.read_index.early_commit.can_complete_quorum(from).then_some(Origin {
+                    follower: from,
+                    ticket,
+                    received_at: clock::now(),
+                });
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })

@@ -325,7 +325,15 @@ impl Cluster {
     /// Waits until a member knows of a leader, itself or another, that serves as far as it knows.
     async fn serves(&self, id: u64) {
         let silence = self.timers.leader_silence();
-        until("it knows of a leader that serves", || self.node(id).leader_heard(silence) != Leader::None).await;
+        // A leader can be replaced before it notices that it has lost its quorum.
+        let is_outdated = || {
+            let leaders = self.members.values().filter(|member| member.node.leader() == Leader::Me);
+            leaders.map(|member| member.node.term()).max() > Some(self.node(id).term())
+        };
+        until("it knows of a leader that serves", || {
+            self.node(id).leader_heard(silence) != Leader::None && !is_outdated()
+        })
+        .await;
     }
 
     async fn write(&self, id: u64, key: &str) {

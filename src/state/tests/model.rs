@@ -22,6 +22,8 @@ pub(super) struct Model {
     pub(super) records: Vec<VersionedRecord>,
     /// Where history begins.
     pub(super) compacted: Revision,
+    /// The last revision that was compacted below level 9, which does not keep its changes for watches.
+    compacted_before_watches: Revision,
     pub(super) level: Level,
     targets: Targets,
     pub(super) leases: Leases,
@@ -33,6 +35,7 @@ impl Model {
             states: vec![Map::new()],
             records: Vec::new(),
             compacted: Revision::ZERO,
+            compacted_before_watches: Revision::ZERO,
             level: Level::FIRST,
             targets: Targets::default(),
             leases: Leases::new(),
@@ -57,6 +60,9 @@ impl Model {
             return Err(Rejection::Compacted { requested, oldest });
         }
         self.compacted = oldest.max(requested);
+        if self.level < Level::CHECKED_APPLY {
+            self.compacted_before_watches = self.compacted;
+        }
         Ok(Reply::Target)
     }
 
@@ -95,9 +101,18 @@ impl Model {
 
     /// Whether a view that can be had shows this version.
     fn can_be_read(&self, record: &VersionedRecord) -> bool {
+        self.is_kept(record, self.level >= Level::CHECKED_APPLY)
+    }
+
+    /// Whether this version must exist. Raising the level does not bring back what compaction has removed.
+    fn must_exist(&self, record: &VersionedRecord) -> bool {
+        self.is_kept(record, self.compacted > self.compacted_before_watches)
+    }
+
+    fn is_kept(&self, record: &VersionedRecord, for_watches: bool) -> bool {
         record.revision > self.compacted
             // A watch can start there.
-            || (record.revision == self.compacted && self.level >= Level::CHECKED_APPLY)
+            || (record.revision == self.compacted && for_watches)
             || (matches!(record.change, Change::Put { .. })
                 && self.states[self.compacted.get() as usize]
                     .get(record.key.as_bytes())
@@ -391,7 +406,7 @@ fn check(
     let mut left = found.iter().peekable();
     for record in &model.records {
         let is_there = left.next_if_eq(&record).is_some();
-        prop_assert!(is_there || !model.can_be_read(record), "{:?} is gone", record);
+        prop_assert!(is_there || !model.must_exist(record), "{:?} is gone", record);
     }
     prop_assert_eq!(left.next(), None);
     prop_assert_eq!(pinned.keys().unwrap(), model.states.last().unwrap().len() as u64);

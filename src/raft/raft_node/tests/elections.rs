@@ -59,7 +59,6 @@ async fn a_leader_whose_answers_are_lost_one_way_is_replaced() {
     let leader = cluster.leader_among(&others).await;
     cluster.write(leader, "after").await;
     cluster.network.heal_all();
-    assert_eq!(cluster.leader().await, leader);
     cluster.write(old, "healed").await;
     cluster.stop_all().await;
 }

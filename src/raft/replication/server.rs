@@ -167,13 +167,7 @@ impl PeerServer {
                 self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
                 Response::LeadershipStatus(status)
             }
-            Request::WatchLeader { hold_ms } => {
-                let hold = tokio::time::sleep(Duration::from_millis(hold_ms).min(CALL_TIMEOUT_MAX));
-                Box::pin(self.shutdown.run_until_cancelled(hold)).await;
-                // Not from Raft's own task, which waits for an fsync whenever the log starts a new file.
-                let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
-                Response::LeadershipStatus(LeadershipStatus { vote, leads, committed: None, membership: None })
-            }
+            Request::WatchLeader { hold_ms } => Box::pin(self.status_after(Duration::from_millis(hold_ms))).await,
             Request::LeasePromise { leader } => {
                 let is_from_leader = leader.leader_id.node_id == from;
                 Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
@@ -194,6 +188,13 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })
+    }
+
+    async fn status_after(&self, hold: Duration) -> Response {
+        self.shutdown.run_until_cancelled(tokio::time::sleep(hold.min(CALL_TIMEOUT_MAX))).await;
+        // Not from Raft's own task, which waits for an fsync whenever the log starts a new file.
+        let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
+        Response::LeadershipStatus(LeadershipStatus { vote, leads, committed: None, membership: None })
     }
 
     async fn propose(

@@ -27,6 +27,7 @@ mod disk;
 mod disk_failures;
 mod durability;
 mod encryption;
+mod failover;
 mod far;
 mod forming;
 mod hand_over;

@@ -245,7 +245,8 @@ fn network(
     let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
-    NetworkFactory { peers, outgoing, pipelined, quorum, refusals: Arc::default(), acknowledged, votes, lease }
+    let (refusals, voter_logs) = Default::default();
+    NetworkFactory { peers, outgoing, pipelined, quorum, refusals, acknowledged, votes, lease, voter_logs }
 }
 
 async fn start_openraft(

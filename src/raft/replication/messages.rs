@@ -14,6 +14,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotRespon
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::wire;
 use crate::codec::shared;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::state::Outcome;
@@ -67,11 +68,11 @@ pub(in crate::raft) struct Envelope {
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::raft) enum Request {
     /// Replicate entries, or a heartbeat.
-    Append(AppendEntriesRequest<TypeConfig>),
+    Append(#[serde(with = "wire::AppendRequest")] AppendEntriesRequest<TypeConfig>),
     /// Ask for a vote.
-    Vote(VoteRequest<TypeConfig>),
+    Vote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
     /// Ask whether a vote would be granted.
-    PreVote(VoteRequest<TypeConfig>),
+    PreVote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
     /// Asks a follower to take over the leadership.
     TransferLeader {
         /// The leader that steps down.
@@ -177,9 +178,9 @@ pub(in crate::raft) struct SnapshotPart {
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::raft) enum Response {
     /// To [`Request::Append`].
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(#[serde(with = "wire::AppendResponse")] AppendEntriesResponse<TypeConfig>),
     /// To [`Request::Vote`] and [`Request::PreVote`].
-    Vote(VoteResponse<TypeConfig>),
+    Vote(#[serde(with = "wire::VoteResponse")] VoteResponse<TypeConfig>),
     /// To [`Request::TransferLeader`].
     TransferLeader(Result<(), String>),
     /// To [`Request::SnapshotBegin`] and [`Request::SnapshotPart`]: how many bytes of the file are there.
@@ -188,7 +189,7 @@ pub(in crate::raft) enum Response {
         received: u64,
     },
     /// To [`Request::SnapshotEnd`].
-    SnapshotInstalled(SnapshotResponse<TypeConfig>),
+    SnapshotInstalled(#[serde(with = "wire::SnapshotResponse")] SnapshotResponse<TypeConfig>),
     /// To [`Request::ReadIndex`].
     ReadIndex(Result<LogIndex, ReadIndexRefusal>),
     /// To [`Request::Forward`]: one outcome per command, with `None` for those that did not fit into the message. Or

@@ -12,3 +12,5 @@ pub(super) mod rejections;
 pub(super) mod server;
 mod snapshot_handlers;
 pub(super) mod snapshot_transfer;
+pub(super) mod voter_logs;
+mod wire;

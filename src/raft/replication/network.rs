@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::BoxFuture;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -30,6 +30,7 @@ use super::messages::{Envelope, LeaderTimes, Request, Response, decode_timed_res
 use super::pipeline;
 use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
+use super::voter_logs::VoterLogs;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
 use crate::raft::leadership::overdue;
@@ -202,6 +203,7 @@ pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) lease: ReadLease,
+    pub(in crate::raft) voter_logs: VoterLogs,
 }
 
 /// Whether a quorum answers this leader. Clones share it.
@@ -245,11 +247,20 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> PeerClient {
-        let (peers, member, outgoing) = (self.peers.clone(), member.clone(), Arc::clone(&self.outgoing));
-        let (pipelined, quorum) = (self.pipelined, self.quorum.clone());
-        let (refusals, acknowledged) = (self.refusals.clone(), self.acknowledged.clone());
-        let (channel, votes, lease) = (Channel::Append, self.votes.clone(), self.lease.clone());
-        PeerClient { peers, target, member, channel, outgoing, pipelined, quorum, refusals, acknowledged, votes, lease }
+        PeerClient {
+            peers: self.peers.clone(),
+            target,
+            member: member.clone(),
+            channel: Channel::Append,
+            outgoing: Arc::clone(&self.outgoing),
+            pipelined: self.pipelined,
+            quorum: self.quorum.clone(),
+            refusals: self.refusals.clone(),
+            acknowledged: self.acknowledged.clone(),
+            votes: self.votes.clone(),
+            lease: self.lease.clone(),
+            voter_logs: self.voter_logs.clone(),
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> PeerClient {
@@ -275,6 +286,7 @@ pub(in crate::raft) struct PeerClient {
     quorum: Quorum,
     votes: VoteGate,
     lease: ReadLease,
+    voter_logs: VoterLogs,
 }
 
 impl PeerClient {
@@ -341,6 +353,20 @@ impl PeerClient {
         })
     }
 
+    fn send_appends<S>(&mut self, input: S, option: RPCOption) -> BoxedAnswers<'_>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        if self.pipelined {
+            return Box::pin(std::future::ready(Ok(pipeline::append(self, input, &option))));
+        }
+        if self.channel == Channel::Append {
+            let input = self.peers.notices.coalesce(input);
+            return stream_append_sequential(self, input, option);
+        }
+        stream_append_sequential(self, input, option)
+    }
+
     async fn ask_for_vote(
         &self,
         request: Request,
@@ -389,14 +415,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        if self.pipelined {
-            return Box::pin(std::future::ready(Ok(pipeline::append(self, input, &option))));
+        if self.channel != Channel::Append || !self.voter_logs.has(self.target) {
+            return self.send_appends(input, option);
         }
-        if self.channel == Channel::Append {
-            let input = self.peers.notices.coalesce(input);
-            return stream_append_sequential(self, input, option);
-        }
-        stream_append_sequential(self, input, option)
+        Box::pin(async move {
+            let (first, rest) = input.fuse().into_future().await;
+            match first.as_ref().and_then(|first| self.voter_logs.acknowledge(self.target, first)) {
+                Some(held) => Ok(stream::iter([Ok(Ok(Some(held)))]).boxed()),
+                None => self.send_appends(stream::iter(first).chain(rest), option).await,
+            }
+        })
     }
 
     async fn vote(
@@ -408,7 +436,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !rpc.leadership_transfer {
             self.votes.promise_ended().await;
         }
-        self.ask_for_vote(Request::Vote(rpc), &option).await
+        let response = self.ask_for_vote(Request::Vote(rpc), &option).await?;
+        self.voter_logs.record(self.target, &response);
+        Ok(response)
     }
 
     async fn pre_vote(

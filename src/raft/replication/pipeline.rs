@@ -271,9 +271,18 @@ mod tests {
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
         let quorum = Quorum::new(TIMEOUT);
-        let (refusals, acknowledged, votes, lease) = Default::default();
-        let mut network =
-            NetworkFactory { peers, outgoing, pipelined: true, quorum, refusals, acknowledged, votes, lease };
+        let (refusals, acknowledged, votes, lease, voter_logs) = Default::default();
+        let mut network = NetworkFactory {
+            peers,
+            outgoing,
+            pipelined: true,
+            quorum,
+            refusals,
+            acknowledged,
+            votes,
+            lease,
+            voter_logs,
+        };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

@@ -28,16 +28,25 @@
 {{- end -}}
 {{- end -}}
 
-{{/* Rejects scaling down while a pod that would be deleted is ready. A removed member is not ready. */}}
+{{/* Rejects scaling down while a pod that would be deleted is ready. A removed member is not ready.
+     Without a quorum no pod is ready, and the deleted pods could be the only ones with data. */}}
 {{- define "quorate.checkScaleDown" -}}
 {{- $name := include "quorate.name" . -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 -}}
-{{- range untilStep (int .Values.replicas) (int $current) 1 -}}
-  {{- $pod := printf "%s-%d" $name . -}}
+{{- $replicas := int .Values.replicas -}}
+{{- $hasQuorum := false -}}
+{{- range $number := until (int $current) -}}
+  {{- $pod := printf "%s-%d" $name $number -}}
   {{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list -}}
     {{- if and (eq .type "Ready") (eq .status "True") -}}
-      {{- fail (printf "replicas=%d would delete %s, which is still a member; run 'quorate member remove %s', and wait until the pod is no longer ready" (int $.Values.replicas) $pod $pod) -}}
+      {{- $hasQuorum = true -}}
+      {{- if ge $number $replicas -}}
+        {{- fail (printf "replicas=%d would delete %s, which is still a member; run 'quorate member remove %s', and wait until the pod is no longer ready" $replicas $pod $pod) -}}
+      {{- end -}}
     {{- end -}}
   {{- end -}}
+{{- end -}}
+{{- if and .Values.bootstrap (lt $replicas (int $current)) (not $hasQuorum) -}}
+  {{- fail (printf "no pod is ready, so with replicas=%d the remaining pods could bootstrap a second, empty cluster; restore the quorum first, or set bootstrap=false. If the cluster never started, uninstall it and install it again" $replicas) -}}
 {{- end -}}
 {{- end -}}

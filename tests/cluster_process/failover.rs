@@ -1,4 +1,4 @@
-//! What a new leader has to send before it serves.
+//! Tests of the append traffic of a new leader.
 
 use crate::catch_up::put;
 use crate::process::{Cluster, Member, PATIENCE, Settings, http, without_elections};
@@ -15,32 +15,32 @@ async fn append_bytes_sent(node: &Member) -> usize {
     appends.map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap()).sum()
 }
 
-async fn fail_over_with_a_long_log(flags: &[&str]) -> Result<(), String> {
-    let mut cluster = Cluster::start(&Settings::flags(flags)).await;
-    let old = cluster.leader().await;
+/// The second failover finds a log that is mostly from the leader before the last.
+async fn fail_over_twice_with_a_long_log() -> Result<(), String> {
+    let mut cluster = Cluster::start(&Settings::flags(&["--rtt", "50ms"])).await;
+    let mut leader = cluster.leader().await;
     for number in 0..VALUES {
-        put(&cluster.nodes[old], &format!("value/{number}"), vec![7; VALUE_BYTES]).await;
+        put(&cluster.nodes[leader], &format!("value/{number}"), vec![7; VALUE_BYTES]).await;
     }
-    let term = cluster.converged().await.term;
-    let before = futures::future::join_all(cluster.nodes.iter().map(append_bytes_sent)).await;
-    cluster.nodes[old].kill();
-    let new = cluster.leader().await;
-    put(&cluster.nodes[new], "after", vec![7]).await;
-    let sent = append_bytes_sent(&cluster.nodes[new]).await - before[new];
-    let new_term = cluster.nodes[new].status().await.unwrap().term;
-    if new_term != term + 1 {
-        return Err(format!("more than one election, from term {term} to {new_term}"));
+    for _ in 0..2 {
+        let (term, old) = (cluster.converged().await.term, cluster.leader().await);
+        let before = futures::future::join_all(cluster.nodes.iter().map(append_bytes_sent)).await;
+        cluster.nodes[old].kill();
+        leader = cluster.leader().await;
+        put(&cluster.nodes[leader], "after", vec![7]).await;
+        let sent = append_bytes_sent(&cluster.nodes[leader]).await - before[leader];
+        let new_term = cluster.nodes[leader].status().await.unwrap().term;
+        if new_term != term + 1 {
+            return Err(format!("more than one election, from term {term} to {new_term}"));
+        }
+        assert!((1..VALUE_BYTES).contains(&sent), "the new leader sent {sent} bytes of appends");
+        cluster.nodes[old].start();
+        cluster.ready().await;
     }
-    assert!((1..VALUE_BYTES).contains(&sent), "the new leader sent {sent} bytes of appends");
     Ok(())
 }
 
 #[apply(concurrent_test!)]
-async fn a_new_leader_sends_no_old_entries_to_a_voter_that_has_them() {
-    without_elections(None, || fail_over_with_a_long_log(&[])).await;
-}
-
-#[apply(concurrent_test!)]
-async fn a_new_leader_sends_no_old_entries_with_pipelined_appends_either() {
-    without_elections(None, || fail_over_with_a_long_log(&["--rtt", "50ms"])).await;
+async fn a_new_distant_leader_sends_no_old_entries_to_a_voter_that_has_them() {
+    without_elections(None, fail_over_twice_with_a_long_log).await;
 }

@@ -34,6 +34,7 @@ use crate::raft::replication::server::PeerServer;
 use crate::raft::replication::snapshot_transfer::{
     LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
 };
+use crate::raft::replication::voter_logs::VoterLogs;
 use crate::raft::store::generations::Generations;
 use crate::raft::store::preload::Preloader;
 use crate::raft::store::snapshot_store::{SnapshotStore, SnapshotStoreError};
@@ -245,7 +246,7 @@ fn network(
     let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
-    let (refusals, voter_logs) = Default::default();
+    let (refusals, voter_logs) = (Arc::default(), VoterLogs::new(config.timers));
     NetworkFactory { peers, outgoing, pipelined, quorum, refusals, acknowledged, votes, lease, voter_logs }
 }
 

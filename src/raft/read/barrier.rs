@@ -263,9 +263,8 @@ impl ReadIndexSource {
         if let Some(index) = self.read_by_lease().await {
             return Ok(index);
         }
-        // Where appends are sent ahead of the answers to those before (`pipeline`), openraft takes the answer to one for that to a
-        // later one without entries: its clock of confirmations proves no read there. Also, it has only one question to a member
-        // under way at a time.
+        // On a high-latency network, openraft's confirmations prove no read. It takes the response to a pipelined append for
+        // that to a later empty one, and `voter_logs` answers some appends locally. It also sends one confirmation at a time.
         if self.timers.far() {
             return self.confirmed_by_members(timeout).await;
         }

@@ -421,7 +421,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         Box::pin(async move {
             let (first, rest) = input.fuse().into_future().await;
             match first.as_ref().and_then(|first| self.voter_logs.acknowledge(self.target, first)) {
-                Some(held) => Ok(stream::iter([Ok(Ok(Some(held)))]).boxed()),
+                Some(matched) => Ok(stream::iter([Ok(Ok(Some(matched)))]).boxed()),
                 None => self.send_appends(stream::iter(first).chain(rest), option).await,
             }
         })
@@ -436,8 +436,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !rpc.leadership_transfer {
             self.votes.promise_ended().await;
         }
-        let response = self.ask_for_vote(Request::Vote(rpc), &option).await?;
-        self.voter_logs.record(self.target, &response);
+        let response = self.ask_for_vote(Request::Vote(rpc.clone()), &option).await?;
+        self.voter_logs.record(self.target, &rpc, &response);
         Ok(response)
     }
 

@@ -1,18 +1,20 @@
-//! Lets a new leader skip openraft's search for the end of a voter's log.
+//! Lets a new leader on a high-latency network skip openraft's search for the end of a voter's log.
 //!
 //! openraft finds that end by bisection, and each step takes a round trip with up to a full append of old entries. No
-//! write commits meanwhile. A granted vote names the voter's last entry, so these steps are answered here instead.
+//! write commits meanwhile. A granted vote names the voter's last entry, so the steps up to it are answered here.
 //!
-//! Only entries of earlier leaders are acknowledged this way, and Raft commits nothing by counting those.
+//! Only entries of earlier leaders are acknowledged this way, and Raft commits nothing by counting those. But openraft
+//! also takes each answer as a confirmation of the leadership, so it must not be relied on for reads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
+use crate::raft::config::Timers;
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
 use crate::types::NodeId;
 
@@ -21,45 +23,54 @@ const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The last entry of each member that has just voted for this node. Clones share their state.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct VoterLogs(Arc<Mutex<BTreeMap<NodeId, GrantedVote>>>);
+pub(in crate::raft) struct VoterLogs {
+    is_enabled: bool,
+    votes: Arc<Mutex<BTreeMap<NodeId, GrantedVote>>>,
+}
 
 #[derive(Clone, Copy)]
 struct GrantedVote {
     candidate: LeaderId,
+    /// The voter's last entry, which the candidate has too.
     last: LogId,
     received_at: Instant,
 }
 
 impl VoterLogs {
+    /// Does nothing on a local network, because reads there rely on openraft's confirmations (`read::barrier`).
+    pub(in crate::raft) fn new(timers: Timers) -> Self {
+        Self { is_enabled: timers.far(), votes: Arc::default() }
+    }
+
     /// Records the response to a real vote request. After a pre-vote, the voter still follows the old leader.
-    pub(super) fn record(&self, voter: NodeId, response: &VoteResponse<TypeConfig>) {
-        if let (true, Some(last)) = (response.vote_granted, response.last_log_id) {
-            let vote = GrantedVote { candidate: response.vote.leader_id, last, received_at: clock::now() };
-            self.0.lock().insert(voter, vote);
+    pub(super) fn record(&self, voter: NodeId, request: &VoteRequest<TypeConfig>, response: &VoteResponse<TypeConfig>) {
+        let (Some(candidates_last), Some(last)) = (request.last_log_id, response.last_log_id) else { return };
+        // If two logs end in entries of the same leader, the shorter is a prefix of the longer.
+        let is_prefix = last.leader_id == candidates_last.leader_id && last <= candidates_last;
+        if self.is_enabled && response.vote_granted && is_prefix {
+            let vote = GrantedVote { candidate: request.vote.leader_id, last, received_at: clock::now() };
+            self.votes.lock().insert(voter, vote);
         }
     }
 
-    /// Whether [`Self::acknowledge`] may know anything about `voter`.
+    /// Whether `voter` has recently granted a vote that is not used up.
     pub(super) fn has(&self, voter: NodeId) -> bool {
-        self.0.lock().get(&voter).is_some_and(|vote| vote.received_at.elapsed() < EVIDENCE_AGE_MAX)
+        self.votes.lock().get(&voter).is_some_and(|vote| vote.received_at.elapsed() < EVIDENCE_AGE_MAX)
     }
 
     /// The last of the request's entries that `voter` is known to have.
     pub(super) fn acknowledge(&self, voter: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
-        let mut votes = self.0.lock();
+        let mut votes = self.votes.lock();
         let GrantedVote { candidate, last, received_at } = *votes.get(&voter)?;
         if candidate != request.vote.leader_id || received_at.elapsed() >= EVIDENCE_AGE_MAX {
             return None;
         }
-        let entries = request.entries.iter().map(|entry| entry.log_id);
-        // Two logs with an entry of the same leader each are equal up to the earlier of these entries.
-        let own = entries.clone().chain(request.leader_commit).filter(|id| id.leader_id == last.leader_id).max()?;
-        let held = entries.take_while(|id| id.index <= own.index.min(last.index)).last()?;
-        if held == last {
+        let matched = request.entries.iter().map(|entry| entry.log_id).rfind(|id| *id <= last)?;
+        if matched == last {
             // If the voter has lost entries since, the next search must reach it.
             votes.remove(&voter);
         }
-        Some(held)
+        Some(matched)
     }
 }
 
@@ -80,51 +91,50 @@ mod tests {
     }
 
     /// The leader of term 3 has entries 1 to 10 from term 1, 11 to 20 from term 2, and its own from 21.
-    fn append(from: u64, to: u64, committed: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
+    fn append(from: u64, to: u64) -> AppendEntriesRequest<TypeConfig> {
         let at = |index: u64| id((index.div_ceil(10), index));
         let entries = (from..=to).map(|index| Entry { log_id: at(index), payload: Payload::Blank }).collect();
-        AppendEntriesRequest {
-            vote: vote(3),
-            prev_log_id: Some(at(from - 1)),
-            entries,
-            leader_commit: committed.map(at),
-        }
+        AppendEntriesRequest { vote: vote(3), prev_log_id: Some(at(from - 1)), entries, leader_commit: None }
     }
 
-    fn after_vote(term: u64, vote_granted: bool, last: (u64, u64)) -> VoterLogs {
-        let logs = VoterLogs::default();
-        logs.record(VOTER, &VoteResponse { vote: vote(term), vote_granted, last_log_id: Some(id(last)) });
+    fn after_vote(rtt_ms: u64, term: u64, vote_granted: bool, last: (u64, u64)) -> VoterLogs {
+        let logs = VoterLogs::new(Timers::for_rtt(Duration::from_millis(rtt_ms)));
+        let response = VoteResponse { vote: vote(term), vote_granted, last_log_id: Some(id(last)) };
+        logs.record(VOTER, &VoteRequest::new(vote(term), Some(id((2, 20)))), &response);
         logs
     }
 
     #[test]
     fn only_entries_that_both_logs_share_are_acknowledged() {
         for (last, request, expected) in [
-            ((2, 20), append(3, 6, Some(18)), Some(6)),
-            ((2, 20), append(15, 21, Some(18)), Some(20)),
-            ((2, 17), append(15, 21, None), Some(17)),
-            ((2, 14), append(15, 21, Some(18)), None),
+            ((2, 20), append(3, 6), Some(6)),
+            ((2, 20), append(15, 21), Some(20)),
+            ((2, 17), append(15, 21), Some(17)),
+            ((2, 14), append(15, 21), None),
             // The voter's entries from 11 on are not the leader's.
-            ((1, 15), append(8, 14, Some(18)), Some(10)),
-            ((1, 15), append(11, 14, Some(18)), None),
-            // Nothing here shows that the voter's entries of term 2 follow these.
-            ((2, 20), append(3, 6, None), None),
+            ((1, 15), append(8, 14), None),
         ] {
-            let held = after_vote(3, true, last).acknowledge(VOTER, &request);
-            assert_eq!(held.map(|id| id.index), expected, "{last:?}, {request:?}");
+            let matched = after_vote(50, 3, true, last).acknowledge(VOTER, &request);
+            assert_eq!(matched.map(|id| id.index), expected, "{last:?}, {request:?}");
         }
     }
 
     #[test]
     fn a_refusal_or_a_vote_of_another_term_is_no_evidence() {
-        for logs in [after_vote(3, false, (2, 20)), after_vote(2, true, (2, 20))] {
-            assert_eq!(logs.acknowledge(VOTER, &append(15, 21, Some(18))), None);
+        for logs in [after_vote(50, 3, false, (2, 20)), after_vote(50, 2, true, (2, 20))] {
+            assert_eq!(logs.acknowledge(VOTER, &append(15, 21)), None);
         }
+    }
+
+    /// The answer would confirm a read at a leader that was replaced since the vote.
+    #[test]
+    fn nothing_is_acknowledged_on_a_local_network() {
+        assert_eq!(after_vote(10, 3, true, (2, 20)).acknowledge(VOTER, &append(15, 21)), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_vote_serves_for_one_search_and_only_for_a_short_time() {
-        let (request, used, old) = (append(15, 21, None), after_vote(3, true, (2, 20)), after_vote(3, true, (2, 20)));
+        let (request, [used, old]) = (append(15, 21), [(); 2].map(|()| after_vote(50, 3, true, (2, 20))));
         assert_eq!([(); 2].map(|()| used.acknowledge(VOTER, &request)), [Some(id((2, 20))), None]);
         assert!(old.has(VOTER));
         tokio::time::advance(EVIDENCE_AGE_MAX).await;

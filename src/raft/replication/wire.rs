@@ -1,7 +1,8 @@
 //! The frozen layouts of openraft's RPC types in peer messages.
 //!
 //! openraft changes its own serialization between versions, which would break rolling upgrades. With these
-//! definitions, such a change is a compile error instead.
+//! definitions, a changed field is a compile error instead. The types of the fields still use openraft's
+//! serialization, which the fixture `peer-messages-v2` checks.
 
 use openraft::raft;
 use serde::{Deserialize, Serialize};

@@ -104,7 +104,7 @@ def write_method(document, what, how, machine, versions, figures):
     """Notes in a document how the figures of a section were made. `figures` are names and files of plots beside it."""
     appends = ", ".join(f"{ms:.2f}" for ms in machine["append_p50_ms"].values())
     # The manual describes the present, so it names versions but no commits.
-    programs = re.sub(r" \([0-9a-f]{10,}(-changed)?\)", "", ", ".join(versions))
+    programs = re.sub(r" \(([0-9a-f]{10,}(-changed)?|commit [^)]*)\)", "", ", ".join(versions))
     made_with = (
         f"{programs}; {machine['cores']} cores ({machine['cpu']}), {machine['memory_gib']} GiB, {machine['kernel']}, "
         f"{machine['filesystem']}; appends {appends} ms; load {machine['load_average']}"

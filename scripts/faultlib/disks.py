@@ -73,12 +73,14 @@ def fail_one(bench, lab, shims):
         shim.heal()
         lab.ready(name)
         return
-    ended = waits_for(lambda: not node.running(), ENDS_SECONDS_MAX if must_end(node, kind) else 1.0)
+    ended = waits_for(lambda: not node.running(), 1.0)
+    if is_fatal := must_end(node, kind):
+        ended = waits_for(lambda: not node.running(), ENDS_SECONDS_MAX)
     if ended:
         code, said = lab.ended(name), node.said_since_start()
         if code not in HALTS or "panicked" in said:
             raise Violation(f"{name}, {done}: ended with {code}: {said[-1500:]}")
-    elif must_end(node, kind):
+    elif is_fatal:
         raise Violation(f"{name}, {done}: goes on although its log could not be written: {node.said(1500)}")
     shim.heal()
     if ended:
@@ -94,7 +96,8 @@ def fail_one(bench, lab, shims):
 def must_end(node, kind):
     """Whether the call that failed was one that the log hangs on."""
     lines = [line for line in node.said_since_start().splitlines() if line.startswith("shim: failed: ")]
-    return kind in FATAL_KINDS and bool(lines) and "/log/" in lines[-1]
+    # The end mark holds no data, so the node only logs a failure to write it.
+    return kind in FATAL_KINDS and any("/log/" in line and not line.endswith("/log/end") for line in lines)
 
 
 def waits_for(what, seconds):
@@ -158,15 +161,18 @@ def full_small_disk(bench):
             # The last one may be about to end as well.
             waits_for(lambda: not lab.running(), LAST_SECONDS_MAX if everybody and not refused else 0)
             ended = [name for name in names if not lab.nodes[name].running()]
-            for name in ended:
-                if (code := lab.ended(name)) not in HALTS or "panicked" in lab.nodes[name].said_since_start():
-                    raise Violation(f"{name}, disk full: ended with {code}: {lab.nodes[name].said(1200)}")
             if len(ended) < len(names) - int(everybody) and not refused:
                 raise Violation(f"{set(names) - set(ended)} go on {FULL_SECONDS_MAX} s with a full disk: how?")
             if others:
                 bench.away(lab, lab.serves_again(time.monotonic(), others))
             for name in names:
                 (disks[name].folder / "ballast").unlink()
+            # A node that rejects writes still writes checkpoints, and one may have failed just before there was space again.
+            waits_for(lambda: not any(lab.nodes[name].running() for name in names), LAST_SECONDS_MAX)
+            ended = [name for name in names if not lab.nodes[name].running()]
+            for name in ended:
+                if (code := lab.ended(name)) not in HALTS or "panicked" in lab.nodes[name].said_since_start():
+                    raise Violation(f"{name}, disk full: ended with {code}: {lab.nodes[name].said(1200)}")
             if ended:
                 lab.start(*ended)
             bench.back(lab.ready())

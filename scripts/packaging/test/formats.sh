@@ -31,6 +31,8 @@ test_cargo_install() {
     "${install[@]}" --root "$work/from-git" --git "file://$PWD" --rev "$(git rev-parse HEAD)" quorate
     say "cargo install from the output of cargo package"
     unpack_crate
+    # The archive's files have old dates, so cargo would take the build above as up to date.
+    touch "$work/crate/src/lib.rs" "$work/crate/src/main.rs"
     "${install[@]}" --root "$work/from-crate" --path "$work/crate"
     for source in from-git from-crate; do runs_without_sources "$source" "$work/$source/bin/quorate"; done
 }

@@ -84,6 +84,8 @@ REJECTED = {
     "spread.zones=hard": "zones",
     "monitoring.podMonitor.interval=60s": "interval",
     "backup.targets[0].name=main": "url",
+    "backup.targets[0].name=a,backup.targets[0].url=/a,backup.targets[0].options.aws_secret_access_key=a": "stored in a ConfigMap",
+    "backup.targets[0].name=a,backup.targets[0].url=/a,backup.targets[0].options.allow_http=true": "allow_http",
     "config.log-format=json": "log-format",
     "config.initial_cluster=a=b:1": "config.initial_cluster is managed by the chart",
     "encryption.keySecret=a,config.encryption_key_from=env:A": "are both set",

@@ -149,9 +149,11 @@ def plaintext(release: Release) -> None:
     scale_down(release)
     old = scale(release, "replicas=5", 5)
     lose_quorum(release, ["quorate-0", "quorate-1", "quorate-2"], "Rejoining needs a majority")
-    release.expect_failure('helm upgrade quorate "$CHART" --reuse-values --set replicas=3', "a second, empty cluster")
+    scale_down_to_empty_pods = 'helm upgrade quorate "$CHART" --reuse-values --set replicas=3'
+    release.expect_failure(scale_down_to_empty_pods, "a second, empty cluster")
     release.lab.step("recovering from quorate-3")
     release.follow_manual("maintenance=true")
+    release.expect_failure(scale_down_to_empty_pods, "a second, empty cluster")
     expect("last_log" in release.follow_manual("/var/lib/quorate/data\n", POD="quorate-3"), "the report has no last_log")
     release.follow_manual("--as-new-cluster", POD="quorate-3")
     release.follow_manual("maintenance=false")

@@ -72,7 +72,8 @@ encryption:
   keySecret: ""
 
 backup:
-  # One entry for each [[backup]] block of the configuration file (docs/backups.md).
+  # One entry for each [[backup]] block of the configuration file (docs/backups.md). They are stored in a ConfigMap, so
+  # they must hold no credentials.
   targets: []
   # Its keys become environment variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""

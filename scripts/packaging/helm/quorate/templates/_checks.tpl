@@ -12,6 +12,13 @@
     {{- fail (printf "config.%s is managed by the chart; remove it, and see the value %s" $key .) -}}
   {{- end -}}
 {{- end -}}
+{{- range $target := .Values.backup.targets -}}
+  {{- range $key, $_ := $target.options -}}
+    {{- if regexMatch "(?i)(secret|password|token|access_key|account_key|master_key|sas_key|customer_key_base64)$" $key -}}
+      {{- fail (printf "the option %s of the backup target %s would be stored in a ConfigMap; use backup.credentialsSecret or backup.filesSecret" $key $target.name) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- if and .Values.encryption.keySecret .Values.config.encryption_key_from -}}
   {{- fail "encryption.keySecret and config.encryption_key_from are both set; remove one" -}}
 {{- end -}}
@@ -29,7 +36,8 @@
 {{- end -}}
 
 {{/* Rejects scaling down while a pod that would be deleted is ready. A removed member is not ready.
-     Without a quorum no pod is ready, and the deleted pods could be the only ones with data. */}}
+     Without a quorum no pod is ready, and the deleted pods could be the only ones with data. In maintenance mode,
+     readiness means nothing. */}}
 {{- define "quorate.checkScaleDown" -}}
 {{- $name := include "quorate.name" . -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 -}}
@@ -38,7 +46,7 @@
 {{- range $number := until (int $current) -}}
   {{- $pod := printf "%s-%d" $name $number -}}
   {{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list -}}
-    {{- if and (eq .type "Ready") (eq .status "True") -}}
+    {{- if and (eq .type "Ready") (eq .status "True") (not $.Values.maintenance) -}}
       {{- $hasQuorum = true -}}
       {{- if ge $number $replicas -}}
         {{- fail (printf "replicas=%d would delete %s, which is still a member; run 'quorate member remove %s', and wait until the pod is no longer ready" $replicas $pod $pod) -}}
@@ -47,6 +55,6 @@
   {{- end -}}
 {{- end -}}
 {{- if and .Values.bootstrap (lt $replicas (int $current)) (not $hasQuorum) -}}
-  {{- fail (printf "no pod is ready, so with replicas=%d the remaining pods could bootstrap a second, empty cluster; restore the quorum first, or set bootstrap=false. If the cluster never started, uninstall it and install it again" $replicas) -}}
+  {{- fail (printf "no member is serving, so with replicas=%d the remaining pods could bootstrap a second, empty cluster; restore the quorum first. If the cluster never started, uninstall it and install it again" $replicas) -}}
 {{- end -}}
 {{- end -}}

@@ -1,5 +1,5 @@
 {{- include "quorate.checkValues" . }}
-{{- if not .Values.maintenance }}{{ include "quorate.checkScaleDown" . }}{{ end }}
+{{- include "quorate.checkScaleDown" . }}
 {{- $name := include "quorate.name" . }}
 {{- $host := printf "$(QUORATE_NAME).%s" (include "quorate.domain" .) }}
 {{- $tls := .Values.tls }}

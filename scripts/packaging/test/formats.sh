@@ -26,13 +26,16 @@ test_crate() {
 }
 
 test_cargo_install() {
-    local source install=(cargo install --locked --target-dir "${CARGO_TARGET_DIR:-$PWD/target}/package-test")
+    local source target=${CARGO_TARGET_DIR:-$PWD/target}/package-test
+    local install=(cargo install --locked --target-dir "$target")
+    # Cargo would take a build from other sources as up to date.
+    local clean=(cargo clean --quiet --release --package quorate --target-dir "$target")
     say "cargo install from a git URL (the last commit)"
+    "${clean[@]}"
     "${install[@]}" --root "$work/from-git" --git "file://$PWD" --rev "$(git rev-parse HEAD)" quorate
     say "cargo install from the output of cargo package"
     unpack_crate
-    # The archive's files have old dates, so cargo would take the build above as up to date.
-    touch "$work/crate/src/lib.rs" "$work/crate/src/main.rs"
+    "${clean[@]}"
     "${install[@]}" --root "$work/from-crate" --path "$work/crate"
     for source in from-git from-crate; do runs_without_sources "$source" "$work/$source/bin/quorate"; done
 }

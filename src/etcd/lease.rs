@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Code;
 
 use super::call::Call;
@@ -28,8 +28,11 @@ const TTL_MAX: i64 = 9_000_000_000;
 
 const TTL_TOO_LARGE: Error = Error::fixed(Code::OutOfRange, "etcdserver: too large lease TTL");
 
-/// How many keepalives of one stream are handled at a time. They share the leader's confirmation.
-const KEEP_ALIVES_AT_ONCE: usize = 64;
+/// The keepalives that have arrived on a stream are renewed together, up to this many.
+const BATCH_KEEP_ALIVES_MAX: usize = 1_024;
+
+/// The most batches of one stream that wait for the leader.
+const BATCHES_MAX: usize = 4;
 
 /// Leases are listed in pages of this many.
 const PAGE: usize = 10_000;
@@ -81,17 +84,37 @@ async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRev
 }
 
 async fn keep_alive(call: Arc<Call>, requests: Messages<LeaseKeepAliveRequest>) -> Result<Messages<Bytes>, Error> {
-    let renewals = requests.map_ok(move |request| renew(Arc::clone(&call), request.id));
-    Ok(renewals.try_buffered(KEEP_ALIVES_AT_ONCE).map_err(resumable).boxed())
+    let batches = requests.ready_chunks(BATCH_KEEP_ALIVES_MAX).map(move |requests| {
+        let (mut ids, mut invalid) = (Vec::with_capacity(requests.len()), None);
+        for request in requests {
+            match request {
+                Ok(request) => ids.push(request.id),
+                Err(error) => {
+                    invalid = Some(error);
+                    break;
+                }
+            }
+        }
+        renew(Arc::clone(&call), ids, invalid)
+    });
+    Ok(batches.buffered(BATCHES_MAX).try_flatten().map_err(resumable).boxed())
 }
 
-/// The TTL in the response is 0 if the lease does not exist.
-async fn renew(call: Arc<Call>, id: i64) -> Result<Bytes, Error> {
+/// The responses to a batch of keepalives, then the error that ends the stream, if any. The TTL in a response is 0 if the
+/// lease does not exist.
+async fn renew(call: Arc<Call>, ids: Vec<i64>, invalid: Option<Error>) -> Result<Messages<Bytes>, Error> {
+    if let (Some(error), true) = (&invalid, ids.is_empty()) {
+        return Err(error.clone());
+    }
     call.ensure_ready(None).await?;
     // First: a client may conclude that the lease was alive at this revision.
     let header = call.header(call.service.applied_revision());
-    let ttl = if_found(call.service.keep_lease(call.stream_request(LeaseId::from_signed(id))).await)?;
-    Ok(encode(&LeaseKeepAliveResponse { header, id, ttl: ttl.map_or(0, |ttl| seconds(ttl.as_millis() as u64)) }))
+    let leases = ids.iter().copied().map(LeaseId::from_signed).collect();
+    let renewals = call.service.keep_leases(call.stream_request(leases)).await?;
+    let responses = ids.into_iter().zip(renewals.ttls).map(move |(id, ttl)| {
+        Ok(encode(&LeaseKeepAliveResponse { header, id, ttl: ttl.map_or(0, |ttl| seconds(ttl.as_millis() as u64)) }))
+    });
+    Ok(stream::iter(responses.chain(renewals.denial.map(Error::from).or(invalid).map(Err))).boxed())
 }
 
 async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {

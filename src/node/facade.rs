@@ -204,6 +204,16 @@ impl Node {
         leases.ask_leader(lease, true, deadline).await
     }
 
+    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`.
+    pub(crate) async fn keep_leases_alive(
+        &self,
+        leases: &[LeaseId],
+        deadline: Instant,
+    ) -> Result<Vec<Option<LeaseTime>>, WriteError> {
+        let manager = self.0.context.running(&self.0.leases).map_err(WriteError::NotReady)?;
+        manager.ask_leader_about(leases, true, deadline).await
+    }
+
     /// The remaining time of a lease.
     ///
     /// # Errors

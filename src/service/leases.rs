@@ -37,6 +37,14 @@ pub(crate) struct LeaseStatus {
     pub(crate) more: bool,
 }
 
+/// The result of renewing several leases.
+pub(crate) struct Renewals {
+    /// The TTL of each lease, in order; `None` if it does not exist.
+    pub(crate) ttls: Vec<Option<Duration>>,
+    /// Why the lease after those was not renewed.
+    pub(crate) denial: Option<ServiceError>,
+}
+
 /// A random lease id. It is below 2^53, so that every JSON parser reads it exactly.
 pub(crate) fn new_lease_id() -> LeaseId {
     LeaseId::new((host::random() & JSON_INTEGER_MAX).max(1))
@@ -165,13 +173,32 @@ impl Service {
 
     /// Renews a lease, and returns its TTL.
     pub(crate) async fn keep_lease(&self, request: Request<LeaseId>) -> Result<Duration, ServiceError> {
-        let Request { caller, deadline, operation: id } = request;
+        let Request { caller, deadline, operation: lease } = request;
+        let Renewals { mut ttls, denial } =
+            self.keep_leases(Request { caller, deadline, operation: vec![lease] }).await?;
+        let missing = || WriteError::Rejected(Rejection::NoSuchLease { lease }).into();
+        ttls.pop().flatten().ok_or_else(|| denial.unwrap_or_else(missing))
+    }
+
+    /// Renews leases with one request to the leader, up to the first that the caller is not authorized to renew.
+    pub(crate) async fn keep_leases(&self, request: Request<Vec<LeaseId>>) -> Result<Renewals, ServiceError> {
+        let Request { caller, deadline, operation: mut leases } = request;
+        let mut denial = None;
         if self.node.auth_enabled(deadline).await? {
             let view = self.newest_view(&caller, deadline).await?;
-            let authorized = view.authorize_keep_alive(&self.node.applied_users()?, &caller.principal, id);
-            authorized.map_err(ReadError::from)?.map_err(WriteError::Rejected)?;
+            let users = self.node.applied_users()?;
+            for index in 0..leases.len() {
+                let authorized = view.authorize_keep_alive(&users, &caller.principal, leases[index]);
+                if let Err(rejection) = authorized.map_err(ReadError::from)? {
+                    denial = Some(WriteError::Rejected(rejection).into());
+                    leases.truncate(index);
+                    break;
+                }
+                tokio::task::consume_budget().await;
+            }
         }
-        Ok(self.node.keep_lease_alive(id, deadline).await?.ttl)
+        let times = self.node.keep_leases_alive(&leases, deadline).await?;
+        Ok(Renewals { ttls: times.into_iter().map(|time| time.map(|time| time.ttl)).collect(), denial })
     }
 
     /// The revision that was read, and the time and response of the caller's request with this idempotency key.

@@ -177,3 +177,40 @@ async fn a_lease_serves_only_the_user_who_granted_it() {
     assert_eq!(time_to_live(&ada, 5, true).await.unwrap().keys, [bytes("a/open")]);
     assert_eq!(keep_alive(&ada, &[5]).await.unwrap(), [(5, 600)]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_denied_keepalive_ends_its_stream_after_the_responses_before_it() {
+    let node = support::single_node().await;
+    let (client, http) = (connect(&node.url), Http::new(&node.url));
+    let root = enable_auth(&http).await;
+    let ada = with_token(&client, &add_user(&http, &root, "ada", &[("write", "a/")]).await);
+    let bob = with_token(&client, &add_user(&http, &root, "bob", &[("write", "a/")]).await);
+    grant(&ada, 5, 600).await.unwrap();
+    grant(&bob, 6, 700).await.unwrap();
+    let requests = stream::iter([6, 7, 5, 6].map(|id| LeaseKeepAliveRequest { id }));
+    let mut responses = bob.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests).await.unwrap();
+    for expected in [(6, 700), (7, 0)] {
+        let response: LeaseKeepAliveResponse = responses.try_next().await.unwrap().unwrap();
+        assert_eq!((response.id, response.ttl), expected);
+    }
+    assert_error(responses.try_next().await, Code::PermissionDenied, "etcdserver: permission denied");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn ten_thousand_keepalives_at_a_follower_share_a_few_requests_to_the_leader() {
+    let cluster = support::cluster(3).await;
+    let follower = &cluster.nodes[(cluster.leader().await + 1) % 3];
+    let (client, http) = (connect(&follower.url), Http::new(&follower.url));
+    future::try_join_all((1..=20).map(|id| grant(&client, id, 600 + id))).await.unwrap();
+    let forwarded = async || -> u64 {
+        let metrics = http.get("/metrics").await.text().await.unwrap();
+        let is_wanted = |line: &&str| line.starts_with("quorate_peer_calls_total") && line.contains("\"forward\"");
+        metrics.lines().filter(is_wanted).map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    let before = forwarded().await;
+    let ids: Vec<i64> = (1..=25).cycle().take(10_000).collect();
+    let expected: Vec<_> = ids.iter().map(|id| (*id, if *id <= 20 { 600 + id } else { 0 })).collect();
+    assert!(keep_alive(&client, &ids).await.unwrap() == expected, "each response has its request's position and TTL");
+    let calls = forwarded().await - before;
+    assert!((1..100).contains(&calls), "{calls} requests");
+}

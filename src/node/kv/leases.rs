@@ -1,18 +1,16 @@
 //! Lease timers, keep-alives and expiry.
 //!
-//! Only the leader runs the timers. Keep-alives are not replicated: the leader records one after a quorum has confirmed
+//! Only the leader runs the timers. Keepalives are not replicated: the leader acknowledges one after a quorum has confirmed
 //! its leadership. It proposes the revocation of expired leases.
-//!
-//! ```text
-//! 0xF5 | version (1) | postcard of LeaseRequest, or of LeaseResponse
-//! ```
 //!
 //! A lease never expires before its full TTL has passed since its grant, renewal or last acknowledged keep-alive. A new
 //! leader restarts every TTL. Time during which the leader was paused does not count.
 
 mod backlog;
 mod expiry;
+mod messages;
 mod remaining;
+mod rounds;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,26 +18,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 
-use super::read::barrier_error;
+pub(in crate::node) use self::messages::LEASE;
+use self::messages::{LeaseQuery, LeaseResults, Refusal};
+use self::rounds::{CALLERS_MAX, PendingQueries};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
-use crate::node::request::WriteError;
 use crate::node::tasks::Tasks;
 use crate::raft::{Leader, RaftNode};
-use crate::state::{Lease, Level, Operation, Rejection};
+use crate::state::{Lease, Level, Operation};
 use crate::storage;
-use crate::transport::{CallError, Channel, Transport};
-use crate::types::{ClusterId, InternalRevision, LeaseId, NodeId, Term};
+use crate::transport::Transport;
+use crate::types::{ClusterId, InternalRevision, LeaseId, Term};
 
-/// The first byte of these messages.
-pub(in crate::node) const LEASE: u8 = 0xF5;
-
-/// The newest format of these messages.
-const VERSION: u8 = 1;
+/// The leader answers this many queries before it lets other tasks run.
+const QUERIES_PER_STEP: usize = 256;
 
 /// The most leases that are revoked together.
 const EXPIRED_AT_ONCE: usize = 256;
@@ -69,26 +65,6 @@ pub struct LeaseTime {
     pub ttl: Duration,
     /// The remaining time.
     pub left: Duration,
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct LeaseRequest {
-    cluster: ClusterId,
-    to: NodeId,
-    lease: LeaseId,
-    /// Whether it is kept alive, or only asked about.
-    keep: bool,
-    timeout_ms: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum LeaseResponse {
-    Time(LeaseTime),
-    NoSuchLease,
-    /// Ask whoever leads now.
-    NotLeader,
-    /// It leads, and could not prove it in time.
-    NoQuorum,
 }
 
 /// A lease that is counted down.
@@ -172,6 +148,13 @@ impl LeaseTable {
         Some(LeaseTime { ttl: running.ttl, left: running.ends.saturating_duration_since(clock::now()) })
     }
 
+    /// Restarts the TTL of each lease that is kept alive.
+    fn renew(&mut self, queries: &[LeaseQuery], asked: Instant) {
+        for query in queries.iter().filter(|query| query.keep) {
+            self.ask(query.lease, true, asked);
+        }
+    }
+
     /// Leases that have run out. From here on they can't be kept alive any more.
     fn take_due(&mut self, now: Instant) -> Vec<LeaseId> {
         let mut ended = Vec::new();
@@ -211,53 +194,80 @@ pub(in crate::node) struct LeaseManager {
     cluster: ClusterId,
     raft: RaftNode,
     transport: Arc<dyn Transport>,
+    callers: mpsc::Sender<PendingQueries>,
     table: Arc<Mutex<LeaseTable>>,
     reducing_backlog: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LeaseManager {
-    pub(in crate::node) fn new(cluster: ClusterId, raft: RaftNode, transport: Arc<dyn Transport>) -> Self {
-        Self { cluster, raft, transport, table: Arc::default(), reducing_backlog: Arc::default() }
+    /// Spawns the task that sends this node's keepalives to the leader.
+    pub(in crate::node) fn start(
+        tasks: &Tasks,
+        cluster: ClusterId,
+        raft: RaftNode,
+        transport: Arc<dyn Transport>,
+    ) -> Self {
+        let (callers, queue) = mpsc::channel(CALLERS_MAX);
+        let manager =
+            Self { cluster, raft, transport, callers, table: Arc::default(), reducing_backlog: Arc::default() };
+        tasks.spawn_until_stopped(manager.clone().run_rounds(queue));
+        manager
     }
 
-    /// Answers another member; `None` for what is no question to this one.
+    /// Answers another member; `None` for a message that is not meant for this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let question: LeaseRequest = decode(message)?;
-        if (question.cluster, question.to) != (self.cluster, self.raft.id()) {
+        let (recipient, queries, timeout) = messages::decode_request(message)?;
+        if recipient != (self.cluster, self.raft.id()) {
             return None;
         }
-        let deadline = clock::now() + Duration::from_millis(question.timeout_ms).min(QUESTION_TIMEOUT_MAX);
-        Some(encode(&self.as_leader(question.lease, question.keep, deadline).await))
+        let deadline = clock::now() + timeout.min(QUESTION_TIMEOUT_MAX);
+        Some(messages::encode_response(&self.as_leader(&queries, deadline).await))
     }
 
-    async fn as_leader(&self, lease: LeaseId, keep: bool, deadline: Instant) -> LeaseResponse {
+    async fn as_leader(&self, queries: &[LeaseQuery], deadline: Instant) -> LeaseResults {
         let asked = clock::now();
         if self.raft.leader() != Leader::Me || self.raft.integrity().is_fenced() {
-            return LeaseResponse::NotLeader;
+            return Err(Refusal::NotLeader);
         }
-        // Whoever is elected behind this gives each lease all of its time from then on: no less than is promised here.
+        // A lease must not expire while its keepalive waits for the barrier. Only the response needs the confirmation.
+        self.table.lock().renew(queries, asked);
+        // A leader that is elected after this restarts every TTL, so it grants no less than is promised here.
         if self.raft.read_barrier(deadline).await.is_err() {
-            return if self.raft.leader() == Leader::Me { LeaseResponse::NoQuorum } else { LeaseResponse::NotLeader };
+            return Err(if self.raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
         }
-        self.reduce_backlog().await;
+        let mut times = Vec::with_capacity(queries.len());
+        for step in queries.chunks(QUERIES_PER_STEP) {
+            if !times.is_empty() {
+                tokio::task::yield_now().await;
+            }
+            self.reduce_backlog().await;
+            times.extend(self.answer(step, asked)?);
+        }
+        Ok(times)
+    }
+
+    /// Answers queries that arrived at `asked`, once the leadership is confirmed.
+    fn answer(&self, queries: &[LeaseQuery], asked: Instant) -> LeaseResults {
         let mut table = self.table.lock();
         if !self.raft.leads() || table.term != Some(self.raft.term()) {
-            return LeaseResponse::NotLeader;
+            return Err(Refusal::NotLeader);
         }
-        // One that was granted since it was asked has its time from now on.
-        let known = table.catch_up(&self.raft, clock::now()).and_then(|()| self.raft.reader().view().lease(lease));
-        match known {
-            Ok(Some(_)) => table.ask(lease, keep, asked).map_or(LeaseResponse::NoSuchLease, LeaseResponse::Time),
-            // That it has ended may have been forgotten before it was read.
-            Ok(None) => {
-                table.forget(lease);
-                LeaseResponse::NoSuchLease
-            }
-            Err(error) => {
-                tracing::warn!(%error, "the leases can't be read");
-                LeaseResponse::NotLeader
-            }
-        }
+        // The TTL of a lease that was granted since then starts now.
+        let times = table.catch_up(&self.raft, clock::now()).and_then(|()| {
+            let view = self.raft.reader().view();
+            let answer = |&LeaseQuery { lease, keep }: &LeaseQuery| {
+                // The record of its end may have been removed before the table read it.
+                if view.lease(lease)?.is_none() {
+                    table.forget(lease);
+                }
+                Ok(table.ask(lease, keep, asked))
+            };
+            queries.iter().map(answer).collect()
+        });
+        times.map_err(|error| {
+            tracing::warn!(%error, "the leases can't be read");
+            Refusal::NotLeader
+        })
     }
 
     /// Starts the timers if this node has become the leader, and returns the leases that have expired.
@@ -314,67 +324,6 @@ impl LeaseManager {
         self.raft.leads().then(|| self.table.lock().due.first().map(|(ends, _)| *ends)).flatten()
     }
 
-    /// Asks the leader for the remaining time of a lease. With `keep`, the leader first restarts its TTL.
-    pub(in crate::node) async fn ask_leader(
-        &self,
-        lease: LeaseId,
-        keep: bool,
-        deadline: Instant,
-    ) -> Result<LeaseTime, WriteError> {
-        let raft = &self.raft;
-        if raft.reader().applied().level < Level::LEASES {
-            raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
-            if raft.reader().applied().level < Level::LEASES {
-                return Err(Rejection::NoSuchLease { lease }.into());
-            }
-        }
-        loop {
-            let answer = match raft.leader() {
-                Leader::Me => self.as_leader(lease, keep, deadline).await,
-                Leader::Other(..) if raft.is_cut_off() => LeaseResponse::NotLeader,
-                Leader::Other(to, leader) => {
-                    let left = deadline.saturating_duration_since(clock::now());
-                    let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                    let question = encode(&LeaseRequest { cluster: self.cluster, to, lease, keep, timeout_ms });
-                    // Asking twice does no harm, so nothing waits for a former leader.
-                    let replaced = Box::pin(self.leader_gone(to));
-                    match self
-                        .transport
-                        .call_until(&leader.peer_addr, Channel::Forward, question, deadline, replaced)
-                        .await
-                    {
-                        Ok(answer) => decode(&answer).unwrap_or(LeaseResponse::NotLeader),
-                        Err(
-                            CallError::NoAnswer { .. } | CallError::Unreachable { .. } | CallError::TooLarge { .. },
-                        ) => LeaseResponse::NotLeader,
-                    }
-                }
-                Leader::None => LeaseResponse::NotLeader,
-            };
-            match answer {
-                LeaseResponse::Time(time) => return Ok(time),
-                LeaseResponse::NoSuchLease => return Err(Rejection::NoSuchLease { lease }.into()),
-                LeaseResponse::NoQuorum => return Err(WriteError::NoQuorum),
-                LeaseResponse::NotLeader if clock::now() + RETRY_PAUSE < deadline && !raft.is_cut_off() => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                LeaseResponse::NotLeader => return Err(WriteError::NoLeader),
-            }
-        }
-    }
-
-    /// Returns once this node no longer follows `leader`, or is cut off.
-    async fn leader_gone(&self, leader: NodeId) {
-        let mut changes = self.raft.changes();
-        while matches!(self.raft.leader(), Leader::Other(id, _) if id == leader) {
-            tokio::select! {
-                biased;
-                () = self.raft.cut_off() => return,
-                () = changes.changed() => {}
-            }
-        }
-    }
-
     /// Spawns the task that revokes expired leases while this node is the leader.
     pub(in crate::node) fn spawn_expiry(&self, tasks: &Tasks, submitter: Submitter) {
         let manager = self.clone();
@@ -420,18 +369,6 @@ impl LeaseManager {
                 Ok(Some(_)) | Err(_) => table.retry_expiry(lease, clock::now()),
             }
         }
-    }
-}
-
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![LEASE, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [LEASE, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
     }
 }
 
@@ -485,31 +422,5 @@ mod tests {
         table.delay(5 * SECOND);
         assert_eq!(table.take_due(start + 14 * SECOND), []);
         assert_eq!(table.take_due(start + 15 * SECOND), [id(1)]);
-    }
-
-    #[test]
-    fn the_bytes_of_the_messages_stay_as_they_are() {
-        let question = LeaseRequest {
-            cluster: ClusterId::new(7),
-            to: NodeId::new(1),
-            lease: LeaseId::new(300),
-            keep: true,
-            timeout_ms: 5,
-        };
-        assert_eq!(&encode(&question)[..], b"\xF5\x01\x07\x01\xAC\x02\x01\x05");
-        assert_eq!(decode(&encode(&question)), Some(question));
-        let time = LeaseResponse::Time(LeaseTime { ttl: 3 * SECOND, left: SECOND });
-        assert_eq!(&encode(&time)[..], b"\xF5\x01\x00\x03\x00\x01\x00");
-        for answer in [time, LeaseResponse::NoSuchLease, LeaseResponse::NotLeader, LeaseResponse::NoQuorum] {
-            assert_eq!(decode(&encode(&answer)), Some(answer));
-        }
-        assert_eq!(decode::<LeaseResponse>(b"\xF5\x02\x01"), None);
-    }
-
-    #[test]
-    fn fuzzed_messages_are_read_or_refused() {
-        crate::test_support::fuzz::run([b"\xF5\x01\x07\x01\x4d\x01\x64"], |bytes| {
-            decode::<LeaseRequest>(bytes).is_some() | decode::<LeaseResponse>(bytes).is_some()
-        });
     }
 }

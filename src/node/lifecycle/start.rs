@@ -237,7 +237,9 @@ impl Node {
             let board = parts.alarms.clone();
             Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
         });
-        let leases = parts.leases.get_or_init(|| LeaseManager::new(cluster, raft.clone(), transport.clone()));
+        let leases = parts
+            .leases
+            .get_or_init(|| LeaseManager::start(&parts.context.tasks, cluster, raft.clone(), transport.clone()));
         parts.peer_router.queries.get_or_init(|| PeerQueries {
             context: parts.context.clone(),
             raft: raft.clone(),

@@ -1,0 +1,244 @@
+//! Merges the keepalives and lease queries that wait on this node into rounds, each one request to the leader.
+//!
+//! A task of the node runs the rounds. A caller that is not polled, such as a stream whose client does not read, therefore
+//! holds no connection or lock that other callers need.
+
+use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt, TryStreamExt};
+use tokio::sync::{mpsc, oneshot};
+
+use super::messages::{self, LeaseQuery, LeaseResults, Recipient, Refusal};
+use super::{LeaseManager, LeaseTime, RETRY_PAUSE};
+use crate::clock::{self, Instant};
+use crate::node::kv::read::barrier_error;
+use crate::node::request::WriteError;
+use crate::raft::Leader;
+use crate::state::{Level, Rejection};
+use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
+use crate::transport::{Channel, Transport};
+use crate::types::{LeaseId, NodeId};
+
+/// The most callers in the queue. Further callers wait for a place.
+pub(super) const CALLERS_MAX: usize = 65_536;
+
+/// A round takes no further caller once it has this many queries.
+const ROUND_QUERIES: usize = 4_096;
+
+/// The most rounds in flight: one on each connection.
+const ROUNDS_MAX: usize = CONNECTIONS_PER_CHANNEL_MAX;
+
+/// The queries of one caller.
+pub(super) struct PendingQueries {
+    queries: Vec<LeaseQuery>,
+    deadline: Instant,
+    reply: oneshot::Sender<LeaseResults>,
+}
+
+impl LeaseManager {
+    /// Asks the leader for the remaining time of a lease. With `keep`, the leader first restarts its TTL.
+    pub(in crate::node) async fn ask_leader(
+        &self,
+        lease: LeaseId,
+        keep: bool,
+        deadline: Instant,
+    ) -> Result<LeaseTime, WriteError> {
+        let time = self.ask_leader_about(&[lease], keep, deadline).await?.pop().flatten();
+        time.ok_or_else(|| Rejection::NoSuchLease { lease }.into())
+    }
+
+    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`.
+    pub(in crate::node) async fn ask_leader_about(
+        &self,
+        leases: &[LeaseId],
+        keep: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Option<LeaseTime>>, WriteError> {
+        let raft = &self.raft;
+        if raft.reader().applied().level < Level::LEASES {
+            raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
+        }
+        if leases.is_empty() || raft.reader().applied().level < Level::LEASES {
+            return Ok(vec![None; leases.len()]);
+        }
+        loop {
+            let queries = leases.iter().map(|lease| LeaseQuery { lease: *lease, keep }).collect();
+            let results = tokio::time::timeout_at(deadline, self.next_round(queries, deadline)).await;
+            let timed_out = || Err(if raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
+            match results.unwrap_or_else(|_| timed_out()) {
+                Ok(times) => return Ok(times),
+                Err(Refusal::NoQuorum) => return Err(WriteError::NoQuorum),
+                Err(Refusal::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !raft.is_cut_off() => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(Refusal::NotLeader) => return Err(WriteError::NoLeader),
+            }
+        }
+    }
+
+    async fn next_round(&self, queries: Vec<LeaseQuery>, deadline: Instant) -> LeaseResults {
+        let (reply, results) = oneshot::channel();
+        self.callers.send(PendingQueries { queries, deadline, reply }).await.map_err(|_| Refusal::NotLeader)?;
+        results.await.unwrap_or(Err(Refusal::NotLeader))
+    }
+
+    pub(super) async fn run_rounds(self, mut callers: mpsc::Receiver<PendingQueries>) {
+        let mut rounds = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = rounds.next() => {}
+                first = callers.recv(), if rounds.len() < ROUNDS_MAX => match first {
+                    Some(first) => rounds.push(self.round(fill_round(first, &mut callers))),
+                    None => return,
+                },
+            }
+        }
+    }
+
+    async fn round(&self, callers: Vec<PendingQueries>) {
+        let Some(deadline) = callers.iter().map(|caller| caller.deadline).max() else { return };
+        let queries: Vec<_> = callers.iter().flat_map(|caller| caller.queries.iter().copied()).collect();
+        let mut results = self.send_to_leader(&queries, deadline).await.map(Vec::into_iter);
+        for PendingQueries { queries, reply, .. } in callers {
+            let own = results.as_mut().map(|times| times.take(queries.len()).collect());
+            // The caller may have stopped waiting.
+            let _ = reply.send(own.map_err(|refusal| *refusal));
+        }
+    }
+
+    async fn send_to_leader(&self, queries: &[LeaseQuery], deadline: Instant) -> LeaseResults {
+        match self.raft.leader() {
+            Leader::Me => self.as_leader(queries, deadline).await,
+            Leader::Other(id, leader) if !self.raft.is_cut_off() => {
+                let (transport, address) = (&*self.transport, leader.peer_addr.as_str());
+                let leader = RemoteLeader { transport, address, recipient: (self.cluster, id), deadline };
+                tokio::select! {
+                    biased;
+                    results = leader.ask(queries) => results,
+                    // Asking twice does no harm, so nothing waits for a former leader.
+                    () = self.leader_gone(id) => Err(Refusal::NotLeader),
+                }
+            }
+            Leader::Other(..) | Leader::None => Err(Refusal::NotLeader),
+        }
+    }
+
+    /// Returns once this node no longer follows `leader`, or is cut off.
+    async fn leader_gone(&self, leader: NodeId) {
+        let mut changes = self.raft.changes();
+        while matches!(self.raft.leader(), Leader::Other(id, _) if id == leader) {
+            tokio::select! {
+                biased;
+                () = self.raft.cut_off() => return,
+                () = changes.changed() => {}
+            }
+        }
+    }
+}
+
+/// The callers of the next round. Those that have stopped waiting are dropped, so that they renew no lease.
+fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>) -> Vec<PendingQueries> {
+    let (mut callers, mut queries, mut next) = (Vec::new(), 0, Some(first));
+    while let Some(caller) = next {
+        if !caller.reply.is_closed() {
+            queries += caller.queries.len();
+            callers.push(caller);
+        }
+        next = if queries < ROUND_QUERIES { queue.try_recv().ok() } else { None };
+    }
+    callers
+}
+
+/// The leader, for one round of a follower.
+struct RemoteLeader<'a> {
+    transport: &'a dyn Transport,
+    address: &'a str,
+    recipient: Recipient,
+    deadline: Instant,
+}
+
+impl RemoteLeader<'_> {
+    async fn ask(&self, queries: &[LeaseQuery]) -> LeaseResults {
+        let mut times = self.call(queries).await?;
+        // A leader of 0.2.0 or earlier answers one query per request.
+        let single = stream::iter(times.len()..queries.len()).map(|index| self.call(&queries[index..=index]));
+        times.extend(single.buffered(CONNECTIONS_PER_CHANNEL_MAX).try_concat().await?);
+        if times.len() == queries.len() { Ok(times) } else { Err(Refusal::NotLeader) }
+    }
+
+    async fn call(&self, queries: &[LeaseQuery]) -> LeaseResults {
+        let timeout = self.deadline.saturating_duration_since(clock::now());
+        let Some(request) = messages::encode_request(self.recipient, queries, timeout) else { return Ok(Vec::new()) };
+        let response = self.transport.call(self.address, Channel::Forward, request, self.deadline).await;
+        response.ok().and_then(|response| messages::decode_response(&response)).unwrap_or(Err(Refusal::NotLeader))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::transport::{BoxFuture, CallError};
+    use crate::types::ClusterId;
+
+    /// Knows the leases with even ids, and answers this many queries of a request.
+    struct FakeLeader {
+        answers_max: usize,
+        calls: AtomicUsize,
+    }
+
+    fn time_of(query: &LeaseQuery) -> Option<LeaseTime> {
+        let ttl = Duration::from_secs(query.lease.get());
+        query.lease.get().is_multiple_of(2).then_some(LeaseTime { ttl, left: ttl })
+    }
+
+    impl Transport for FakeLeader {
+        fn call<'a>(
+            &'a self,
+            _: &'a str,
+            _: Channel,
+            request: Bytes,
+            _: Instant,
+        ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+            self.calls.fetch_add(1, Ordering::Relaxed);
+            let (_, queries, _) = messages::decode_request(&request).unwrap();
+            let times = queries.iter().take(self.answers_max).map(time_of).collect();
+            Box::pin(std::future::ready(Ok(messages::encode_response(&Ok(times)))))
+        }
+    }
+
+    fn queries(count: usize) -> Vec<LeaseQuery> {
+        (1..=count as u64).map(|id| LeaseQuery { lease: LeaseId::new(id), keep: true }).collect()
+    }
+
+    #[tokio::test]
+    async fn a_round_is_one_call_unless_the_leader_is_of_an_earlier_release() {
+        for (answers_max, calls) in [(usize::MAX, 1), (1, 100)] {
+            let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
+            let recipient = (ClusterId::new(1), NodeId::new(1));
+            let leader = RemoteLeader { transport: &transport, address: "n1", recipient, deadline: clock::now() };
+            let queries = queries(100);
+            assert_eq!(leader.ask(&queries).await, Ok(queries.iter().map(time_of).collect()));
+            assert_eq!(transport.calls.load(Ordering::Relaxed), calls);
+        }
+    }
+
+    #[test]
+    fn a_round_is_limited_and_skips_callers_that_have_left() {
+        let (sender, mut queue) = mpsc::channel(16);
+        let mut waiting = Vec::new();
+        for (count, has_left) in [(1, true), (2, false), (3, true), (ROUND_QUERIES, false), (5, false)] {
+            let (reply, results) = oneshot::channel();
+            waiting.extend((!has_left).then_some(results));
+            assert!(sender.try_send(PendingQueries { queries: queries(count), deadline: clock::now(), reply }).is_ok());
+        }
+        for expected in [vec![2, ROUND_QUERIES], vec![5]] {
+            let round = fill_round(queue.try_recv().ok().unwrap(), &mut queue);
+            assert_eq!(round.iter().map(|caller| caller.queries.len()).collect::<Vec<_>>(), expected);
+        }
+    }
+}

@@ -147,6 +147,14 @@ impl<T> Receiver<T> {
             changed.await;
         }
     }
+
+    /// As [`Self::changed`], but never returns once the channel is closed. For a loop that has another way to end: it would
+    /// spin if it took the error of [`Self::changed`] for a change.
+    pub(crate) async fn next_change(&mut self) {
+        if self.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
 }
 
 impl<T: Clone> Receiver<T> {
@@ -201,6 +209,15 @@ mod tests {
         assert!(receiver.changed().await.is_err());
         assert!(receiver.wait_for(|value| *value == 1).await.is_ok());
         assert!(receiver.wait_for(|value| *value == 2).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_closed_channel_has_no_next_change() {
+        let (sender, mut receiver) = channel(0);
+        sender.send(1).unwrap();
+        drop(sender);
+        assert!(futures::poll!(std::pin::pin!(receiver.next_change())).is_ready());
+        assert!(futures::poll!(std::pin::pin!(receiver.next_change())).is_pending());
     }
 
     #[tokio::test]

@@ -24,6 +24,7 @@ mod store;
 mod syncs;
 mod trace;
 mod users;
+mod watchdog;
 mod watchers;
 mod world;
 
@@ -364,6 +365,21 @@ fn a_planted_lost_object_is_found() {
 #[test]
 fn a_planted_lost_write_is_found() {
     assert_eq!(found(Planted::LostWrite, 10), "on the disks of a majority");
+}
+
+/// The watchdog exits the process, so the run is in a child process.
+#[test]
+fn a_planted_task_that_spins_is_found() {
+    const IN_CHILD: &str = "QUORATE_SIM_SPIN";
+    if std::env::var_os(IN_CHILD).is_some() {
+        let _ = run(&staged(3_000, []), Options { loud: false, planted: Some(Planted::SpinningTask) });
+        return;
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = child.args(["--exact", "a_planted_task_that_spins_is_found"]).env(IN_CHILD, "1").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    let is_reported = |line: &str| line.starts_with("FAILED seed 3 at step ") && line.contains(watchdog::TIME_ADVANCES);
+    assert!(!output.status.success() && text.lines().any(is_reported), "{text}");
 }
 
 /// The invariant that finds a planted bug in a run with users.

@@ -28,6 +28,7 @@ use crate::store::Store;
 use crate::syncs::Outside;
 use crate::trace::Trace;
 use crate::users::Users;
+use crate::watchdog::{CHECKS_MAX, Watchdog};
 use crate::watchers::Watcher;
 
 /// How often nodes are asked for their status, in steps.
@@ -130,6 +131,8 @@ pub(crate) enum Planted {
     LostWrite,
     /// The same from the beginning.
     LostVote,
+    /// A task takes a closed channel for a change, and never yields.
+    SpinningTask,
     /// The object store loses some of what it says it has stored.
     LostObject,
     /// Clients ask for a write again under another name.
@@ -182,6 +185,7 @@ pub(crate) struct World {
     pub(crate) compactions: Compactions,
     pub(crate) ops: u64,
     pub(crate) measures: Measures,
+    watchdog: Watchdog,
     _home: TempDir,
 }
 
@@ -245,6 +249,7 @@ impl World {
         let wire = Network::new(random_for(plan.seed, 2), plan.weather).with_delays(plan.settings.geography.delays);
         let (clients, lease_steps) = (Client::all(&plan), plan.settings.geography.shortest(LEASE_MS));
         let founders = plan.settings.founders;
+        let checks_max = if options.planted == Some(Planted::SpinningTask) { 30 } else { CHECKS_MAX };
         Self {
             now: 0,
             machines,
@@ -269,6 +274,7 @@ impl World {
             compactions: Compactions::default(),
             ops: 0,
             measures: Measures::default(),
+            watchdog: Watchdog::start(plan.seed, plan.steps, checks_max),
             _home: home,
             plan,
         }
@@ -432,6 +438,16 @@ impl World {
     /// A millisecond passes.
     fn step(&mut self, clients_call: bool) -> Result<(), Violation> {
         self.now += 1;
+        self.watchdog.begin_step(self.now);
+        if self.options.planted == Some(Planted::SpinningTask) && self.now == FORMED {
+            let spin = async {
+                let (_, mut closed) = quorate::latest_value::channel(());
+                loop {
+                    let _ = closed.changed().await;
+                }
+            };
+            self.machines[0].within(|_, _| drop(tokio::spawn(spin)));
+        }
         self.store.set_now(WALL_BEGIN + self.now);
         if self.options.planted == Some(Planted::LostWrite) && self.now == FORMED {
             self.machines.iter_mut().for_each(|machine| machine.lies = true);

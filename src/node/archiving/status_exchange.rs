@@ -125,7 +125,7 @@ async fn status_changed(statuses: &mut [latest_value::Receiver<ArchiverStatus>])
     if statuses.is_empty() {
         return std::future::pending().await;
     }
-    let _ = select_all(statuses.iter_mut().map(|status| Box::pin(status.changed()))).await;
+    select_all(statuses.iter_mut().map(|status| Box::pin(status.next_change()))).await;
 }
 
 fn others(archiving: &Archiving) -> Vec<NodeId> {

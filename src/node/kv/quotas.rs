@@ -184,7 +184,7 @@ impl QuotaManager {
                     }
                 }
                 if !uncounted.is_empty() {
-                    let _ = tokio::time::timeout(RETRY_PAUSE, declared.changed()).await;
+                    let _ = tokio::time::timeout(RETRY_PAUSE, declared.next_change()).await;
                 } else if declared.changed().await.is_err() {
                     return;
                 }

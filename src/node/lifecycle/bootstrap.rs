@@ -326,7 +326,7 @@ pub(in crate::node) async fn form(
         }
         tokio::select! {
             biased;
-            _ = identified.changed(), if !coordinates => {}
+            () = identified.next_change(), if !coordinates => {}
             () = tokio::time::sleep(RETRY_PAUSE) => {}
         }
     }

@@ -7,6 +7,7 @@
 pub mod files;
 pub(crate) mod page_cache;
 pub(crate) mod reload;
+pub(crate) mod runtime_thread;
 
 use std::any::Any;
 use std::cell::RefCell;

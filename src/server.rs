@@ -3,6 +3,9 @@
 //! Nothing is written before both ports are bound. Health checks are served while the cluster bootstraps. Shutdown
 //! drains clients, then stops Raft, then closes peer connections; a leader can transfer leadership first.
 //!
+//! Raft and the peer listener run on a thread that the member starts, so client work cannot delay a heartbeat. Everything
+//! else runs on the caller's runtime.
+//!
 //! This example embeds a cluster of one member, and writes to it:
 //!
 //! ```
@@ -69,6 +72,7 @@ use crate::api::{Api, ApiMetrics};
 use crate::audit::AuditLog;
 use crate::encryption::Rotation;
 use crate::host;
+use crate::host::runtime_thread::RuntimeThread;
 use crate::net;
 use crate::node::{self, DirectoryError, Node};
 use crate::service::Service;
@@ -184,6 +188,9 @@ pub struct Server {
     clients: TaskTracker,
     stop_peers: CancellationToken,
     peers: TaskTracker,
+    stop_raft_thread: CancellationToken,
+    /// The task that owns Raft's thread.
+    raft_thread: TaskTracker,
 }
 
 async fn listen(address: &str, purpose: &'static str, flag: &'static str) -> Result<TcpListener, ServerError> {
@@ -193,6 +200,17 @@ async fn listen(address: &str, purpose: &'static str, flag: &'static str) -> Res
         flag,
         source,
     })
+}
+
+/// Starts the thread for Raft, and moves the peer listener to it.
+fn start_raft_thread(peers: TcpListener) -> io::Result<(RuntimeThread, TcpListener)> {
+    let failed = |error: io::Error| io::Error::new(error.kind(), format!("can't start Raft's thread: {error}"));
+    let thread = RuntimeThread::start("raft").map_err(failed)?;
+    let peers = {
+        let _on_raft_thread = thread.handle().enter();
+        peers.into_std().and_then(TcpListener::from_std).map_err(failed)?
+    };
+    Ok((thread, peers))
 }
 
 fn unlock(dir: &Path, source: KeySource) -> Result<Rotation, ServerError> {
@@ -244,7 +262,8 @@ impl Server {
         let transport_metrics = metrics.register(TransportMetrics::register);
         let transport = TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone());
         let rotation = encryption_key.map(|source| unlock(&config.node.data_dir, source)).transpose()?;
-        let node = Node::open(&config.node, Arc::new(transport))?;
+        let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
+        let node = Node::open_with_raft_on(Some(raft_thread.handle().clone()), &config.node, Arc::new(transport))?;
         if clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
             node.mark_exposed();
         }
@@ -277,9 +296,10 @@ impl Server {
             clients: TaskTracker::new(),
             stop_peers: CancellationToken::new(),
             peers: TaskTracker::new(),
+            stop_raft_thread: CancellationToken::new(),
+            raft_thread: TaskTracker::new(),
         };
-        let (handler, limits) = (server.node.peer_handler(), ListenerLimits::default());
-        let (stop_peers, stop_clients) = (server.stop_peers.clone(), server.stop_clients.clone());
+        let stop_clients = server.stop_clients.clone();
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
             server.node.watch_certificates(tls.clone());
@@ -292,10 +312,24 @@ impl Server {
         if let Some(keys) = jwt {
             host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
         }
-        listener::serve_with(tls.clone(), peers, handler, limits, transport_metrics, stop_peers, &server.peers);
+        server.serve_peers(raft_thread, peers, tls.clone(), transport_metrics);
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
         host::spawn(&server.clients, crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, stop_clients));
         Ok(server)
+    }
+
+    /// Serves the peer port on Raft's thread. That thread ends with [`Self::stop`], or with the current runtime.
+    fn serve_peers(&self, thread: RuntimeThread, peers: TcpListener, tls: Option<NodeTls>, metrics: TransportMetrics) {
+        let (handler, limits) = (self.node.peer_handler_for_raft_thread(), ListenerLimits::default());
+        {
+            let _on_raft_thread = thread.handle().enter();
+            listener::serve_with(tls, peers, handler, limits, metrics, self.stop_peers.clone(), &self.peers);
+        }
+        let stopped = self.stop_raft_thread.clone().cancelled_owned();
+        host::spawn(&self.raft_thread, async move {
+            stopped.await;
+            host::blocking(move || drop(thread)).await
+        });
     }
 
     /// Opens a plaintext port for `/healthz`, `/readyz` and `/metrics`. It passes liveness probes at once, so call this
@@ -400,6 +434,9 @@ impl Server {
         self.stop_peers.cancel();
         self.peers.close();
         self.peers.wait().await;
+        self.stop_raft_thread.cancel();
+        self.raft_thread.close();
+        self.raft_thread.wait().await;
     }
 }
 

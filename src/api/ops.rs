@@ -47,6 +47,12 @@ pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
     Ok(text(TEXT, "ok\n"))
 }
 
+/// As [`get_healthz`] for an open node, which also depends on Raft's thread.
+pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response, Failure> {
+    api.service().ping_raft_thread().await;
+    get_healthz(call)
+}
+
 /// Check readiness for linearizable reads
 #[utoipa::path(get, path = "/readyz", tag = "operations", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),

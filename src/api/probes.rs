@@ -90,7 +90,7 @@ impl ProbeFrontEnd {
             match route {
                 Route::Readyz => ops::get_readyz(&api, &mut call).await,
                 Route::Metrics => ops::get_public_metrics(&api, &call),
-                _ => ops::get_healthz(&call),
+                _ => ops::get_node_healthz(&api, &call).await,
             }
         });
         AbortOnDropHandle::new(task).await.unwrap_or_else(|error| Err(HttpError::Internal(error.to_string()).into()))

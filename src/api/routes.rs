@@ -248,7 +248,7 @@ endpoints! {
         DELETE => users::delete_token(api, call).await,
     }
     Healthz "/healthz" {
-        GET | HEAD => ops::get_healthz(call),
+        GET | HEAD => ops::get_node_healthz(api, call).await,
     }
     Readyz "/readyz" {
         GET | HEAD => ops::get_readyz(api, call).await,

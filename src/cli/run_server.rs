@@ -65,7 +65,7 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
 }
 
 async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Failure> {
-    let _heartbeat = notifier.watch_runtime();
+    let opening = notifier.watch_runtime();
     let signals = hangup::reload_until(signal()?, notifier)?;
     let (options, after_start) = (server_options(&config)?, AfterStart::of(&config));
     // Before the data is opened, which may take longer than a liveness probe waits.
@@ -74,6 +74,8 @@ async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Fail
         None => None,
     };
     let server = Server::open_with(options, server_config(config.clone())).await.map_err(|error| failure(&error))?;
+    let _heartbeat = notifier.watch_node(server.node());
+    drop(opening);
     probes.iter().for_each(|probes| server.answer_probes(probes));
     config.console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
     server.configure_verification(config.verify);

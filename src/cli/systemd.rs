@@ -109,9 +109,21 @@ impl Notifier {
 
     /// Feeds the watchdog for as long as the current runtime runs its tasks and timers, and the handle lives.
     pub(super) fn watch_runtime(&self) -> Option<AbortOnDropHandle<()>> {
+        self.watch(None)
+    }
+
+    /// As [`Self::watch_runtime`], and only while the node's Raft thread runs its tasks too.
+    pub(super) fn watch_node(&self, node: &Node) -> Option<AbortOnDropHandle<()>> {
+        self.watch(Some(node.clone()))
+    }
+
+    fn watch(&self, node: Option<Node>) -> Option<AbortOnDropHandle<()>> {
         let (heartbeat, pause) = self.0.as_ref().map(|to| (Arc::clone(&to.heartbeat), to.tick / 2))?;
         Some(AbortOnDropHandle::new(tokio::runtime::Handle::current().spawn(async move {
             loop {
+                if let Some(node) = &node {
+                    node.ping_raft_thread().await;
+                }
                 heartbeat.store(true, Ordering::Relaxed);
                 tokio::time::sleep(pause).await;
             }

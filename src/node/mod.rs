@@ -21,6 +21,7 @@ mod membership;
 mod mirrors;
 mod peer_query;
 mod peer_rpc;
+mod raft_thread;
 mod request;
 mod status;
 mod tasks;
@@ -28,6 +29,8 @@ mod trends;
 mod verify;
 
 use std::sync::{Arc, OnceLock};
+
+use tokio::runtime::Handle;
 
 pub use alarms::Alarm;
 pub use archiving::{
@@ -126,6 +129,8 @@ pub struct Node(
 /// The parts of a node. Each owns its state and its tasks, and holds only the parts that it needs.
 struct Inner {
     context: Arc<Context>,
+    /// Where Raft runs, if it has a runtime of its own.
+    raft_runtime: Option<Handle>,
     datadir: Arc<DataDir>,
     peer_router: Arc<PeerRouter>,
     prober: Arc<Prober>,
@@ -157,6 +162,7 @@ impl Node {
         transport: Arc<dyn Transport>,
         local: Arc<LocalIdentity>,
         open_error: Option<DirectoryError>,
+        raft_runtime: Option<Handle>,
     ) -> Self {
         let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local.clone(), transport));
         let datadir = Arc::new(DataDir::new(open_error, config.raft.log.chunk_bytes));
@@ -190,6 +196,7 @@ impl Node {
             changes: OnceLock::new(),
             verifier: OnceLock::new(),
             context,
+            raft_runtime,
             datadir,
             prober,
             trends,

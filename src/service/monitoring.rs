@@ -99,6 +99,11 @@ impl Visibility {
 }
 
 impl Service {
+    /// Returns once Raft's thread has run a task.
+    pub(crate) async fn ping_raft_thread(&self) {
+        self.node.ping_raft_thread().await;
+    }
+
     /// The newest revision applied here. Every response carries it.
     pub(crate) fn revision(&self) -> Revision {
         self.node.revision()

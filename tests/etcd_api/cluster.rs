@@ -165,3 +165,32 @@ async fn every_user_lists_the_members_and_only_an_administrator_changes_them() {
     assert_error(remove(ada, id).await, PermissionDenied, DENIED);
     assert_eq!(list(ada).await.unwrap().members.len(), 2);
 }
+
+/// Without a Raft thread, the requests below succeed only after an election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_leader_whose_serving_thread_is_blocked_keeps_leading_and_committing() {
+    let cluster = support::cluster(3).await;
+    let mut terms = Vec::new();
+    // A busy machine can cause an election of its own.
+    for attempt in ["1", "2", "3"] {
+        let leader = cluster.leader().await;
+        let client = connect(&cluster.nodes[(leader + 1) % 3].url);
+        let before = put(&client, "k", "0").await.unwrap().header.unwrap().raft_term;
+        let ((release, released), (blocking, blocked)) =
+            (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());
+        cluster.nodes[leader].runtime.spawn(async move {
+            blocking.send(()).unwrap();
+            let _ = released.recv();
+        });
+        blocked.await.unwrap();
+        put(&client, "k", attempt).await.unwrap();
+        let read = get(&client, "k").await.unwrap();
+        drop(release);
+        assert_eq!(read.kvs[0].value, attempt);
+        terms.push((before, read.header.unwrap().raft_term));
+        if terms.iter().any(|(before, after)| before == after) {
+            return;
+        }
+    }
+    panic!("each attempt had an election: {terms:?}");
+}

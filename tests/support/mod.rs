@@ -30,6 +30,8 @@ pub(crate) struct TestNode {
     pub(crate) node: Node,
     /// Its data directory.
     pub(crate) data: PathBuf,
+    /// The runtime that serves its clients.
+    pub(crate) runtime: tokio::runtime::Handle,
     stop: CancellationToken,
     thread: Option<JoinHandle<()>>,
     _dir: Option<TempDir>,
@@ -272,7 +274,7 @@ fn run(
                 let audit = Audit { rules: vec![rule(Right::Read), rule(Right::Write)], bytes_max: 1024 * 1024 };
                 let extras = Extras { audit: Some(audit), jwt, setup_secret, ..Extras::default() };
                 let server = Server::open_on_with(extras, config, clients, peers).unwrap();
-                opened.send(server.node().clone()).unwrap();
+                opened.send((server.node().clone(), tokio::runtime::Handle::current())).unwrap();
                 tokio::select! {
                     started = server.start() => started.unwrap(),
                     () = stop.cancelled() => {}
@@ -282,6 +284,6 @@ fn run(
             });
         }
     });
-    let node = opening.recv().unwrap();
-    TestNode { url, node, data: dir.to_owned(), stop, thread: Some(thread), _dir: None }
+    let (node, runtime) = opening.recv().unwrap();
+    TestNode { url, node, runtime, data: dir.to_owned(), stop, thread: Some(thread), _dir: None }
 }

@@ -3,11 +3,15 @@
 //! The existence of the log is recorded before the log can hold a vote, so a lost log is detected.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
+
+use tokio::runtime::Handle;
 
 use super::bootstrap::{self, BootstrapError, BootstrapOutcome, FirstMembers};
 use super::rejoin::join_requests;
 use super::start::{NodeConfig, Origin, StartError};
+use crate::host::runtime_thread::run_on;
 use crate::node::context::Context;
 use crate::node::datadir::directory::{DirectoryError, Identity};
 use crate::node::datadir::last_members::LastMembers;
@@ -24,6 +28,8 @@ const JOIN_PAUSE: Duration = Duration::from_secs(5);
 pub(super) struct Startup<'a> {
     pub(super) context: &'a Context,
     pub(super) config: &'a NodeConfig,
+    /// Where Raft runs; `None` for the caller's runtime.
+    pub(super) raft_runtime: Option<&'a Handle>,
 }
 
 /// Marks the start as waiting for other members, until it is dropped.
@@ -88,7 +94,14 @@ impl Startup<'_> {
             zone: self.config.member.zone.clone(),
             transport: self.context.transport.clone(),
         };
-        let raft = RaftNode::open(&self.config.raft, raft_identity, metrics, self.context.fatal.clone()).await?;
+        let (config, metrics, fatal) = (self.config.raft.clone(), metrics.clone(), self.context.fatal.clone());
+        // Raft's tasks run on the runtime that opens it.
+        let opening = Box::pin(async move { RaftNode::open(&config, raft_identity, &metrics, fatal).await });
+        let ended = || OpenError::Io(io::Error::other("Raft's thread failed during the start; see the log"));
+        let raft = match self.raft_runtime {
+            Some(runtime) => run_on(runtime, opening).await.ok_or_else(ended)??,
+            None => opening.await?,
+        };
         Ok((identity, raft))
     }
 

@@ -8,6 +8,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::runtime::Handle;
+
 use super::bootstrap::{BootstrapError, FirstMembers, LocalIdentity};
 use super::identity::Startup;
 use super::rejoin::QuarantineCollector;
@@ -140,6 +142,16 @@ impl Node {
     /// # Errors
     /// [`StartError::Directory`] or [`StartError::NoIdentity`].
     pub fn open(config: &NodeConfig, transport: Arc<dyn Transport>) -> Result<Self, StartError> {
+        Self::open_with_raft_on(None, config, transport)
+    }
+
+    /// As [`Self::open`]. Raft will run on `raft_runtime`, if there is one, and everything else on the runtime that calls
+    /// [`Self::start`].
+    pub(crate) fn open_with_raft_on(
+        raft_runtime: Option<Handle>,
+        config: &NodeConfig,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, StartError> {
         let directory = Arc::new(Directory::open(&config.data_dir)?);
         quarantine::finish(&config.data_dir)?;
         let last = LastMembers::read(&config.data_dir);
@@ -160,7 +172,7 @@ impl Node {
             // From the first question on: it must not be taken for a first member that has nothing yet.
             local.begin_rejoin(last.map(|last| last.cluster));
         }
-        Ok(Self::assemble(config, transport, local, lost))
+        Ok(Self::assemble(config, transport, local, lost, raft_runtime))
     }
 
     /// Bootstraps or joins the cluster if necessary, then starts Raft and the background tasks.
@@ -171,7 +183,7 @@ impl Node {
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
         let context = &*self.0.context;
-        let startup = Startup { context, config };
+        let startup = Startup { context, config, raft_runtime: self.0.raft_runtime.as_ref() };
         cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
         let first = startup.obtain_identity(self.0.datadir.take_open_error()).await?;
         let (identity, raft) = match startup.open_raft(metrics).await {
@@ -340,7 +352,13 @@ mod tests {
         let node = Node::open(&config, transport()).unwrap();
         let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
         node.0.context.local.adopt(identity).unwrap();
-        assert!(Startup { context: &node.0.context, config: &config }.create_log().await.unwrap().has_log);
+        assert!(
+            Startup { context: &node.0.context, config: &config, raft_runtime: None }
+                .create_log()
+                .await
+                .unwrap()
+                .has_log
+        );
         // The crash.
         drop(node);
         assert!(Node::open(&config, transport()).is_ok());

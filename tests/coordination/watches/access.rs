@@ -127,7 +127,8 @@ async fn queue_for_lock(http: &Http, holder: &str, waiter: &str) -> JoinHandle<u
 #[tokio::test]
 async fn a_lock_waiter_and_an_election_observer_end_when_their_permission_is_revoked() {
     let (_node, http, root) = guarded().await;
-    let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "l" }])).await;
+    let rights = json!([{ "right": "lock", "prefix": "l" }, { "right": "read", "prefix": "l" }]);
+    let ada = user(&http, &root, "ada", rights).await;
     let waiting = queue_for_lock(&http, &root, &ada).await;
     let observer = Lines::open(&http, "/v1/elections/l?watch=true", Some(&ada)).await;
     assert_eq!(ask(&http, &root, "PUT", "/v1/auth/roles/ada", json!({ "rights": [] })).await.0, 200);

@@ -44,6 +44,8 @@ impl From<HeldLock> for LockReply {
 }
 
 /// Get the holder of a lock
+///
+/// Requires the `read` permission on the keys of the lock.
 #[utoipa::path(get, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
@@ -103,7 +105,7 @@ pub(super) async fn delete_lock(api: &Api, call: &Call) -> Result<Response, Fail
 /// Get the leader of an election
 ///
 /// With `watch=true`, the response is a stream like that of `GET /v1/watch`. It has a `leader` message at the start and
-/// at each change of leader.
+/// at each change of leader. Requires the `read` permission on the keys of the election.
 #[utoipa::path(get, path = "/v1/elections/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
     ("watch" = Option<bool>, Query, description = "watch for changes of the leader"),
@@ -124,7 +126,7 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let name = name(call, ELECTIONS)?;
     let range = KeyRange::prefix([&name[..], b"/"].concat()).map_err(Invalid::key)?;
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
-    let rights = &[Permission::Lock, Permission::Read];
+    let rights = &[Permission::Read];
     let watch = Watch { selector, rights, after_revision: None, previous: false, deletes: None, progress };
     let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
     let form = watch::form_of(call.headers());
@@ -261,8 +263,16 @@ async fn take(
     // A waiting request does no work, and must not keep out the request that releases the lock.
     call.permit = None;
     let caller = call.caller.clone();
-    let claim =
-        Claim { caller, name, value, lease, ttl, wait: Duration::from_secs(wait), closing: api.shutdown_token() };
+    let claim = Claim {
+        caller,
+        name,
+        value,
+        lease,
+        ttl,
+        grant: None,
+        wait: Duration::from_secs(wait),
+        closing: api.shutdown_token(),
+    };
     json(StatusCode::OK, &LockReply::from(api.service().lock(claim).await?))
 }
 

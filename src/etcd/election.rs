@@ -18,8 +18,8 @@ use crate::etcd_proto::v3electionpb::{
     ResignRequest, ResignResponse,
 };
 use crate::service::{Freshness, HeldLock, Observer, RequestKind};
-use crate::state::{Compare, CompareOperator, CompareTarget, KeySpan, Permission, Txn, TxnOp, TxnReply};
-use crate::types::{Key, LeaseId, Revision, Selector};
+use crate::state::{Compare, CompareOperator, CompareTarget, Permission, Txn, TxnOp, TxnReply};
+use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
 const NOT_LEADER: Error = Error::fixed(Code::Unknown, "election: not leader");
 const NO_LEADER: Error = Error::fixed(Code::Unknown, "election: no leader");
@@ -90,8 +90,9 @@ fn leader_response(call: &Call, held: HeldLock, revision: Revision) -> LeaderRes
 }
 
 async fn ensure_ready(call: &Call, name: &[u8]) -> Result<(), Error> {
-    let prefix = [name, b"/"].concat();
-    call.ensure_ready(Some((&[Permission::Lock, Permission::Read], KeySpan::one(&prefix)))).await.map_err(without_code)
+    // The service reports a name that is too long.
+    let Ok(keys) = KeyRange::prefix([name, b"/"].concat()) else { return Ok(()) };
+    call.ensure_ready(Some((&[Permission::Read], (&keys).into()))).await.map_err(without_code)
 }
 
 async fn leader(call: Arc<Call>, request: LeaderRequest) -> Result<LeaderResponse, Error> {

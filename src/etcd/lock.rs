@@ -3,6 +3,7 @@
 //! The locks are those of the HTTP API, and use the same keys as the recipe in etcd's client library.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -10,16 +11,14 @@ use tonic::Code;
 
 use super::call::Call;
 use super::error::Error;
-use super::lease;
 use super::methods::Method;
-use crate::etcd_proto::etcdserverpb::LeaseGrantRequest;
 use crate::etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use crate::service::{Claim, HeldLock, LockError, RequestKind, TIMEOUT_MAX};
+use crate::service::{Claim, HeldLock, LockError, RequestKind, TIMEOUT_MAX, new_lease_id};
 use crate::state::{KeySpan, Permission, Txn, TxnOp};
 use crate::types::{Key, LeaseId, Selector};
 
-/// The TTL in seconds of the lease that etcd grants for a request without one.
-const DEFAULT_TTL: i64 = 60;
+/// The TTL of the lease that etcd grants for a request without one.
+const DEFAULT_TTL: Duration = Duration::from_secs(60);
 
 const SESSION_EXPIRED: Error = Error::fixed(Code::Unknown, "mutex: session is expired");
 
@@ -67,14 +66,14 @@ pub(super) async fn acquire(
     value: Option<Bytes>,
     lease: i64,
 ) -> Result<HeldLock, Error> {
-    let prefix = [&name[..], b"/"].concat();
-    call.ensure_ready(Some((&[Permission::Lock], KeySpan::one(&prefix)))).await.map_err(without_code)?;
-    let lease = match lease {
-        0 => lease::grant(Arc::clone(call), LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id,
-        lease => lease,
+    let (lease, grant) = match lease {
+        0 => (new_lease_id(), Some(DEFAULT_TTL)),
+        lease => (LeaseId::from_signed(lease), None),
     };
-    let (caller, lease, closing) = (call.caller.clone(), LeaseId::from_signed(lease), CancellationToken::new());
-    let claim = Claim { caller, name, value, lease, ttl: None, wait: TIMEOUT_MAX, closing };
+    let key = [&name[..], b"/", lease.to_hex().as_bytes()].concat();
+    call.ensure_ready(Some((&[Permission::Lock], KeySpan::one(&key)))).await.map_err(without_code)?;
+    let (caller, closing) = (call.caller.clone(), CancellationToken::new());
+    let claim = Claim { caller, name, value, lease, ttl: None, grant, wait: TIMEOUT_MAX, closing };
     let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
     let _guard = abandoned.clone().drop_guard();
     #[expect(clippy::disallowed_methods, reason = "awaited below; an abandoned call only has to leave the queue")]

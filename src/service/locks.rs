@@ -6,6 +6,8 @@
 //!
 //! In the order of writes, a lock never has two holders. Their actions elsewhere can still overlap, because a lease can
 //! expire while its holder is paused. The fencing token guards against that.
+//!
+//! The `lock` permission discloses only the caller's own claim. Reading the holder needs the `read` permission.
 
 pub(super) mod listing;
 pub(super) mod observe;
@@ -42,8 +44,10 @@ pub(crate) struct Claim {
     /// The value of a candidate in an election. `None` leaves the value of an existing claim unchanged.
     pub(crate) value: Option<Bytes>,
     pub(crate) lease: LeaseId,
-    /// The TTL of the lease, if this request creates it.
+    /// The TTL of the lease, if this request creates it for the claim alone, and renews it while it waits.
     pub(crate) ttl: Option<Duration>,
+    /// The TTL of the lease, if this request grants it as an ordinary lease. It is granted only together with the claim.
+    pub(crate) grant: Option<Duration>,
     /// How long to wait for the lock.
     pub(crate) wait: Duration,
     /// Ends the wait.
@@ -180,7 +184,6 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
             first = Some(record);
         }
     })?;
-    // The `lock` permission does not allow reading other keys.
     let Some(first) = first.filter(|record| is_claim(name, record)) else { return Ok(None) };
     Ok(view.get(&first.key).map_err(read_failed)?.map(held))
 }
@@ -225,25 +228,66 @@ impl Service {
 
     /// Puts the claim into the queue. An existing claim keeps its position and token, and takes the new value.
     async fn enqueue(&self, claim: &Claim, deadline: Instant) -> Result<HeldLock, LockError> {
-        let (key, lease) = (key_of(&claim.name, claim.lease)?, claim.lease);
-        let put_if_created_at = |revision: Revision| {
-            let value = claim.value.clone().unwrap_or_default();
-            let put = match claim.ttl {
-                Some(ttl) => TxnOp::PutFor { key: key.clone(), value, lease, ttl_ms: ttl.as_millis() as u64 },
-                None => TxnOp::Put { key: key.clone(), value, lease },
+        let (key, mut created) = (key_of(&claim.name, claim.lease)?, Revision::ZERO);
+        // Repeats only if the claim is deleted or created again between two steps. The deadline ends it.
+        loop {
+            if let Some(own) = self.put_claim(claim, &key, created, deadline).await? {
+                return Ok(own);
+            }
+            let (view, key) = (self.view_for_claim(claim, &key, deadline).await?, key.clone());
+            let existing = self.scan(Some(deadline), move || view.get(&key).map_err(read_failed)).await?;
+            created = match existing.map(held) {
+                None => Revision::ZERO,
+                Some(own) if own.lease != claim.lease => return Err(self.foreign_key(claim, own.key)),
+                Some(own) if claim.value.as_ref().is_none_or(|value| *value == own.value) => return Ok(own),
+                Some(own) => own.token,
             };
-            let get = TxnOp::Get { selector: Selector::Key(key.clone()), limit: 1, keys_only: false };
-            let compares = vec![created_at(&key, revision)];
-            Txn { compares, success: vec![put, get.clone()], failure: vec![get] }
+        }
+    }
+
+    /// Puts the claim if its key was created at this revision, or is absent for zero. `None` if that is not so.
+    async fn put_claim(
+        &self,
+        claim: &Claim,
+        key: &Key,
+        created: Revision,
+        deadline: Instant,
+    ) -> Result<Option<HeldLock>, LockError> {
+        let (value, lease) = (claim.value.clone().unwrap_or_default(), claim.lease);
+        let grant = claim.grant.filter(|_| created == Revision::ZERO);
+        let grant = grant.map(|ttl| TxnOp::Grant { lease, ttl_ms: ttl.as_millis() as u64 });
+        let put = match claim.ttl {
+            Some(ttl) => {
+                TxnOp::PutFor { key: key.clone(), value: value.clone(), lease, ttl_ms: ttl.as_millis() as u64 }
+            }
+            None => TxnOp::Put { key: key.clone(), value: value.clone(), lease },
         };
-        let own = own_claim(self.step(&claim.caller, put_if_created_at(Revision::ZERO), deadline).await?, lease)?;
-        if own.lease != lease {
-            return Err(self.foreign_key(claim, own.key));
+        let (compares, success) = (vec![created_at(key, created)], grant.into_iter().chain([put]).collect());
+        let mut reply = self.step(&claim.caller, Txn { compares, success, failure: Vec::new() }, deadline).await?;
+        match reply.responses.pop() {
+            None => Ok(None),
+            Some(OpReply::Put { key, meta }) => Ok(Some(held(Record { key, value, meta }))),
+            Some(_) => Err(unexpected()),
         }
-        if claim.value.as_ref().is_some_and(|value| *value != own.value) {
-            return own_claim(self.step(&claim.caller, put_if_created_at(own.token), deadline).await?, lease);
+    }
+
+    /// A linearizable view, for a caller with the `lock` permission on the key of the claim.
+    async fn view_for_claim(&self, claim: &Claim, key: &Key, deadline: Instant) -> Result<StateView, ServiceError> {
+        let request = Request { caller: claim.caller.clone(), deadline, operation: Freshness::default() };
+        Ok(self.read(request, Some((&[Permission::Lock], KeySpan::one(key.as_ref())))).await?.view)
+    }
+
+    /// Removes the value of a claim that another user may have written: anybody can use a lease without an owner.
+    fn redact(&self, claim: &Claim, view: &StateView, lock: HeldLock) -> Result<HeldLock, LockError> {
+        let is_readable = || {
+            self.node.users().check(&claim.caller.principal, Permission::Read, KeySpan::one(lock.key.as_ref())).is_ok()
+        };
+        if lock.value.is_empty() || claim.value.as_ref() == Some(&lock.value) || is_readable() {
+            return Ok(lock);
         }
-        Ok(own)
+        let owner = view.lease(lock.lease).map_err(read_failed)?.and_then(|lease| lease.owner);
+        let is_own = owner.is_some_and(|owner| claim.caller.principal.user() == Some(&owner));
+        Ok(if is_own { lock } else { HeldLock { value: Bytes::new(), ..lock } })
     }
 
     fn foreign_key(&self, claim: &Claim, key: Key) -> LockError {
@@ -265,13 +309,13 @@ impl Service {
         // One future for the whole wait, so that a moving queue does not postpone the renewals.
         let mut renewing = pin!(self.renew_while_waiting(claim));
         loop {
-            let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
-            let view = self.read(request, Some((&[Permission::Lock], KeySpan::one(own.key.as_ref())))).await?.view;
+            let view = self.view_for_claim(claim, &own.key, deadline).await?;
             let (revision, name, claimed) = (view.revision(), claim.name.clone(), own.clone());
-            let previous = match self.scan(Some(deadline), move || position(&view, &name, &claimed)).await? {
-                Position::Holding(lock) => return Ok(lock),
-                Position::After(key) => key,
-                Position::Blocked(key) => return Err(self.foreign_key(claim, key)),
+            let find = move || position(&view, &name, &claimed).map(|position| (position, view));
+            let previous = match self.scan(Some(deadline), find).await? {
+                (Position::Holding(lock), view) => return self.redact(claim, &view, lock),
+                (Position::After(key), _) => key,
+                (Position::Blocked(key), _) => return Err(self.foreign_key(claim, key)),
             };
             *has_waited = true;
             tokio::select! {
@@ -334,7 +378,7 @@ impl Service {
     ) -> Result<(Option<HeldLock>, Revision), LockError> {
         let range = range_of(name)?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
-        let view = self.read(request, Some((&[Permission::Lock, Permission::Read], (&range).into()))).await?.view;
+        let view = self.read(request, Some((&[Permission::Read], (&range).into()))).await?.view;
         let (revision, name) = (view.revision(), name.to_vec());
         Ok((self.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }
@@ -342,17 +386,6 @@ impl Service {
 
 fn created_at(key: &Key, revision: Revision) -> Compare {
     Compare { key: key.clone(), target: CompareTarget::CreateRevision(revision), operator: CompareOperator::Equal }
-}
-
-/// The claim in the last response of a transaction.
-fn own_claim(mut reply: TxnReply, lease: LeaseId) -> Result<HeldLock, LockError> {
-    match reply.responses.pop() {
-        Some(OpReply::Get { mut records, .. }) => {
-            let gone = || WriteError::Rejected(Rejection::NoSuchLease { lease }).into();
-            records.pop().map(held).ok_or_else(gone)
-        }
-        _ => Err(unexpected()),
-    }
 }
 
 fn unexpected() -> LockError {

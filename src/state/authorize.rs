@@ -1,7 +1,8 @@
 //! Authorization of a whole command: its credential, its operation, and what its rejection may disclose.
 //!
-//! From [`Level::CHECKED_APPLY`] on, `apply` runs these checks on the state at the command's log position. Below that level
-//! a node runs the same checks before it proposes ([`StateView::authorize`]). Permissions on keys are in `users` and `permissions`.
+//! From [`Command::authorized_at`] on, `apply` runs these checks on the state at the command's log position. Below that level
+//! a node runs them before it proposes ([`StateView::authorize`]), because old entries must replay with their old outcomes.
+//! Permissions on keys are in `users` and `permissions`.
 
 use bytes::Bytes;
 
@@ -10,7 +11,7 @@ use super::command::{Command, CompareOperator, CompareTarget, Operation, Princip
 use super::leases::{KEYS_AT_ONCE, LeaseState};
 use super::level::Level;
 use super::mirrors::{MirrorChange, MirrorRejection};
-use super::permissions::{KeySpan, Permission, claim_lease};
+use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease};
 use super::quotas::QuotaChange;
 use super::rejection::Rejection;
 use super::schema::Applied;
@@ -31,6 +32,18 @@ const LEASE_SAMPLE_KEYS: usize = 16;
 impl From<Denial> for TxnAbort {
     fn from(denial: Denial) -> Self {
         Self::Rejected(denial.into())
+    }
+}
+
+impl Command {
+    /// The lowest format level whose `apply` runs all checks that this command needs.
+    pub(crate) fn authorized_at(&self) -> Level {
+        match &self.operation {
+            Operation::Txn(txn) if self.principal.user().is_some() && !txn.claim_reads().is_empty() => {
+                Level::OWN_CLAIMS
+            }
+            _ => Level::CHECKED_APPLY,
+        }
     }
 }
 
@@ -120,12 +133,22 @@ impl Users {
         }
     }
 
-    fn check_command(&self, command: &Command, now: WallTime, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
+    /// The checks of a format level from [`Level::CHECKED_APPLY`] on.
+    fn check_command(
+        &self,
+        command: &Command,
+        level: Level,
+        now: WallTime,
+        state: &LeaseState<'_>,
+    ) -> Result<(), TxnAbort> {
         let principal = &command.principal;
         match &command.operation {
             Operation::Txn(_) if !self.auth_enabled() || *principal == Principal::System => Ok(()),
             Operation::Txn(txn) => {
                 self.check_credential(principal, now)?;
+                if level >= Level::OWN_CLAIMS {
+                    self.check_claim_reads(principal, txn, state)?;
+                }
                 self.check_txn(principal, txn, state)?;
                 self.check_claims(principal, txn)?;
                 self.check_lease_keys(principal, txn, state)
@@ -146,6 +169,18 @@ impl Users {
             | Operation::Expire { .. }
             | Operation::Mirror(_) => Ok(self.check_admin(principal, now)?),
         }
+    }
+
+    /// Limits the reads that only the `lock` permission allows; see [`ClaimRead`]. The key itself is not looked at, so a
+    /// denial does not reveal whether it exists.
+    fn check_claim_reads(&self, principal: &Principal, txn: &Txn, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
+        for ClaimRead { key, lease, is_guard } in txn.claim_reads() {
+            let Err(denial) = self.check(principal, Permission::Read, KeySpan::one(key)) else { continue };
+            if !state.owner(lease)?.map_or(is_guard, |owner| principal.user() == Some(&owner)) {
+                return Err(denial.into());
+            }
+        }
+        Ok(())
     }
 
     /// Limits the puts that only the `lock` permission allows to what locks and elections need: one short value, in a
@@ -282,7 +317,7 @@ pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> R
             // Proposed before the raise, without its credential. The proposing node sends it again with the credential.
             return Err(Denial::NotSignedIn.into());
         }
-        return applied.users.check_command(command, command.proposed_at, &state);
+        return applied.users.check_command(command, level, command.proposed_at, &state);
     }
     if command.principal.credential().is_some() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
@@ -296,14 +331,14 @@ impl StateView {
         LeaseState { store: &self.store, revision: self.revision(), internal_revision: self.internal_revision }
     }
 
-    /// Runs the checks of [`Level::CHECKED_APPLY`] on a command before it is proposed.
+    /// Runs the checks of the newest format level on a command before it is proposed.
     pub(crate) fn authorize(
         &self,
         users: &Users,
         command: &Command,
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
-        TxnAbort::split(users.check_command(command, now, &self.lease_state()))
+        TxnAbort::split(users.check_command(command, Level::NEWEST, now, &self.lease_state()))
     }
 
     /// Checks that the caller may keep a lease alive, which extends the life of its keys.

@@ -11,6 +11,7 @@
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
+//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -51,8 +52,10 @@ impl Level {
     pub const LINKED_VALUES: Self = Self(8);
     /// The first whose commands carry their caller, and are checked more strictly when they are applied.
     pub const CHECKED_APPLY: Self = Self(9);
+    /// The first whose `apply` lets a caller without the `read` permission read only their own lock claims.
+    pub const OWN_CLAIMS: Self = Self(10);
     /// The newest that this program knows.
-    pub const NEWEST: Self = Self(9);
+    pub const NEWEST: Self = Self(10);
 
     /// Wraps a plain number.
     #[must_use]

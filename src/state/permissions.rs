@@ -5,8 +5,10 @@
 //! | `read` | reads and watches |
 //! | `write` | puts, deletes and locks |
 //! | `watch` | watches only |
-//! | `lock` | locks and elections only |
+//! | `lock` | acquiring and releasing locks, and campaigning in elections |
 //! | `admin` | everything; if granted on all keys, also cluster administration |
+//!
+//! `write` and `lock` never allow reading. The one exception is the caller's own lock claim ([`ClaimRead`]).
 //!
 //! A range is allowed if the user's roles together cover every key that it could contain. A transaction is allowed if
 //! both branches are, including nested transactions, so a denial does not reveal the result of a comparison.
@@ -19,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{CompareTarget, Txn, TxnOp};
 use super::scopes::ScopedGrant;
-use crate::types::{KeyRange, LeaseId, Selector};
+use crate::types::{Key, KeyRange, LeaseId, Selector};
 
 /// An RBAC permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -257,7 +259,41 @@ fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
 /// claim.
 pub(super) type AccessCheck<'a, E> = &'a mut dyn FnMut(Permission, KeySpan<'_>, Option<LeaseId>) -> Result<(), E>;
 
+/// A get or a comparison of one key that has the form of a lock claim.
+///
+/// The `lock` permission allows it if the caller owns the lease. If the lease has no owner or does not exist, it allows
+/// only a guard: every operation on a claim needs one.
+pub(super) struct ClaimRead<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) lease: LeaseId,
+    /// Whether it only compares the revision that created the key.
+    pub(super) is_guard: bool,
+}
+
 impl Txn {
+    /// The reads of lock claims in both branches, including nested transactions.
+    pub(super) fn claim_reads(&self) -> Vec<ClaimRead<'_>> {
+        fn read(key: &Key, is_guard: bool) -> Option<ClaimRead<'_>> {
+            claim_lease(key.as_ref()).map(|lease| ClaimRead { key: key.as_ref(), lease, is_guard })
+        }
+        let mut reads = Vec::new();
+        for compare in &self.compares {
+            match compare.target {
+                CompareTarget::Every { .. } => {}
+                CompareTarget::CreateRevision(_) => reads.extend(read(&compare.key, true)),
+                _ => reads.extend(read(&compare.key, false)),
+            }
+        }
+        for op in self.success.iter().chain(&self.failure) {
+            match op {
+                TxnOp::Get { selector: Selector::Key(key), .. } => reads.extend(read(key, false)),
+                TxnOp::Txn(inner) => reads.extend(inner.claim_reads()),
+                _ => {}
+            }
+        }
+        reads
+    }
+
     /// Visits each access that the transaction may make. The keys that a revocation deletes are unknown, so they count
     /// as any key.
     pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
@@ -340,7 +376,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::Key;
 
     fn grant(right: Permission, prefix: &str) -> Grant {
         Grant { right, prefix: Bytes::copy_from_slice(prefix.as_bytes()) }

@@ -406,7 +406,7 @@ impl Users {
         txn.try_for_each_access(
             &mut |right, keys, claim_lease| match (self.check(principal, right, keys), claim_lease) {
                 (Ok(()), _) => Ok(()),
-                // The `lock` permission covers only real lock keys, and only those of the caller's leases.
+                // The `lock` permission covers only real lock keys. `authorize` limits their reads further.
                 (Err(denial), Some(claim_lease))
                     if state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
                 {

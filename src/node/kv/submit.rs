@@ -2,6 +2,7 @@
 //!
 //! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` decides. Below that level the
 //! log cannot hold a credential, so this node confirms that its state is current and runs the same checks before it proposes.
+//! It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which `apply` checks less strictly there.
 //! A revocation that commits between those checks and the command then does not stop the command.
 
 use std::sync::Arc;
@@ -69,11 +70,15 @@ impl Submitter {
         deadline: Instant,
     ) -> Result<Reply, WriteError> {
         let applied = current_state(raft, deadline).await?;
-        if applied.level >= Level::CHECKED_APPLY {
+        if applied.level >= command.authorized_at() {
             return self.propose(command, deadline).await;
         }
         let view = raft.reader().view();
         authorize(&view, &applied, &command).await?;
+        if applied.level >= Level::CHECKED_APPLY {
+            drop(view);
+            return self.propose(command, deadline).await;
+        }
         if let Some(request) = &mut command.request {
             // Under the name of its earlier attempt, `apply` recognizes the request at every level.
             match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
@@ -153,7 +158,7 @@ async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Re
 
 /// Whether `apply` at the level known here would miss a check that the command needs.
 fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
-    if applied.level >= Level::CHECKED_APPLY || command.principal == Principal::System {
+    if applied.level >= command.authorized_at() || command.principal == Principal::System {
         return false;
     }
     // Every level with users rejects this once authentication is enabled. But it may repeat the request of a user.

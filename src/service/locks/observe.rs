@@ -59,7 +59,7 @@ impl Service {
             let (leader, revision) = self.holder(caller, name, Freshness::default(), deadline).await?;
             let operation = Watch {
                 selector: Selector::Range(range_of(name)?),
-                rights: &[Permission::Lock, Permission::Read],
+                rights: &[Permission::Read],
                 after_revision: Some(revision),
                 previous: false,
                 deletes: None,
@@ -84,7 +84,7 @@ impl Service {
                     return Err(read_failed(ReadError::Compacted { requested: oldest, oldest }));
                 }
                 WatchUpdate::Status(WatchStatus::End { why, .. }) => {
-                    self.check(caller, &[Permission::Lock, Permission::Read], (&range_of(name)?).into())?;
+                    self.check(caller, &[Permission::Read], (&range_of(name)?).into())?;
                     return Err(read_failed(ReadError::NotReady(why)));
                 }
             }

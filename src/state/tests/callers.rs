@@ -1,4 +1,4 @@
-//! Authorization of commands: in `apply` at level 9, and with the same results before proposing at level 8.
+//! Authorization of commands: in `apply` at the newest level, and with the same results before proposing at levels 8 and 9.
 
 use bytes::Bytes;
 
@@ -18,9 +18,10 @@ struct Cluster {
     usage: ResponseUsage,
 }
 
-fn at_both_levels(test: impl Fn(Cluster)) {
+fn at_each_level(test: impl Fn(Cluster)) {
     test(Cluster::new(Level::LINKED_VALUES));
     test(Cluster::new(Level::CHECKED_APPLY));
+    test(Cluster::new(Level::OWN_CLAIMS));
 }
 
 impl Cluster {
@@ -46,10 +47,12 @@ impl Cluster {
     fn submit(&mut self, principal: &Principal, request: Option<RequestId>, operation: Operation) -> Outcome {
         let mut command = Command { proposed_at: self.now, principal: principal.clone(), request, operation };
         let (level, users, view) = (self.applied().level, self.applied().users.clone(), self.view());
+        if level < command.authorized_at() {
+            view.authorize(&users, &command, self.now).unwrap()?;
+        }
         if level >= Level::CHECKED_APPLY {
             return self.harness.run(command);
         }
-        view.authorize(&users, &command, self.now).unwrap()?;
         if let Some(request) = &mut command.request {
             match (view.stored_name(&users, principal, request).unwrap(), principal.user()) {
                 (Some(name), _) => request.key = name,
@@ -176,7 +179,7 @@ fn admin_operations() -> Vec<Operation> {
 
 #[test]
 fn admin_operations_need_a_caller_who_is_an_administrator_now() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         let root = cluster.enable();
         let (demoted, deleted) = (cluster.user("ada", &["admin:"]), cluster.user("bob", &["admin:"]));
         cluster.set_role("ada", &["write:", "admin:app/"]);
@@ -198,7 +201,7 @@ fn admin_operations_need_a_caller_who_is_an_administrator_now() {
 
 #[test]
 fn a_credential_that_is_no_longer_valid_is_rejected() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.enable();
         let revoked = cluster.user("ada", &["write:"]);
         let set_password =
@@ -342,7 +345,7 @@ fn a_caller_with_claim_mappings_keeps_its_encoding_and_is_counted_in_full() {
 
 #[test]
 fn users_manage_their_own_tokens_and_cannot_extend_their_access() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.enable();
         cluster.user("ada", &[]);
         let ada = Principal::authenticated("ada", Credential::Jwt { expires: WallTime::new(5_000) });
@@ -382,7 +385,7 @@ fn of_commands_proposed_before_the_raise_only_those_of_the_cluster_are_applied_a
 
 #[test]
 fn the_lock_permission_writes_one_short_guarded_claim() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.enable();
         let ada = cluster.user("ada", &["lock:orders/"]);
         cluster.write(&ada, grant(31)).unwrap();
@@ -404,9 +407,70 @@ fn the_lock_permission_writes_one_short_guarded_claim() {
     });
 }
 
+/// The ways to read one key, with the guard of a claim last.
+fn reads_of(name: &str) -> [Operation; 6] {
+    let get = TxnOp::Get { selector: Selector::Key(key(name)), limit: 1, keys_only: false };
+    let nested = TxnOp::Txn(Box::new(Txn { failure: vec![get.clone()], ..Txn::default() }));
+    let compare = |target| {
+        let compares = vec![Compare { key: key(name), target, operator: CompareOperator::Greater }];
+        Operation::Txn(Txn { compares, ..Txn::default() })
+    };
+    [
+        txn(get),
+        txn(nested),
+        compare(CompareTarget::Value("m".into())),
+        compare(CompareTarget::Version(1)),
+        compare(CompareTarget::ModRevision(Revision::ZERO)),
+        compare(CompareTarget::CreateRevision(Revision::ZERO)),
+    ]
+}
+
+#[test]
+fn without_the_read_permission_only_the_callers_own_claim_is_readable() {
+    at_each_level(|mut cluster| {
+        for op in [grant(1), leased("svc/db/1", 1)] {
+            cluster.write(&Principal::Anonymous, op).unwrap();
+        }
+        let root = cluster.enable();
+        for op in [grant(2), leased("svc/db/2", 2)] {
+            cluster.write(&root, op).unwrap();
+        }
+        for (name, permission, lease) in [("ada", "write:svc/", 3), ("bob", "lock:svc/", 4)] {
+            let (user, own) = (cluster.user(name, &[permission]), format!("svc/db/{lease}"));
+            cluster.write(&user, grant(lease)).unwrap();
+            cluster.write(&root, leased(&own, lease)).unwrap();
+            let only_guard = [false, false, false, false, false, true];
+            for (claim, expected) in [
+                (own.as_str(), [true; 6]),
+                // The lease is root's, whether the key exists or not.
+                ("svc/db/2", [false; 6]),
+                ("svc/absent/2", [false; 6]),
+                // The lease has no owner, or does not exist.
+                ("svc/db/1", only_guard),
+                ("svc/db/9", only_guard),
+            ] {
+                let allowed = reads_of(claim).map(|read| !is_forbidden(&cluster.run(&user, read)));
+                assert_eq!(allowed, expected, "{claim} with {permission}");
+            }
+        }
+    });
+}
+
+#[test]
+fn an_entry_that_reads_the_claim_of_another_user_keeps_its_outcome_below_level_10() {
+    let mut cluster = Cluster::new(Level::CHECKED_APPLY);
+    let (root, ada) = (cluster.enable(), cluster.user("ada", &["write:svc/"]));
+    for op in [grant(2), leased("svc/db/2", 2)] {
+        cluster.write(&root, op).unwrap();
+    }
+    assert!(reads_of("svc/db/2").into_iter().all(|read| cluster.apply(ada.clone(), read).is_ok()));
+    cluster.system(Operation::Raise(Level::OWN_CLAIMS));
+    assert!(reads_of("svc/db/2").into_iter().all(|read| is_forbidden(&cluster.apply(ada.clone(), read))));
+}
+
 #[test]
 fn a_lease_gives_no_power_over_keys_that_its_owner_may_not_write() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.enable();
         let (ada, bob) = (cluster.user("ada", &["write:"]), cluster.user("bob", &["write:secret"]));
         cluster.write(&ada, expiring("secret", 1)).unwrap();
@@ -428,7 +492,7 @@ fn a_lease_gives_no_power_over_keys_that_its_owner_may_not_write() {
 
 #[test]
 fn a_lease_without_an_owner_is_used_only_by_users_who_may_write_its_keys() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.write(&Principal::Anonymous, grant(1)).unwrap();
         cluster.write(&Principal::Anonymous, leased("ada/a", 1)).unwrap();
         cluster.enable();
@@ -442,7 +506,7 @@ fn a_lease_without_an_owner_is_used_only_by_users_who_may_write_its_keys() {
 
 #[test]
 fn a_rejection_discloses_nothing_that_the_caller_may_not_read() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.write(&Principal::Anonymous, expiring("secret/key", 1)).unwrap();
         cluster.system(Operation::Quota(QuotaChange::Set { prefix: "q/".into(), limit_bytes: 800, force: true }));
         cluster.write(&Principal::Anonymous, put_op("q/a", vec![0; 774])).unwrap();
@@ -463,7 +527,7 @@ fn a_rejection_discloses_nothing_that_the_caller_may_not_read() {
 
 #[test]
 fn one_user_cannot_fill_the_stored_responses_for_everybody() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.enable();
         let (eve, bob) = (cluster.user("eve", &["read:"]), cluster.user("bob", &["write:"]));
         let outcomes: Vec<Outcome> =
@@ -485,7 +549,7 @@ fn one_user_cannot_fill_the_stored_responses_for_everybody() {
 
 #[test]
 fn a_write_retried_after_authentication_was_enabled_or_disabled_is_applied_once() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         let first = cluster.write_once(&Principal::Anonymous, "one", put_op("a", "v"));
         cluster.enable();
         let ada = cluster.user("ada", &["write:"]);
@@ -501,7 +565,7 @@ fn a_write_retried_after_authentication_was_enabled_or_disabled_is_applied_once(
 
 #[test]
 fn no_user_gets_a_stored_response_of_another_or_one_with_keys_out_of_reach() {
-    at_both_levels(|mut cluster| {
+    at_each_level(|mut cluster| {
         cluster.write(&Principal::Anonymous, put_op("secret", "v")).unwrap();
         let anonymous = cluster.write_once(&Principal::Anonymous, "old", get("secret"));
         cluster.enable();

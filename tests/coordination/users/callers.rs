@@ -36,6 +36,46 @@ async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
 }
 
 #[tokio::test]
+async fn the_write_and_lock_permissions_disclose_no_claim_of_another_user() {
+    let (_node, http, root) = guarded().await;
+    assert_eq!(ask(&http, &root, "POST", "/v1/auth/disable", Value::Null).await.0, 200);
+    let register = async |bearer: &str, name: &str, lease: u64| {
+        assert_eq!(ask(&http, bearer, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": lease })).await.0, 201);
+        let campaign = json!({ "lease": lease, "value": "secret" });
+        assert_eq!(ask(&http, bearer, "POST", &format!("/v1/elections/svc/{name}"), campaign).await.0, 200);
+    };
+    register("", "old", 1).await;
+    let (_, enabled) = ask(&http, "", "POST", "/v1/auth/enable", json!({ "user": "root" })).await;
+    let root = format!("Bearer {}", enabled["token"].as_str().unwrap());
+    register(&root, "db", 2).await;
+    for right in ["write", "lock"] {
+        let caller = user(&http, &root, right, json!([{ "right": right, "prefix": "svc/" }])).await;
+        for (name, lease) in [("old", 1), ("db", 2)] {
+            let key = format!("svc/{name}/{lease}");
+            let (get, delete) = (json!({ "get": { "key": key } }), json!({ "delete": { "key": "svc/none/f" } }));
+            for (method, path, body) in [
+                ("GET", format!("/v1/locks/svc/{name}"), Value::Null),
+                ("GET", format!("/v1/elections/svc/{name}"), Value::Null),
+                ("GET", format!("/v1/elections/svc/{name}?watch=true"), Value::Null),
+                ("GET", "/v1/locks?prefix=svc/".to_owned(), Value::Null),
+                ("GET", format!("/v1/kv/{key}"), Value::Null),
+                ("POST", "/v1/txn".to_owned(), json!({ "success": [get] })),
+                ("POST", "/v1/txn".to_owned(), json!({ "success": [delete, get] })),
+            ] {
+                let (status, problem) = ask(&http, &caller, method, &path, body).await;
+                assert_eq!(status, 403, "{right}: {path}: {problem}");
+            }
+        }
+        assert_eq!(ask(&http, &caller, "POST", "/v1/locks/svc/db", json!({ "lease": 2 })).await.0, 403);
+        // The holder from before authentication was enabled keeps its lock, but anybody can use that lease.
+        let (status, held) = ask(&http, &caller, "POST", "/v1/locks/svc/old", json!({ "lease": 1 })).await;
+        assert!(status == 200 && !held.to_string().contains("secret"), "{held}");
+    }
+    let reader = user(&http, &root, "reader", json!([{ "right": "read", "prefix": "svc/" }])).await;
+    assert_eq!(ask(&http, &reader, "GET", "/v1/elections/svc/old", Value::Null).await.1["value"], "secret");
+}
+
+#[tokio::test]
 async fn a_user_without_a_role_can_neither_revoke_nor_keep_a_lease_with_keys() {
     let (_node, http, root) = guarded().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "" }])).await;

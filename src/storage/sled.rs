@@ -1,8 +1,8 @@
 //! [`SledEngine`]: the engine on one tree of sled 1.0.0-alpha.124.
 //!
-//! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread with a
-//! timeout, because sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`],
-//! the caller discards the directory and rebuilds it.
+//! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread, because
+//! sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`], the caller discards
+//! the directory and rebuilds it.
 //!
 //! # Workarounds for this version of sled
 //!
@@ -32,6 +32,8 @@
 //!   `stamps` detects the copy, and `watchdog` detects the stuck call.
 //! - sled does not sync its settings file, its own directory after creating `metadata`, or the parent directory. We
 //!   sync those after opening.
+//! - Each opening runs the `sync` program twice, and so waits for every file system of the host. `opening` prevents
+//!   that, and syncs only the store's files.
 //!
 //! # Tuning
 //!
@@ -53,6 +55,7 @@
 //! The fan-out hardly affects the cost of writing. A small one keeps leaves with large values and short range reads
 //! cheap. The fast zstd level saves a fifth of the CPU time for 50 % more disk space, which is cheaper.
 
+mod opening;
 mod scan;
 
 use std::any::Any;
@@ -62,13 +65,14 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
+use self::opening::Failure;
 use super::engine::{self, Batch, Engine, Error, Scan, Write};
 use super::spill::Spill;
 use super::stamps;
@@ -92,6 +96,9 @@ const EXPANSION: u64 = 3;
 /// The timed flush in milliseconds: so long that it never comes (see above). About 292 million years.
 const FLUSH_EVERY_MS_NEVER: usize = i64::MAX as usize;
 
+/// Opening may use `open_timeout` once more for each so many bytes of sled's metadata, about half a million leaves.
+const METADATA_BYTES_PER_TIMEOUT: u64 = 32 * 1024 * 1024;
+
 /// The pause between two tries for a directory that a dying process still holds.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -114,10 +121,11 @@ pub struct SledConfig {
     /// The estimated memory for leaves written since the store was opened, in bytes. sled never evicts them, so a flush
     /// above this limit reopens the store.
     pub pinned_bytes: u64,
-    /// Whether opening reads every record once (about 0.6 µs each), within `open_timeout`. sled reads leaves on demand,
-    /// and some corruption then makes it spin forever, where no timeout applies. Worthwhile after an unclean stop.
+    /// Whether opening reads every record once (about 0.6 µs each). sled reads leaves on demand, and some corruption
+    /// then makes it spin forever. Worthwhile after an unclean stop.
     pub verify: bool,
-    /// How long opening may take before the directory counts as corrupt. The stuck thread runs until the process exits.
+    /// How much CPU time opening may use without progress before the directory counts as corrupt; more for a large store.
+    /// Waiting for the disk does not count. The stuck thread runs until the process exits.
     pub open_timeout: Duration,
     /// How long to wait for a directory that another process holds: the system releases the lock of a killed process
     /// late.
@@ -242,15 +250,15 @@ impl std::fmt::Debug for SledEngine {
 }
 
 impl SledEngine {
-    /// Opens the directory, creating it if it is missing. Blocks for up to `lock_timeout` and `open_timeout` together.
+    /// Opens the directory, creating it if it is missing. Blocks on the disk, and for up to `lock_timeout`.
     ///
     /// # Errors
     /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
-    /// sled finds corruption, panics or does not return within `open_timeout`. [`Error::Io`] for an I/O error.
+    /// sled finds corruption, panics or spins for `open_timeout`. [`Error::Io`] for an I/O error.
     /// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
     /// the log.
     pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
-        let db = open_with_retry(path, config)?;
+        let db = open_with_retry(path, config, opening::sync_files)?;
         let broken = Arc::new(OnceLock::new());
         let engine = Self {
             handles: RwLock::new(Some(Handles::new(db))),
@@ -350,7 +358,7 @@ impl SledEngine {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
         self.stamp(stamps::rest_synced)?;
         let trusting = SledConfig { verify: false, ..self.config.clone() };
-        let db = open_with_retry(&self.path, &trusting).map_err(|error| self.mark_broken(error))?;
+        let db = open_with_retry(&self.path, &trusting, |_| Ok(())).map_err(|error| self.mark_broken(error))?;
         *handles = Some(Handles::new(db));
         Ok(())
     }
@@ -388,16 +396,20 @@ fn repair_metadata(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks the file stamps and repairs the metadata, under the store's lock. Does nothing if another process holds the
-/// lock.
-fn prepare(path: &Path) -> Result<(), Error> {
+/// Makes the files of a store durable before it is opened.
+type SyncFiles = fn(&Path) -> io::Result<()>;
+
+/// Checks the file stamps, syncs the files and repairs the metadata, under the store's lock. Does nothing if another
+/// process holds the lock.
+fn prepare(path: &Path, sync: SyncFiles) -> Result<(), Error> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         directory => directory.map_err(|source| classify(path, "open", source))?,
     };
     match directory.try_lock() {
         Ok(()) => {
-            stamps::check(path).and_then(|()| repair_metadata(path)).map_err(|source| classify(path, "prepare", source))
+            let prepared = stamps::check(path).and_then(|()| sync(path)).and_then(|()| repair_metadata(path));
+            prepared.map_err(|source| classify(path, "prepare", source))
         }
         Err(TryLockError::WouldBlock) => Err(Error::InUse(path.display().to_string())),
         Err(TryLockError::Error(source)) => Err(classify(path, "lock", source)),
@@ -418,10 +430,10 @@ fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>)
 }
 
 /// Opens, waiting for a lock that another process may be about to release.
-fn open_with_retry(path: &Path, config: &SledConfig) -> Result<Db, Error> {
+fn open_with_retry(path: &Path, config: &SledConfig, sync: SyncFiles) -> Result<Db, Error> {
     let mut waited = Duration::ZERO;
     loop {
-        match prepare(path).and_then(|()| open_once(path, config)) {
+        match prepare(path, sync).and_then(|()| open_once(path, config)) {
             Err(Error::InUse(_)) if waited < config.lock_timeout => {
                 std::thread::sleep(LOCK_RETRY_PAUSE);
                 waited += LOCK_RETRY_PAUSE;
@@ -433,35 +445,34 @@ fn open_with_retry(path: &Path, config: &SledConfig) -> Result<Db, Error> {
 
 /// One attempt at opening, on its own thread, because sled may panic or spin on corrupt files.
 fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
-    let (result_in, result_out) = mpsc::sync_channel(1);
     let settings = ::sled::Config::new()
         .path(path)
         .cache_capacity_bytes(config.cache_bytes)
         .zstd_compression_level(ZSTD_LEVEL)
         .flush_every_ms(Some(FLUSH_EVERY_MS_NEVER));
     let verify = config.verify;
-    std::thread::Builder::new()
-        .name("sled-open".to_owned())
-        .spawn(move || {
-            let result = catch_unwind(AssertUnwindSafe(|| {
-                let db = settings.open::<LEAF_FANOUT>()?;
-                if verify {
-                    db.iter().try_for_each(|pair| pair.map(drop))?;
-                }
-                Ok::<Db, io::Error>(db)
-            }));
-            // After a timeout the receiver is gone, and the handle, if any, is closed here.
-            let _ = result_in.send(result.map_err(|panic| panic_text(&*panic)));
-        })
-        .map_err(|source| Error::Io { action: "start the thread that opens the store".to_owned(), source })?;
-    match result_out.recv_timeout(config.open_timeout) {
-        Ok(Ok(Ok(db))) => Ok(db),
-        Ok(Ok(Err(source))) if source.kind() == io::ErrorKind::WouldBlock => {
-            Err(Error::InUse(path.display().to_string()))
+    // Opening builds an index of all leaves.
+    let metadata_bytes = allocated_bytes(&path.join("metadata")).unwrap_or(0);
+    let times = u32::try_from(1 + metadata_bytes / METADATA_BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+    let cpu_max = config.open_timeout.saturating_mul(times);
+    let opened = opening::run(cpu_max, move |note_progress| {
+        let db = opening::without_programs(|| settings.open::<LEAF_FANOUT>())?;
+        if verify {
+            db.iter().try_for_each(|pair| pair.map(|_| note_progress()))?;
         }
-        Ok(Ok(Err(source))) => Err(classify(path, "open", source)),
-        Ok(Err(panic)) => Err(panicked(path, "open", &panic)),
-        Err(_) => Err(Error::Damaged(format!("sled did not open {} within {:?}", path.display(), config.open_timeout))),
+        Ok::<Db, io::Error>(db)
+    });
+    match opened {
+        Ok(Ok(db)) => Ok(db),
+        Ok(Err(source)) if source.kind() == io::ErrorKind::WouldBlock => Err(Error::InUse(path.display().to_string())),
+        Ok(Err(source)) => Err(classify(path, "open", source)),
+        Err(Failure::NoThread(source)) => {
+            Err(Error::Io { action: "start the thread that opens the store".to_owned(), source })
+        }
+        Err(Failure::Panicked(text)) => Err(panicked(path, "open", &text)),
+        Err(Failure::Stuck) => {
+            Err(Error::Damaged(format!("sled is stuck opening {}, after {cpu_max:?} of CPU time", path.display())))
+        }
     }
 }
 

@@ -229,7 +229,7 @@ impl Spill {
     /// Blocks on the disk.
     pub fn maintain(&self) {
         let file = self.ring.lock().file.clone();
-        // Not to keep it: sled syncs all file systems when it is opened again, and reads wait for that.
+        // Not to keep it: without a seccomp filter, sled syncs all file systems when it reopens, and reads wait.
         let has_failed = file.is_some_and(|file| file.sync_data().is_err());
         let _writing = self.writing.lock();
         let ring = self.ring.lock();

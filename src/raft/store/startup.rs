@@ -11,7 +11,6 @@
 //! not acknowledged the unflushed entries, so a quorum without it holds them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
@@ -25,9 +24,6 @@ use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{self, Applied, LoadError, StateConfig, StateMachine};
 use crate::storage::{self, Engine as _};
 use crate::types::LogPosition;
-
-/// Opening the engine may take this long; beyond it, rebuilding is the better bet.
-const ENGINE_OPEN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Why there is no state to start from.
 #[derive(Debug, thiserror::Error)]
@@ -113,16 +109,16 @@ async fn open_trusted(
         let (home, config) = (home.clone(), config.clone());
         host::blocking(move || open_newest(&home, config))
     };
-    Ok(match tokio::time::timeout(ENGINE_OPEN_TIMEOUT, opening).await {
-        Ok(Ok(Ok(started))) => match mismatch_with_log(started.machine.applied(), extent, log).await? {
+    // No time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
+    Ok(match opening.await {
+        Ok(Ok(started)) => match mismatch_with_log(started.machine.applied(), extent, log).await? {
             None => Ok(started),
             Some(reason) => Err(reason),
         },
         // A state that is rebuilt for that would be lost for nothing, and need more of what is lacking.
-        Ok(Ok(Err(error))) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
-        Ok(Ok(Err(error))) => Err(error.to_string()),
-        Ok(Err(panic)) => Err(format!("opening it panicked: {panic}")),
-        Err(_) => Err(format!("opening it took longer than {} s", ENGINE_OPEN_TIMEOUT.as_secs())),
+        Ok(Err(error)) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(panic) => Err(format!("opening it panicked: {panic}")),
     })
 }
 

@@ -37,10 +37,11 @@ class Unavailable(Exception):
 
 
 class DelayLine:
-    """Moves each IPv4 packet to the TUN device of its destination, a fixed time later."""
+    """Moves each IPv4 packet to the TUN device of its destination, a fixed time later. Drops those from and to `isolated` addresses."""
 
     def __init__(self, devices: dict[bytes, int], seconds: float) -> None:
         self.devices, self.seconds = devices, seconds
+        self.isolated: frozenset[bytes] = frozenset()
         self.closed = threading.Event()
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
@@ -54,7 +55,9 @@ class DelayLine:
                 if packet[0] >> 4 == 4 and (target := self.devices.get(packet[16:20])) is not None:
                     in_flight.append((time.monotonic() + self.seconds, target, packet))
             while in_flight and in_flight[0][0] <= time.monotonic():
-                os.write(*in_flight.popleft()[1:])
+                _, target, packet = in_flight.popleft()
+                if self.isolated.isdisjoint((packet[12:16], packet[16:20])):
+                    os.write(target, packet)
 
     def close(self) -> None:
         self.closed.set()
@@ -81,7 +84,12 @@ class LossyNetwork:
             for host in self.distant(member):
                 self.namespaces.ip(member.name, "route", "add", host, "dev", name, "src", member.host)
             devices[socket.inet_aton(member.host)] = device
-        stack.callback(DelayLine(devices, seconds).close)
+        self.line = DelayLine(devices, seconds)
+        stack.callback(self.line.close)
+
+    def isolate(self, members: list[Member]) -> None:
+        """From now on drops all packets between these members and other zones. Needs a delay."""
+        self.line.isolated = frozenset(socket.inet_aton(member.host) for member in members)
 
     def lose(self, percent: float) -> None:
         """Drops this share of the packets in each direction, and starts counting anew."""

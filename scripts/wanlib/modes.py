@@ -1,4 +1,4 @@
-"""The options of scripts/wan --compare and --elections. No script of its own."""
+"""The options of scripts/wan --compare, --stress and --elections. No script of its own."""
 
 import argparse
 import sys
@@ -6,20 +6,25 @@ import sys
 from cluster import ROOT, Failure, build_quorate, names_of
 from etcd import find_etcd
 
-from wanlib import compare, elections
+from wanlib import compare, elections, stress
 from wanlib.stores import EtcdStore, QuorateStore, Store
 
 THREE, FIVE = (1, 1, 1), (2, 2, 1)
 FAR_MS, NEAR_MS, RTT_MS_MAX = 50.0, 2.0, 2000
 REPEAT, SAMPLES = 5, 11
 MINUTES, MINUTES_MAX, LOSS_PERCENT = 10.0, 24 * 60, 5.0
+CUT_SECONDS_MAX = 600
 KINDS = compare.OPERATIONS + compare.FAULTS
+STRESS_KINDS = tuple(stress.MEASUREMENTS)
 READ_LEASES = {"off": [False], "on": [True], "both": [False, True]}
 # The options that only some modes take. None is the cluster for trying out, with or without --check.
 MODES_OF: dict[str, tuple[str | None, ...]] = {
-    **dict.fromkeys(("only", "repeat", "samples", "etcd", "require"), ("compare",)),
+    **dict.fromkeys(("only", "samples", "etcd", "require"), ("compare", "stress")),
     **dict.fromkeys(("check", "jitter", "namespaces"), (None,)),
-    "read_leases": ("compare", "elections"),
+    "repeat": ("compare",),
+    "cuts": ("stress",),
+    "zones": (None, "compare", "elections"),
+    "read_leases": ("compare", "stress", "elections"),
     "loss": (None, "elections"),
 }
 
@@ -30,23 +35,34 @@ def count(text: str) -> int:
     return int(text)
 
 
+def cut_lengths(text: str) -> list[float]:
+    lengths = [float(part) for part in text.split(",")]
+    if not all(0 < seconds <= CUT_SECONDS_MAX for seconds in lengths):
+        raise argparse.ArgumentTypeError(f'"{text}" must be numbers of seconds above 0 and up to {CUT_SECONDS_MAX}, like 0.5,30')
+    return list(dict.fromkeys(lengths))
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--compare", action="store_true", help="measure latency and failover beside etcd, and exit")
+    mode.add_argument("--stress", action="store_true", help="measure leases, watches, a large put and cuts beside etcd, and exit")
     mode.add_argument("--elections", type=float, nargs="?", const=MINUTES, metavar="MINUTES",
                       help=f"count elections under full load and packet loss (default {MINUTES:g} minutes); exit code 1 if there is any")
-    parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: both for --compare, off for --elections")
-    group = parser.add_argument_group("options of --compare")
-    group.add_argument("--only", type=names_of(KINDS), metavar="KIND[,KIND]", help=f"some of {','.join(KINDS)}")
-    group.add_argument("--repeat", type=count, metavar="N", help=f"failovers for each figure (default {REPEAT})")
+    parser.add_argument("--read-leases", choices=list(READ_LEASES), help="default: both for --compare, off otherwise")
+    group = parser.add_argument_group("options of --compare and --stress")
+    group.add_argument("--only", type=names_of(KINDS + STRESS_KINDS), metavar="KIND[,KIND]",
+                       help=f"some of {','.join(KINDS)} with --compare, or of {','.join(STRESS_KINDS)} with --stress")
+    group.add_argument("--cuts", type=cut_lengths, metavar="SECONDS[,SECONDS]",
+                       help=f"lengths of the cuts of --stress (default {','.join(f'{seconds:g}' for seconds in stress.CUT_SECONDS)})")
+    group.add_argument("--repeat", type=count, metavar="N", help=f"failovers for each figure of --compare (default {REPEAT})")
     group.add_argument("--samples", type=count, metavar="N", help=f"requests for each figure (default {SAMPLES})")
     group.add_argument("--etcd", help="the etcd binary; found in the PATH otherwise")
     group.add_argument("--require", action="store_true", help="exit with 1 if a goal is not met")
 
 
 def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Runs --compare or --elections and exits. Returns if neither was given."""
-    mode = "compare" if options.compare else "elections" if options.elections is not None else None
+    """Runs --compare, --stress or --elections and exits. Returns if none was given."""
+    mode = "compare" if options.compare else "stress" if options.stress else "elections" if options.elections is not None else None
     for name, modes in MODES_OF.items():
         if mode not in modes and getattr(options, name) != parser.get_default(name):
             problem = f"cannot be used with --{mode}" if mode else "needs " + " or ".join(f"--{one}" for one in modes)
@@ -59,8 +75,15 @@ def run_if_chosen(parser: argparse.ArgumentParser, options: argparse.Namespace) 
         parser.error(f"--{mode} needs at least three members in at least two zones, like --zones 1+1+1")
     if mode == "elections" and not 0.01 <= options.elections <= MINUTES_MAX:
         parser.error(f"--elections must be 0.01 to {MINUTES_MAX} minutes")
+    kinds = STRESS_KINDS if mode == "stress" else KINDS
+    if not set(options.only or ()) <= set(kinds):
+        parser.error(f"--only with --{mode} takes some of {','.join(kinds)}")
+    if mode == "stress" and options.rtt and not options.rtt[None]:
+        parser.error("--stress needs an --rtt above 0")
     if mode == "compare":
         run_compare(options)
+    elif mode == "stress":
+        run_stress(options)
     else:
         run_elections(options)
     sys.exit(0)
@@ -83,6 +106,16 @@ def run_compare(options: argparse.Namespace) -> None:
         samples=options.samples or SAMPLES, repeat=options.repeat or REPEAT, folder=ROOT / "target" / "wan-compare",
     )
     if not compare.run(plan) and options.require:
+        raise Failure("not every goal is met")
+
+
+def run_stress(options: argparse.Namespace) -> None:
+    plan = stress.Plan(
+        stores=[EtcdStore(find_etcd(options.etcd).resolve()), *quorate_stores(options, "off")], kinds=options.only or list(STRESS_KINDS),
+        rtt_ms=options.rtt[None] if options.rtt else FAR_MS, samples=options.samples or SAMPLES,
+        cut_seconds=options.cuts or list(stress.CUT_SECONDS), folder=ROOT / "target" / "wan-stress",
+    )
+    if not stress.run(plan) and options.require:
         raise Failure("not every goal is met")
 
 

@@ -120,6 +120,11 @@ class Cluster:
     def process(self, member: Member) -> "subprocess.Popen[bytes]":
         return dict(self.processes.children)[member.name]
 
+    def kill(self) -> None:
+        """Ends a measurement. Its data is not kept, and a clean shutdown of all members can take seconds."""
+        for _, child in self.processes.children:
+            child.kill()
+
     def require_running(self) -> None:
         for name, child in self.processes.children:
             if child.poll() is not None:

@@ -16,7 +16,7 @@ from wanlib.http2 import Connection
 
 # As in etcd's Go client: how often it sends the keepalives that are due, and how long it waits before it reconnects.
 KEEPALIVE_TICK_SECONDS = 0.5
-GRANTS_AT_ONCE = 500
+GRANTS_AT_ONCE, GRANT_SECONDS_MAX = 500, 20
 STEP_SECONDS_MAX = 60
 # Both stores may size their flow-control windows by what a connection has carried.
 WARM_UP_PUTS = 3
@@ -27,9 +27,8 @@ class LeaseHolder:
 
     def __init__(self, address: Address, ttl: int) -> None:
         self.address, self.ttl = address, ttl
-        # When each lease was last granted or renewed.
+        # When each lease was last granted or renewed. A lost lease is removed.
         self.renewed: dict[int, float] = {}
-        self.lost: set[int] = set()
 
     async def run(self) -> None:
         while True:
@@ -43,7 +42,7 @@ class LeaseHolder:
                     while True:
                         response = await call.receive()
                         if response.TTL <= 0:
-                            self.lose(response.ID)
+                            self.renewed.pop(response.ID, None)
                         elif response.ID in self.renewed:
                             self.renewed[response.ID] = time.monotonic()
                 finally:
@@ -60,11 +59,7 @@ class LeaseHolder:
     def lose_overdue(self) -> None:
         overdue = time.monotonic() - self.ttl
         for lease in [lease for lease, renewed in self.renewed.items() if renewed < overdue]:
-            self.lose(lease)
-
-    def lose(self, lease: int) -> None:
-        self.renewed.pop(lease, None)
-        self.lost.add(lease)
+            del self.renewed[lease]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,7 +71,10 @@ class LeaseResult:
 
 
 async def keep_leases(leader: Address, follower: Address, leases: int, clients: int, ttl: int, seconds: float) -> LeaseResult:
-    """A lease is lost if the leader no longer lists it, or if its client had no response for a whole TTL."""
+    """A lease is lost if the leader no longer lists it, or if its client had no response for a whole TTL.
+
+    A store that cannot grant all leases in time loses the others too, so that its overload is a result and not an error.
+    """
     holders = [LeaseHolder(follower, ttl) for _ in range(clients)]
     numbers = iter(range(1, leases + 1))
     with contextlib.closing(await Connection.open(leader)) as connection:
@@ -92,15 +90,16 @@ async def keep_leases(leader: Address, follower: Address, leases: int, clients: 
             tasks.append(asyncio.create_task(holder.run()))
             # Independent clients do not tick together.
             await asyncio.sleep(KEEPALIVE_TICK_SECONDS / clients)
-        async with asyncio.timeout(STEP_SECONDS_MAX + seconds):
-            await asyncio.gather(*(grant() for _ in range(GRANTS_AT_ONCE)))
-            started, cpu = time.monotonic(), time.process_time()
-            await asyncio.sleep(seconds)
-            ended, cpu = time.monotonic(), time.process_time() - cpu
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(grant() for _ in range(GRANTS_AT_ONCE))), GRANT_SECONDS_MAX)
+        started, cpu = time.monotonic(), time.process_time()
+        await asyncio.sleep(seconds)
+        ended, cpu = time.monotonic(), time.process_time() - cpu
+        for holder, task in zip(holders, tasks):
+            holder.lose_overdue()
+            task.cancel()
+        async with asyncio.timeout(STEP_SECONDS_MAX):
             listed = {lease.ID for lease in (await rpc.unary(connection, "Lease/LeaseLeases", {})).leases}
-    for holder, task in zip(holders, tasks):
-        holder.lose_overdue()
-        task.cancel()
     kept = sum(lease in listed for holder in holders for lease in holder.renewed)
     return LeaseResult(leases - kept, (started, ended), cpu / (ended - started))
 

@@ -34,6 +34,8 @@ LEASES, TTL_SECONDS, LEASE_CLIENTS = 10_000, 10, (1, 250)
 # A lease that is never renewed expires within this time, and a kept one is renewed four times.
 LEASE_SECONDS = 16
 IDLE_PUTS = 15
+# Longer than the leases' whole run, so that a put that never succeeds beside them is a result.
+PUT_SECONDS_MAX = 120
 WATCHES, WATCH_SECONDS_MAX = 1_000, 5.0
 LARGE_BYTES, CLIENT_RTT_MS = 1_400_000, 100.0
 CUT_SECONDS = (0.5, 1.45, 5.0, 30.0)
@@ -101,8 +103,8 @@ def put_times(member: Member, is_done: Callable[[int], bool]) -> list[tuple[floa
                     started = time.monotonic()
             return times
         except ERRORS as error:
-            if time.monotonic() - started > bursts.STEP_SECONDS_MAX:
-                raise Failure(f"no put at {member.name} succeeded in {bursts.STEP_SECONDS_MAX} s: {error}") from error
+            if time.monotonic() - started > PUT_SECONDS_MAX:
+                raise Failure(f"no put at {member.name} succeeded in {PUT_SECONDS_MAX} s: {error}") from error
             time.sleep(bursts.KEEPALIVE_TICK_SECONDS)
     return [*times, (started, (time.monotonic() - started) * 1000)]
 

@@ -38,11 +38,11 @@ impl From<Denial> for TxnAbort {
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
     pub(crate) fn authorized_at(&self) -> Level {
-        match &self.operation {
-            Operation::Txn(txn) if self.principal.user().is_some() && !txn.claim_reads().is_empty() => {
-                Level::OWN_CLAIMS
-            }
-            _ => Level::CHECKED_APPLY,
+        let Operation::Txn(txn) = &self.operation else { return Level::CHECKED_APPLY };
+        if self.principal.user().is_some() && !txn.claim_reads().is_empty() {
+            Level::OWN_CLAIMS
+        } else {
+            Level::CHECKED_APPLY
         }
     }
 }

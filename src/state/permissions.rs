@@ -288,7 +288,16 @@ impl Txn {
             match op {
                 TxnOp::Get { selector: Selector::Key(key), .. } => reads.extend(read(key, false)),
                 TxnOp::Txn(inner) => reads.extend(inner.claim_reads()),
-                _ => {}
+                // Whatever these read needs the `read` permission.
+                TxnOp::Get { selector: Selector::Range(_), .. }
+                | TxnOp::Query(_)
+                | TxnOp::Update { .. }
+                | TxnOp::Take { .. }
+                | TxnOp::Put { .. }
+                | TxnOp::PutFor { .. }
+                | TxnOp::Delete { .. }
+                | TxnOp::Grant { .. }
+                | TxnOp::Revoke { .. } => {}
             }
         }
         reads

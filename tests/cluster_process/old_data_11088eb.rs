@@ -15,16 +15,16 @@ use serde_json::{Value, json};
 use crate::process::{Cluster, Member, PATIENCE, Settings, http};
 
 /// An unpacked fixture, and three nodes beside it that are not started.
-struct Fixture {
-    cluster: Cluster,
+pub(crate) struct Fixture {
+    pub(crate) cluster: Cluster,
     dir: PathBuf,
-    root_token: String,
+    pub(crate) root_token: String,
 }
 
 impl Fixture {
     async fn unpack(name: &str, parts: &[&str]) -> Self {
         let cluster = Cluster::prepare(&Settings::default()).await;
-        let file = format!("{}/tests/fixtures/{name}-11088eb.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let file = format!("{}/tests/fixtures/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let dir = cluster.dir.path().to_owned();
         let done = Command::new("tar").args(["-xzf", &file, "-C"]).arg(&dir).args(parts).status().unwrap();
         assert!(done.success(), "tar can't unpack {file}");
@@ -33,8 +33,13 @@ impl Fixture {
 
     /// A cluster of one with a directory of `levels-11088eb.tar.gz`, and what the old program answered there.
     async fn single(name: &str) -> (Self, Value) {
+        Self::single_of("levels-11088eb", name, &[]).await
+    }
+
+    /// The same with any fixture, of which the files `more` are unpacked too.
+    pub(crate) async fn single_of(file: &str, name: &str, more: &[&str]) -> (Self, Value) {
         let answers = format!("{name}.json");
-        let mut fixture = Self::unpack("levels", &[name, &answers, "root.token"]).await;
+        let mut fixture = Self::unpack(file, &[&[name, &answers, "root.token"], more].concat()).await;
         fixture.keep_first_node();
         fs::rename(fixture.dir.join(name), &fixture.cluster.nodes[0].dir).unwrap();
         let answers = fixture.answers(&answers);
@@ -46,7 +51,7 @@ impl Fixture {
         self.cluster.nodes[0].initial_cluster = None;
     }
 
-    fn read(&self, file: &str) -> String {
+    pub(crate) fn read(&self, file: &str) -> String {
         fs::read_to_string(self.dir.join(file)).unwrap()
     }
 
@@ -56,7 +61,7 @@ impl Fixture {
     }
 
     /// Every member answers as the old program did. It may add fields.
-    async fn check(&self, answers: &Value) {
+    pub(crate) async fn check(&self, answers: &Value) {
         for node in &self.cluster.nodes {
             // Not all of the recorded requests wait until the node has caught up.
             call(node, Method::GET, "/v1/kv?limit=1", &self.root_token, "").await;
@@ -68,7 +73,7 @@ impl Fixture {
     }
 
     /// Starts the members, raises the format level, restarts them and writes. The data is checked after each step.
-    async fn check_upgrade(&mut self, mut answers: Value) {
+    pub(crate) async fn check_upgrade(&mut self, mut answers: Value) {
         self.cluster.start_all().await;
         self.check(&answers).await;
         let level = json!({ "level": Level::NEWEST.get() });
@@ -110,7 +115,7 @@ impl Fixture {
 }
 
 /// The status, and the body if it is JSON.
-async fn call(node: &Member, method: Method, path: &str, token: &str, body: &str) -> (u16, Value) {
+pub(crate) async fn call(node: &Member, method: Method, path: &str, token: &str, body: &str) -> (u16, Value) {
     let request = http().request(method, node.url(path)).header("quorate-timeout", "60s").body(body.to_owned());
     let request = if token.is_empty() { request } else { request.bearer_auth(token) };
     let response = request.timeout(PATIENCE).send().await.unwrap();
@@ -156,7 +161,7 @@ async fn a_member_that_the_key_of_a_mirror_has_crashed_starts_again() {
 
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_with_every_feature_opens_whole_and_goes_to_the_newest_level() {
-    let mut fixture = Fixture::unpack("cluster", &[]).await;
+    let mut fixture = Fixture::unpack("cluster-11088eb", &[]).await;
     let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
     fixture.cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push(key.clone()));
     fixture.check_upgrade(fixture.answers("cluster.json")).await;
@@ -165,7 +170,7 @@ async fn an_encrypted_cluster_with_every_feature_opens_whole_and_goes_to_the_new
 
 /// Restores from a part of `cluster-11088eb.tar.gz`.
 async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
-    let mut fixture = Fixture::unpack("cluster", &[]).await;
+    let mut fixture = Fixture::unpack("cluster-11088eb", &[]).await;
     fixture.keep_first_node();
     let node = &fixture.cluster.nodes[0];
     fs::remove_dir_all(&node.dir).unwrap();

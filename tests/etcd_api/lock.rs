@@ -131,6 +131,8 @@ async fn a_lock_needs_the_lock_permission_until_it_is_held() {
     grant(&ada, 2, 600).await.unwrap();
     let denied = "etcdserver: permission denied";
     assert_error(lock(&ada, "other", 2).await, Code::Unknown, denied);
+    let own = lock(&ada, "l/without-lease", 0).await.unwrap();
+    unlock(&ada, str::from_utf8(&own.key).unwrap()).await.unwrap();
     lock(&ada, "l", 2).await.unwrap();
     unlock(&ada, "l/2").await.unwrap();
     lock(&admin, "l", 1).await.unwrap();

@@ -1,7 +1,9 @@
 //! Random requests by users with random key, range and prefix grants, against the plain meaning of a grant.
 //!
 //! A request must be denied exactly if it could read or change a key without permission, in whatever branch of a
-//! transaction. A denied request changes nothing.
+//! transaction. A denied request changes nothing. `disclosure` checks the responses of every method by the same model.
+
+mod disclosure;
 
 use futures::{StreamExt, stream};
 use rand::rngs::SmallRng;

@@ -1,0 +1,71 @@
+//! Data that 0.2.0 stored at format level 9 opens whole, and then goes to the newest format level.
+//!
+//! `scripts/make-fixtures` made `tests/fixtures/claims-49956c25.tar.gz` with that program. Its log has transactions in which
+//! a user without the `read` permission reads other users' lock claims, and writes depending on what was read.
+
+use std::fs;
+
+use quorate::state::Level;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::old_data_11088eb::{Fixture, call};
+
+async fn unpack() -> (Fixture, Value) {
+    let (fixture, answers) = Fixture::single_of("claims-49956c25", "level-9", &["writer.token"]).await;
+    assert_eq!(answers["/v1/status"]["format"]["level"], 9);
+    (fixture, answers)
+}
+
+/// Restarts the node without its state store. It has no snapshot, so it replays its whole log.
+async fn replay(fixture: &mut Fixture) {
+    let node = &mut fixture.cluster.nodes[0];
+    node.kill();
+    fs::remove_dir_all(node.dir.join("state")).unwrap();
+    assert_eq!(fs::read_dir(node.dir.join("snapshots")).unwrap().count(), 0);
+    fixture.cluster.start_all().await;
+}
+
+/// Repeats the transactions that 0.2.0 allowed. Returns how many entries they added to the log.
+async fn check_refused(fixture: &Fixture) -> u64 {
+    let (node, writer) = (&fixture.cluster.nodes[0], fixture.read("writer.token"));
+    let index = async || {
+        call(node, Method::GET, "/v1/kv?limit=1", &fixture.root_token, "").await;
+        call(node, Method::GET, "/v1/status", &fixture.root_token, "").await.1["applied_index"].as_u64().unwrap()
+    };
+    let (before, put) = (index().await, json!({ "put": { "key": "svc/again", "value": "" } }));
+    for key in ["svc/db/2", "svc/old/1"] {
+        let compare = json!({ "key": key, "target": "value", "op": ">", "value": "a" });
+        for txn in
+            [json!({ "success": [put, { "get": { "key": key } }] }), json!({ "compare": [compare], "success": [put] })]
+        {
+            let (status, problem) = call(node, Method::POST, "/v1/txn", &writer, &txn.to_string()).await;
+            assert_eq!(status, 403, "{txn}: {problem}");
+        }
+    }
+    index().await - before
+}
+
+#[apply(concurrent_test!)]
+async fn a_directory_of_level_9_opens_whole_and_goes_to_the_newest_level() {
+    let (mut fixture, answers) = unpack().await;
+    fixture.check_upgrade(answers).await;
+    assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state was rebuilt");
+}
+
+#[apply(concurrent_test!)]
+async fn reads_that_were_allowed_replay_to_the_same_state_and_are_refused_from_now_on() {
+    let (mut fixture, mut answers) = unpack().await;
+    fixture.cluster.start_all().await;
+    replay(&mut fixture).await;
+    assert_eq!(check_refused(&fixture).await, 0, "at level 9 they are refused before they are proposed");
+    fixture.check(&answers).await;
+
+    let level = json!({ "level": Level::OWN_CLAIMS.get() });
+    let node = &fixture.cluster.nodes[0];
+    assert_eq!(call(node, Method::POST, "/v1/cluster/level", &fixture.root_token, &level.to_string()).await.0, 200);
+    answers["/v1/status"]["format"] = level;
+    assert_eq!(check_refused(&fixture).await, 4, "from level 10 on, apply refuses them");
+    replay(&mut fixture).await;
+    fixture.check(&answers).await;
+}

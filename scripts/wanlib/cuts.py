@@ -13,7 +13,14 @@ from cluster import Failure, Processes, say
 
 from wanlib.failover import WARM_UP_SECONDS, Writers, timeout_seconds
 from wanlib.lossy import Unavailable, lossy_network
-from wanlib.stores import Cluster, Member, Store, members_of, proxied
+from wanlib.stores import (
+    SETTLE_SECONDS_MAX,
+    Cluster,
+    Member,
+    Store,
+    members_of,
+    proxied,
+)
 
 ZONES = (1, 1, 1)
 RESUME_SECONDS_MAX = 10.0
@@ -67,8 +74,10 @@ def resume_ms(net: Network, only_leader: bool, seconds: float) -> list[float]:
                 next(turns).step()
 
         write_for(random.uniform(*WARM_UP_SECONDS))
-        leader = cluster.agreed_leader()
-        if not leader or not all(one.successes for one in writers):
+        leader = cluster.settle()
+        settled = time.monotonic()
+        write_for(SETTLE_SECONDS_MAX, lambda: all(one.first_success_after(settled) for one in writers))
+        if not all(one.first_success_after(settled) for one in writers):
             raise Failure(f"{cluster.store.title} does not serve even without a cut; is the machine overloaded?")
         net.isolate([leader] if only_leader else cluster.members)
         cut = time.monotonic()

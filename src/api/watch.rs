@@ -9,19 +9,19 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::stream;
+use futures::{FutureExt, stream};
 use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
 
-use self::encode::Messages;
+use self::encode::JsonFormat;
 use super::accept::{VARY, preference};
 use super::call::Call;
 use super::context::Api;
 use super::problem::Failure;
 use super::query::Query;
 use crate::clock;
-use crate::node::ChangeBatch;
-use crate::service::{ServiceError, Watch, WatchStatus, WatchUpdate, Watcher};
+use crate::node::{ChangeBatch, ReadError};
+use crate::service::{Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Permission;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
@@ -235,20 +235,26 @@ impl MessageSource for WatchStream {
 
 impl WatchStream {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
-    async fn encode(&mut self, found: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ServiceError> {
-        let (service, form, is_large) = (self.api.service(), self.form, encode::is_large(&found));
-        let keys_only = self.keys_only;
-        let measure = move || Ok::<_, ServiceError>(Messages::new(found, keys_only));
-        let messages = if is_large { service.scan(None, measure).await } else { measure() }?;
-        // Reserved before the messages are written: each watcher that does not read holds its own copy.
-        let memory = tokio::select! {
-            biased;
-            memory = self.api.admission().reserve_stream_part(messages.bytes()) => memory,
-            end = self.watcher.interrupted() => return Ok(Err(end)),
+    async fn encode(&mut self, mut batch: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ReadError> {
+        let (admission, format) = (self.api.admission(), JsonFormat { form: self.form, keys_only: self.keys_only });
+        // Each watcher counts the shared bytes, because any one that does not read keeps them in memory.
+        let bytes = batch.encoded_size(format).await?;
+        let memory = if let Some(memory) = admission.reserve_stream_part(bytes).now_or_never() {
+            memory
+        } else {
+            self.watcher.put_back(batch);
+            let memory = tokio::select! {
+                biased;
+                memory = admission.reserve_stream_part(bytes) => memory,
+                end = self.watcher.interrupted() => return Ok(Err(end)),
+            };
+            batch = match self.watcher.read_again().await? {
+                WatchUpdate::Changes(batch) => batch,
+                WatchUpdate::Status(end) => return Ok(Err(end)),
+            };
+            memory
         };
-        let write = move || messages.write(form).map_err(|error| ServiceError::Internal(error.to_string()));
-        let written = if is_large { service.scan(None, write).await } else { write() }?;
-        Ok(Ok(memory.answer(written)))
+        Ok(Ok(memory.answer(batch.encode(format).await?.bytes.clone())))
     }
 }
 

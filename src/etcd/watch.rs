@@ -4,22 +4,25 @@
 //! read ahead for a client that has stopped reading.
 
 mod events;
+mod queue;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use tonic::Code;
 
 use self::events::Events;
+use self::queue::RequestQueue;
 use super::call::Call;
 use super::error::Error;
 use super::methods::{Messages, Method, encode};
 use crate::etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use crate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::service::{CreateError, EndReason, NewWatch, RequestKind, StreamUpdate, WatchStream};
+use crate::node::ChangeBatch;
+use crate::service::{CreateError, EndReason, NewWatch, Permit, RequestKind, StreamUpdate, WatchStream};
 use crate::state::Permission;
 use crate::types::{Key, KeyRange, Revision, Selector};
 
@@ -31,14 +34,21 @@ const PERMISSION_DENIED: &str = "rpc error: code = PermissionDenied desc = etcds
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
+/// The memory of a queued request beside its keys, by estimate.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
+
+/// Changes up to this size are sent without any wait.
+const SMALL_BYTES_MAX: usize = 8 * 1024;
+
 pub(super) fn methods() -> Vec<Method> {
     vec![Method::stream("/etcdserverpb.Watch/Watch", &["/v3/watch"], RequestKind::Data, watch)]
 }
 
 async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Messages<Bytes>, Error> {
     let watches = call.service.watch_stream(call.caller.clone())?;
-    let session =
-        Session { call, requests: Some(requests), watches, fragmented: HashSet::new(), unsent: VecDeque::new() };
+    let (requests, queue) = (Some(requests), RequestQueue::new(watches.catch_up()));
+    let (fragmented, unsent) = (HashSet::new(), VecDeque::new());
+    let session = Session { call, requests, queue, lacks_memory: false, watches, fragmented, unsent };
     let responses = stream::try_unfold(Box::new(session), async |mut session| {
         let response = session.next().await.map_err(resumable)?;
         Ok(Some((response, session)))
@@ -83,11 +93,41 @@ fn selector(key: Bytes, end: Bytes) -> Result<Selector, Refusal> {
     selector.map_err(|why| Refusal::Reason(format!("quorate: {why}")))
 }
 
+/// A request that was read and waits for its turn.
+enum Request {
+    Create { watch: NewWatch, may_fragment: bool },
+    Cancel(i64),
+    Progress,
+    Refused(Refusal),
+}
+
+impl Request {
+    fn create(request: &WatchCreateRequest) -> Result<Self, Refusal> {
+        let start = u64::try_from(request.start_revision)
+            .map_err(|_| Refusal::Reason(Error::COMPACTED.message.into_owned()))?;
+        let watch = NewWatch {
+            id: (request.watch_id != 0).then_some(request.watch_id),
+            // Copied, so that an open watch does not keep the connection's receive buffer.
+            selector: selector(request.key.to_vec().into(), request.range_end.to_vec().into())?,
+            start: (start != 0).then_some(Revision::new(start)),
+            previous: request.prev_kv,
+            puts: !request.filters.contains(&FilterType::Noput.into()),
+            deletes: !request.filters.contains(&FilterType::Nodelete.into()),
+            notifies: request.progress_notify,
+        };
+        Ok(Self::Create { watch, may_fragment: request.fragment })
+    }
+}
+
 /// An open Watch stream.
 struct Session {
     call: Arc<Call>,
     /// `None` once the client has closed its side. Its watches go on.
     requests: Option<Messages<WatchRequest>>,
+    /// Each request with its share of the memory for reading ahead.
+    queue: RequestQueue<(Request, Option<Permit>)>,
+    /// Whether the last request got no such share. Nothing more is read ahead then.
+    lacks_memory: bool,
     watches: WatchStream,
     /// The watches that accept a revision in several responses.
     fragmented: HashSet<i64>,
@@ -100,13 +140,17 @@ impl Session {
             if let Some(response) = self.unsent.pop_front() {
                 return Ok(response);
             }
-            let requests = &mut self.requests;
+            tokio::task::consume_budget().await;
+            let may_read = self.queue.is_empty() || self.queue.wants_more() && !self.lacks_memory;
+            let requests = self.requests.as_mut().filter(|_| may_read);
+            let is_reading = requests.is_some();
             tokio::select! {
                 biased;
-                request = async { requests.as_mut()?.next().await }, if requests.is_some() => match request {
-                    Some(request) => Box::pin(self.handle(request?)).await?,
+                request = async { requests?.next().await }, if is_reading => match request {
+                    Some(request) => self.enqueue(request),
                     None => self.requests = None,
                 },
+                (request, _) = self.queue.next() => Box::pin(self.handle(request)).await?,
                 updates = self.watches.next() => {
                     for update in updates? {
                         self.report(update).await?;
@@ -128,41 +172,50 @@ impl Session {
         self.send(id, self.call.service.applied_revision(), response);
     }
 
-    async fn handle(&mut self, request: WatchRequest) -> Result<(), Error> {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => match self.create(request).await {
-                Ok(()) => {}
-                Err(Refusal::Reason(reason)) => self.send_canceled(NO_WATCH, true, reason),
-                Err(Refusal::EndsStream(error)) => return Err(error),
-            },
-            Some(RequestUnion::CancelRequest(request)) if self.watches.cancel(request.watch_id) => {
-                self.fragmented.remove(&request.watch_id);
-                self.send_canceled(request.watch_id, false, String::new());
+    fn enqueue(&mut self, request: Result<WatchRequest, Error>) {
+        let (request, key_bytes) = match request.map(|request| request.request_union) {
+            Ok(Some(RequestUnion::CreateRequest(request))) => (
+                Request::create(&request).unwrap_or_else(Request::Refused),
+                request.key.len() + request.range_end.len(),
+            ),
+            Ok(Some(RequestUnion::CancelRequest(request))) => (Request::Cancel(request.watch_id), 0),
+            Ok(Some(RequestUnion::ProgressRequest(_))) => (Request::Progress, 0),
+            Ok(None) => return,
+            Err(error) => (Request::Refused(Refusal::EndsStream(error)), 0),
+        };
+        let permit = self.call.service.admission().watch_requests.enter(REQUEST_OVERHEAD_BYTES + key_bytes).ok();
+        self.lacks_memory = permit.is_none();
+        let starts_now = matches!(&request, Request::Create { watch, .. } if watch.start.is_none());
+        self.queue.push((request, permit), starts_now);
+    }
+
+    async fn handle(&mut self, request: Request) -> Result<(), Error> {
+        let outcome = match request {
+            Request::Create { watch, may_fragment } => self.create(watch, may_fragment).await,
+            Request::Cancel(id) => {
+                if self.watches.cancel(id) {
+                    self.fragmented.remove(&id);
+                    self.send_canceled(id, false, String::new());
+                }
+                Ok(())
             }
-            Some(RequestUnion::ProgressRequest(_)) => {
+            Request::Progress => {
                 self.call.ensure_ready(None).await?;
                 self.watches.request_progress();
+                Ok(())
             }
-            Some(RequestUnion::CancelRequest(_)) | None => {}
+            Request::Refused(refusal) => Err(refusal),
+        };
+        match outcome {
+            Ok(()) => {}
+            Err(Refusal::Reason(reason)) => self.send_canceled(NO_WATCH, true, reason),
+            Err(Refusal::EndsStream(error)) => return Err(error),
         }
         Ok(())
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Refusal> {
-        let start = u64::try_from(request.start_revision)
-            .map_err(|_| Refusal::Reason(Error::COMPACTED.message.into_owned()))?;
-        // Copied, so that an open watch does not keep the connection's receive buffer.
-        let selector = selector(request.key.to_vec().into(), request.range_end.to_vec().into())?;
-        self.call.ensure_ready(Some((&[Permission::Watch], (&selector).into()))).await?;
-        let watch = NewWatch {
-            id: (request.watch_id != 0).then_some(request.watch_id),
-            selector,
-            start: (start != 0).then_some(Revision::new(start)),
-            previous: request.prev_kv,
-            puts: !request.filters.contains(&FilterType::Noput.into()),
-            deletes: !request.filters.contains(&FilterType::Nodelete.into()),
-            notifies: request.progress_notify,
-        };
+    async fn create(&mut self, watch: NewWatch, may_fragment: bool) -> Result<(), Refusal> {
+        self.call.ensure_ready(Some((&[Permission::Watch], (&watch.selector).into()))).await?;
         let (id, revision) =
             self.call.service.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
                 CreateError::DuplicateId => Refusal::Reason(DUPLICATE_ID.to_owned()),
@@ -171,26 +224,51 @@ impl Session {
                 }
                 CreateError::Service(error) => Error::from(error).into(),
             })?;
-        if request.fragment {
+        if may_fragment {
             self.fragmented.insert(id);
         }
         self.send(id, revision, WatchResponse { created: true, ..WatchResponse::default() });
         Ok(())
     }
 
-    async fn report(&mut self, update: StreamUpdate) -> Result<(), Error> {
-        match update {
-            StreamUpdate::Changes { id, batches, revision } => {
+    /// Sends an update. Changes are put back for each wait that may be long, so a waiting stream keeps none in memory.
+    async fn report(&mut self, mut update: StreamUpdate) -> Result<(), Error> {
+        let (mut has_yielded, mut memory) = (false, None);
+        loop {
+            let (id, batches, revision) = match update {
+                StreamUpdate::Changes { id, batches, revision } => (id, batches, revision),
+                StreamUpdate::Progress { id, revision } => {
+                    self.send(id.unwrap_or(NO_WATCH), revision, WatchResponse::default());
+                    return Ok(());
+                }
+                StreamUpdate::Ended { id, reason } => {
+                    self.report_end(id, &reason);
+                    return Ok(());
+                }
+            };
+            let is_small = batches.iter().map(ChangeBatch::memory).sum::<usize>() <= SMALL_BYTES_MAX;
+            if !is_small && !std::mem::replace(&mut has_yielded, true) {
+                // Other tasks run, and earlier responses are sent. If the client does not read those, this stream stops here,
+                // before it holds memory or a place in the queue for memory.
+                self.watches.put_back(batches);
+                tokio::task::yield_now().await;
+            } else {
                 let (header, may_fragment) = (self.call.header(revision), self.fragmented.contains(&id));
                 let events = Events { header: header.unwrap_or_default(), id, batches, may_fragment };
-                self.unsent.extend(events.encode(&self.call.service).await?);
+                let (admission, bytes) = (self.call.service.admission(), events.size().await?);
+                if let Some(memory) = memory.or_else(|| admission.reserve_stream_part(bytes).now_or_never()) {
+                    let (written, ends) = events.encode().await?;
+                    let (written, mut start) = (memory.answer(written), 0);
+                    self.unsent
+                        .extend(ends.into_iter().map(|end| written.slice(std::mem::replace(&mut start, end)..end)));
+                    return Ok(());
+                }
+                self.watches.put_back(events.batches);
+                memory = Some(admission.reserve_stream_part(bytes).await);
             }
-            StreamUpdate::Progress { id, revision } => {
-                self.send(id.unwrap_or(NO_WATCH), revision, WatchResponse::default());
-            }
-            StreamUpdate::Ended { id, reason } => self.report_end(id, &reason),
+            let Some(again) = self.watches.read_again().await? else { return Ok(()) };
+            update = again;
         }
-        Ok(())
     }
 
     /// Always with `compact_revision` or a reason: etcd's client takes a bare `canceled` for a future revision.

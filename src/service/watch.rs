@@ -65,8 +65,6 @@ pub(crate) struct Watcher {
     is_first: bool,
     closing: CancellationToken,
     access: StreamAccess,
-    /// The first revision of the changes that were read last, until they are known to be sent.
-    unsent: Option<Revision>,
     _pass: Permit,
 }
 
@@ -104,7 +102,6 @@ impl Service {
             is_first: true,
             closing,
             access,
-            unsent: None,
             _pass: pass,
         })
     }
@@ -113,7 +110,6 @@ impl Service {
 impl Watcher {
     /// The next message. The first is a progress notification with the revision after which the watch starts.
     pub(crate) async fn next(&mut self) -> Result<WatchUpdate, ReadError> {
-        self.unsent = None;
         if std::mem::take(&mut self.is_first) {
             return Ok(WatchUpdate::Status(self.progress()));
         }
@@ -124,12 +120,26 @@ impl Watcher {
             error = self.access.revoked() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
             () = tokio::time::sleep_until(self.last + self.pause) => None,
         };
+        self.update(read)
+    }
+
+    /// Undoes the last message, for a front end that has no memory to send these changes yet.
+    pub(crate) fn put_back(&mut self, batch: ChangeBatch) {
+        self.changes.put_back(vec![batch]);
+    }
+
+    /// The changes that were put back, or the first of them, unless the watch has ended since.
+    pub(crate) async fn read_again(&mut self) -> Result<WatchUpdate, ReadError> {
+        let read = self.changes.next().await;
+        self.update(Some(read))
+    }
+
+    /// The message for the result of a read; `None` stands for a pause without changes.
+    fn update(&mut self, read: Option<Result<ChangeBatch, WatchError>>) -> Result<WatchUpdate, ReadError> {
         self.last = clock::now();
-        if let Some(Ok(found)) = &read {
-            self.unsent = found.iter().next().map(|(change, _)| change.record.revision);
-        }
         // After the read: a revocation that was committed before these changes is applied by now.
         if let Err(error) = self.access.check() {
+            self.changes.put_back(read.into_iter().flatten().collect());
             return Ok(WatchUpdate::Status(self.end(error.to_string())));
         }
         match read {
@@ -143,8 +153,7 @@ impl Watcher {
         }
     }
 
-    /// Returns the last message once the watch must end. For a front end that can't send the changes of [`Self::next`] yet: the
-    /// message counts them as not delivered.
+    /// Returns the last message once the watch must end. For a front end that waits after [`Self::put_back`].
     pub(crate) async fn interrupted(&mut self) -> WatchStatus {
         let why = tokio::select! {
             biased;
@@ -161,10 +170,6 @@ impl Watcher {
     }
 
     fn end(&mut self, why: String) -> WatchStatus {
-        let revision = match self.unsent {
-            Some(first) => Revision::new(first.get() - 1),
-            None => self.changes.delivered(),
-        };
-        WatchStatus::End { revision, why }
+        WatchStatus::End { revision: self.changes.delivered(), why }
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::cost::INLINE_COST_MAX;
 use super::internal::InternalMark;
 use super::leases::{self, Lease};
-use super::level::Level;
 use super::pinned::PinnedState;
 use super::record::VersionedRecord;
 use super::scan::ChangeScan;
@@ -147,30 +146,8 @@ impl StateReader {
         self.scan_changes(after, newest, records_max, bytes_max).map(Ok)
     }
 
-    /// As [`Self::changes_after`], but also returns the changes of the compaction revision itself if all of them are kept.
-    pub(crate) fn kept_changes_after(
-        &self,
-        after: Revision,
-        records_max: usize,
-        bytes_max: usize,
-    ) -> Result<Result<(Vec<VersionedRecord>, Revision), ViewError>, Error> {
-        let _read_epoch = self.store.read_epoch();
-        let published = self.store.published.load_full();
-        let oldest = published.compacted;
-        if after >= oldest {
-            return self.scan_changes(after, published.revision, records_max, bytes_max).map(Ok);
-        }
-        if after.next() == oldest && published.level >= Level::CHECKED_APPLY {
-            let (records, to) = self.scan_changes(after, published.revision, records_max, bytes_max)?;
-            if self.store.has_kept_changes(oldest, &records) {
-                return Ok(Ok((records, to)));
-            }
-        }
-        Ok(Err(ViewError::Compacted { requested: after.next(), oldest }))
-    }
-
-    /// The caller holds a read epoch.
-    fn scan_changes(
+    /// The caller holds a read epoch, or the history.
+    pub(super) fn scan_changes(
         &self,
         after: Revision,
         newest: Revision,

@@ -26,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a progress notification is sent, even if nothing changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Other tasks run after the events of this many changes are built. One revision can have 100,000.
+const SLICE_CHANGES: usize = 1_000;
+
 /// The sink of one feed. Reconnects after a failure.
 struct SinkConnection {
     declaration: SyncDeclaration,
@@ -48,6 +51,17 @@ impl SinkConnection {
                 None => SinkClient::connect(&self.sink, &self.declaration, &self.files).await?,
             }),
         })
+    }
+
+    async fn events(&mut self, batch: &ChangeBatch, server: &Arc<DatarefServer>) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (count, (change, _)) in (1_usize..).zip(batch.iter()) {
+            events.extend(self.builder.change(&WatchEvent::from_state(&change.record), server));
+            if count.is_multiple_of(SLICE_CHANGES) {
+                tokio::task::yield_now().await;
+            }
+        }
+        events
     }
 
     /// Sends events, and leaves those that may not have been delivered.
@@ -246,8 +260,10 @@ impl SyncRunner {
         match batch {
             None => {}
             Some(Ok(batch)) => {
-                let events = self.events(connection, &batch);
+                let server = self.dataref_server(connection);
+                let events = connection.events(&batch, &server).await;
                 self.count_received(watcher.delivered().get().saturating_sub(self.status.reached.get()), batch.bytes());
+                drop(batch);
                 self.deliver(connection, events).await?;
             }
             Some(Err(WatchError::Compacted { oldest })) => {
@@ -258,12 +274,6 @@ impl SyncRunner {
         self.status.reached = watcher.delivered();
         self.observe_revision(self.node.revision());
         Ok(())
-    }
-
-    fn events(&self, connection: &SinkConnection, batch: &ChangeBatch) -> Vec<Event> {
-        let server = self.dataref_server(connection);
-        let changes = batch.iter().map(|(change, _)| WatchEvent::from_state(&change.record));
-        changes.flat_map(|change| connection.builder.change(&change, &server)).collect()
     }
 
     fn dataref_server(&self, connection: &SinkConnection) -> Arc<DatarefServer> {

@@ -1,6 +1,7 @@
 //! etcd's Watch service through gRPC: events, progress, limits and permissions.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::channel::mpsc;
 use quorate::etcd_proto::Client;
@@ -107,6 +108,16 @@ async fn delete(http: &Http, prefix: &str) {
 async fn compact(client: &Client, revision: i64) {
     let request = CompactionRequest { revision, physical: true };
     let _: CompactionResponse = client.unary("/etcdserverpb.KV/Compact", request).await.unwrap();
+}
+
+/// Waits until the node has removed compacted versions from its disk.
+async fn until_removed(http: &Http) {
+    let removed = async {
+        while http.get("/metrics").await.text().await.unwrap().contains("\nquorate_compacted_versions_total 0\n") {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(PATIENCE, removed).await.expect("no watch holds compacted history for long");
 }
 
 /// An HTTP request that must succeed.
@@ -328,6 +339,7 @@ async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_c
 
     // What the node has not buffered for it is gone after this.
     compact(&client, 52).await;
+    until_removed(&http).await;
     let mut last = 1;
     let end = loop {
         let response = stalled.next().await;
@@ -339,6 +351,79 @@ async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_c
         }
     };
     assert!(end.compact_revision == 52 && last < 30, "{last}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_compaction_right_after_a_large_delete_cancels_no_watch() {
+    const KEYS: usize = 10_000;
+    // Less than the responses need together, so that the streams wait for memory.
+    let node = support::single_node_with(|api| api.answer_bytes_max = MIB).await;
+    let (client, http) = (connect(&node.url), Http::new(&node.url));
+    for thousand in 0..KEYS / 1_000 {
+        let puts = (0..1_000).map(|number| json!({ "put": { "key": format!("p/{thousand}/{number}"), "value": "v" } }));
+        http.txn(json!({ "success": puts.collect::<Vec<_>>() })).await;
+    }
+    let mut streams = Vec::new();
+    for _ in 0..3 {
+        let mut watches = Watches::open(&connect(&node.url)).await;
+        for request in [key("idle"), under("p"), WatchCreateRequest { prev_kv: true, ..under("p") }] {
+            watches.create(request).await;
+        }
+        streams.push(watches);
+    }
+    let write = async {
+        delete(&http, "p/").await;
+        put(&client, "other", "1").await.unwrap();
+        compact(&client, put(&client, "other", "2").await.unwrap().header.unwrap().revision).await;
+        until_removed(&http).await;
+        put(&client, "idle", "v").await.unwrap();
+    };
+    let read = async |mut watches: Watches| {
+        let mut seen = BTreeMap::new();
+        while seen.len() < 3 {
+            let WatchResponse { watch_id, events, canceled: false, .. } = watches.next().await else {
+                panic!("canceled")
+            };
+            let with_previous = events.iter().filter(|event| event.prev_kv.is_some()).count();
+            assert_eq!(seen.insert(watch_id, (events.len(), with_previous)), None);
+        }
+        assert_eq!(seen.into_values().collect::<Vec<_>>(), [(1, 0), (KEYS, 0), (KEYS, KEYS)]);
+    };
+    tokio::join!(write, futures::future::join_all(streams.into_iter().map(&read)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order() {
+    let cluster = support::cluster(3).await;
+    let leader = cluster.leader().await;
+    let http = Http::new(&cluster.nodes[leader].url);
+    let root = enable_auth(&http).await;
+    let token = add_user(&http, &root, "ada", &[("watch", "a/")]).await;
+    let admin = with_token(&connect(&cluster.nodes[leader].url), &root);
+    let follower = &cluster.nodes[(leader + 1) % 3];
+    follower.node.catch_up(quorate::clock::now() + PATIENCE).await;
+    let mut watches = Watches::open(&with_token(&connect(&follower.url), &token)).await;
+    let before = put(&admin, "a/1", "before").await.unwrap().header.unwrap().revision;
+    let mut expected = Vec::new();
+    for watch_id in 1..=5_000 {
+        // Only a watch without a start revision has to wait for the leader.
+        let start_revision = if watch_id % 3 == 0 { before + 1 } else { 0 };
+        let name = if watch_id % 1_000 == 0 { "secret".to_owned() } else { format!("a/{watch_id}") };
+        watches.send(RequestUnion::CreateRequest(WatchCreateRequest { watch_id, start_revision, ..key(&name) }));
+        expected.push(if name == "secret" { (-1, true, DENIED) } else { (watch_id, true, "") });
+        if watch_id % 100 == 2 {
+            watches.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+            expected.push((watch_id, false, ""));
+        }
+    }
+    for expected in expected {
+        let response = watches.next().await;
+        assert_eq!((response.watch_id, response.created, response.cancel_reason.as_str()), expected);
+        assert_eq!(revision(&response), before);
+    }
+    put(&admin, "a/2", "canceled").await.unwrap();
+    put(&admin, "a/1", "after").await.unwrap();
+    assert_eq!(shown(&watches.next().await.events), format!("a/1=after@{}", before + 2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -1,6 +1,8 @@
-//! Encodes changes as Watch responses. Each event is encoded once, and copied for every other watcher.
+//! Encodes changes as Watch responses. The events are encoded once, and copied for each watch that shares them.
 //!
 //! A response holds whole revisions. Only a watch that asks for fragments gets a large revision in several responses.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,18 +10,22 @@ use prost::Message;
 use crate::etcd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use crate::etcd_proto::mvccpb::event::EventType;
 use crate::etcd_proto::mvccpb::{Event, KeyValue};
-use crate::node::ChangeBatch;
-use crate::service::{Service, ServiceError};
+use crate::node::{ChangeBatch, ChangeFormat, EncodedChanges, EncodedPart, FormatSlot};
+use crate::service::ServiceError;
 use crate::state::{Change, Record, RecordMeta, VersionedRecord};
+use crate::types::Revision;
 
 /// The most bytes of a response with several revisions, and of a fragment with several events: etcd's limit for a request.
 const RESPONSE_BYTES_MAX: usize = 1_536 * 1024;
 
-/// The most bytes of an event beside keys and values, and of a response beside its events.
+/// The most bytes of a response beside its events.
 const OVERHEAD_BYTES: usize = 128;
 
-/// More than this is encoded on a blocking thread.
-const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The most bytes of events in such a response.
+const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX - OVERHEAD_BYTES;
+
+/// Other tasks run after each slice of this size that is copied.
+const SLICE_BYTES: usize = 512 * 1024;
 
 /// The field `events` of a `WatchResponse`.
 const EVENTS_TAG: u32 = 11;
@@ -33,13 +39,15 @@ pub(super) struct Events {
     pub(super) may_fragment: bool,
 }
 
-/// One change of [`Events`].
-struct Item<'a> {
-    batch: &'a ChangeBatch,
-    at: usize,
-    revision: i64,
-    /// An upper bound.
+/// The events of a batch as fields of a response.
+#[derive(Clone, Copy)]
+struct Protobuf;
+
+/// The events of one response.
+struct Response<'a> {
+    events: Vec<&'a [u8]>,
     bytes: usize,
+    last: EncodedPart,
 }
 
 fn key_value(key: &Bytes, value: Bytes, meta: RecordMeta) -> KeyValue {
@@ -53,80 +61,156 @@ fn key_value(key: &Bytes, value: Bytes, meta: RecordMeta) -> KeyValue {
     }
 }
 
-/// Appends an event as a field of a response.
-fn encode_event(change: &VersionedRecord, previous: Option<&Record>, out: &mut Vec<u8>) {
+fn event(change: &VersionedRecord, previous: Option<&Record>) -> Event {
     let (kind, value) = match &change.change {
         Change::Put { value, .. } => (EventType::Put, value.clone()),
         Change::Delete => (EventType::Delete, Bytes::new()),
     };
     let meta = change.meta().unwrap_or(RecordMeta { mod_revision: change.revision, ..RecordMeta::default() });
-    let event = Event {
+    Event {
         r#type: kind.into(),
         kv: Some(key_value(change.key.as_bytes(), value, meta)),
         prev_kv: previous.map(|record| key_value(record.key.as_bytes(), record.value.clone(), record.meta)),
-    };
-    prost::encoding::message::encode(EVENTS_TAG, &event, out);
+    }
+}
+
+impl ChangeFormat for Protobuf {
+    fn slot(self) -> FormatSlot {
+        FormatSlot::Protobuf
+    }
+
+    fn size(self, batch: &ChangeBatch) -> usize {
+        let events = batch.iter().map(|(change, previous)| event(&change.record, previous));
+        events.map(|event| prost::encoding::message::encoded_len(EVENTS_TAG, &event)).sum()
+    }
+
+    fn encode(self, batch: &ChangeBatch, size: usize) -> Result<EncodedChanges, String> {
+        let (mut out, mut ends) = (Vec::with_capacity(size), Vec::new());
+        for (change, previous) in batch.iter() {
+            prost::encoding::message::encode(EVENTS_TAG, &event(&change.record, previous), &mut out);
+            ends.push((out.len(), change.record.revision));
+        }
+        Ok(EncodedChanges { bytes: out.into(), parts: parts(&ends) })
+    }
+}
+
+/// Cuts events into parts that fit into a response: whole revisions, or fragments of one. Takes each event's end and revision.
+fn parts(mut events: &[(usize, Revision)]) -> Vec<EncodedPart> {
+    let mut parts: Vec<EncodedPart> = Vec::new();
+    while let Some((_, first)) = events.first() {
+        let (start, is_continued) = parts.last().map_or((0, false), |last| (last.end, last.is_fragment));
+        let fitting = events.partition_point(|(end, _)| end - start <= EVENTS_BYTES_MAX);
+        let of_first = events.partition_point(|(_, revision)| revision == first);
+        let count = match events.get(fitting) {
+            _ if is_continued || fitting < of_first => fitting.clamp(1, of_first),
+            Some((_, excess)) => events.partition_point(|(_, revision)| revision < excess),
+            None => fitting,
+        };
+        let (end, revision) = events[count - 1];
+        parts.push(EncodedPart { end, revision, is_fragment: count < of_first });
+        events = &events[count..];
+    }
+    parts
+}
+
+/// Joins parts into as few responses as the limit allows.
+fn responses<'a>(batches: impl Iterator<Item = &'a EncodedChanges>, may_fragment: bool) -> Vec<Response<'a>> {
+    let mut responses: Vec<Response<'a>> = Vec::new();
+    for batch in batches {
+        let mut start = 0;
+        for part in &batch.parts {
+            let events = &batch.bytes[std::mem::replace(&mut start, part.end)..part.end];
+            let joins = |response: &&mut Response<'_>| match response.last.is_fragment {
+                true => !may_fragment,
+                false => !part.is_fragment && response.bytes + events.len() <= EVENTS_BYTES_MAX,
+            };
+            if let Some(response) = responses.last_mut().filter(joins) {
+                response.events.push(events);
+                (response.bytes, response.last) = (response.bytes + events.len(), *part);
+            } else {
+                responses.push(Response { events: vec![events], bytes: events.len(), last: *part });
+            }
+        }
+    }
+    responses
 }
 
 impl Events {
-    /// The responses. Waits until the node has memory for them.
-    pub(super) async fn encode(self, service: &Service) -> Result<Vec<Bytes>, ServiceError> {
-        let bytes = OVERHEAD_BYTES + self.items().map(|item| item.bytes).sum::<usize>();
-        // Reserved first: each client that does not read holds its own copy.
-        let memory = service.admission().reserve_stream_part(bytes).await;
-        let (written, ends) = if bytes > INLINE_BYTES_MAX {
-            Box::pin(service.scan(None, move || Ok::<_, ServiceError>(self.write(bytes)))).await?
-        } else {
-            self.write(bytes)
-        };
-        let (written, mut start) = (memory.answer(written), 0);
-        Ok(ends.into_iter().map(|end| written.slice(std::mem::replace(&mut start, end)..end)).collect())
-    }
-
-    fn items(&self) -> impl Iterator<Item = Item<'_>> {
-        self.batches.iter().flat_map(|batch| {
-            batch.iter().enumerate().map(move |(at, (change, previous))| {
-                let previous = previous.map_or(0, |record| record.key.as_bytes().len() + record.value.len());
-                let bytes = OVERHEAD_BYTES + change.record.payload_len() + previous;
-                Item { batch, at, revision: change.record.revision.get().cast_signed(), bytes }
-            })
-        })
+    /// The most bytes that [`Self::encode`] returns.
+    pub(super) async fn size(&self) -> Result<usize, ServiceError> {
+        let mut total = 0;
+        for batch in &self.batches {
+            let bytes = batch.encoded_size(Protobuf).await?;
+            total += bytes + OVERHEAD_BYTES * (1 + 3 * bytes / EVENTS_BYTES_MAX);
+        }
+        Ok(total)
     }
 
     /// All responses in a row, and where each ends.
-    fn write(&self, capacity: usize) -> (Vec<u8>, Vec<usize>) {
-        let items: Vec<Item<'_>> = self.items().collect();
-        let (mut out, mut ends, mut rest) = (Vec::with_capacity(capacity), Vec::new(), &items[..]);
-        while !rest.is_empty() {
-            let response;
-            (response, rest) = rest.split_at(self.next_len(rest));
-            let last = response[response.len() - 1].revision;
-            let fragment = rest.first().is_some_and(|next| next.revision == last);
+    pub(super) async fn encode(self) -> Result<(Vec<u8>, Vec<usize>), ServiceError> {
+        let mut encoded = Vec::with_capacity(self.batches.len());
+        for batch in self.batches {
+            encoded.push(batch.encode(Protobuf).await?);
+        }
+        let responses = responses(encoded.iter().map(Arc::as_ref), self.may_fragment);
+        let mut out = Vec::with_capacity(responses.iter().map(|response| OVERHEAD_BYTES + response.bytes).sum());
+        let (mut ends, mut yielded_at) = (Vec::with_capacity(responses.len()), 0);
+        for Response { events, last, .. } in &responses {
             // Some clients resume after the revision in the header.
-            let revision = if rest.is_empty() { self.header.revision } else { last };
-            let header = Some(ResponseHeader { revision, ..self.header });
+            let is_last = ends.len() + 1 == responses.len();
+            let revision = if is_last { self.header.revision } else { last.revision.get().cast_signed() };
+            let (header, fragment) = (Some(ResponseHeader { revision, ..self.header }), last.is_fragment);
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut out);
-            for item in response {
-                item.batch.write_encoded(item.at, &mut out, encode_event);
+            for events in events {
+                for slice in events.chunks(SLICE_BYTES) {
+                    if out.len() - yielded_at >= SLICE_BYTES {
+                        yielded_at = out.len();
+                        tokio::task::yield_now().await;
+                    }
+                    out.extend_from_slice(slice);
+                }
             }
             ends.push(out.len());
         }
-        (out, ends)
+        Ok((out, ends))
     }
+}
 
-    /// How many of these changes go into the next response; at least one.
-    fn next_len(&self, items: &[Item<'_>]) -> usize {
-        let mut bytes = OVERHEAD_BYTES;
-        let fitting = items.iter().take_while(|item| {
-            bytes += item.bytes;
-            bytes <= RESPONSE_BYTES_MAX
-        });
-        let fitting = fitting.count();
-        let Some(excess) = items.get(fitting) else { return fitting };
-        match items.partition_point(|item| item.revision < excess.revision) {
-            0 if self.may_fragment => fitting.max(1),
-            0 => items.partition_point(|item| item.revision <= excess.revision),
-            whole_revisions => whole_revisions,
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(100))]
+        #[test]
+        fn a_response_is_split_only_between_revisions_or_into_requested_fragments(
+            revisions in prop::collection::vec(prop::collection::vec(prop_oneof![1..100_usize, 1..2_000_000_usize], 1..4), 1..5),
+            may_fragment: bool,
+        ) {
+            let (mut events, mut end) = (Vec::new(), 0);
+            for (revision, sizes) in (1..).zip(revisions) {
+                for size in sizes {
+                    end += size;
+                    events.push((end, Revision::new(revision)));
+                }
+            }
+            let batch = EncodedChanges { bytes: vec![0; end].into(), parts: parts(&events) };
+            let responses = responses([&batch].into_iter(), may_fragment);
+            prop_assert!(responses.len() <= 1 + 3 * end / EVENTS_BYTES_MAX);
+            let (mut rest, mut start) = (&events[..], 0);
+            for Response { bytes, last, .. } in responses {
+                let own;
+                (own, rest) = rest.split_at(rest.partition_point(|(end, _)| *end <= start + bytes));
+                start += bytes;
+                prop_assert_eq!(own.last(), Some(&(start, last.revision)));
+                prop_assert_eq!(last.is_fragment, rest.first().is_some_and(|(_, next)| *next == last.revision));
+                prop_assert!(may_fragment || !last.is_fragment);
+                let is_indivisible = if may_fragment { own.len() == 1 } else { own[0].1 == last.revision };
+                prop_assert!(bytes <= EVENTS_BYTES_MAX || is_indivisible);
+            }
+            prop_assert!(rest.is_empty());
         }
     }
 }

@@ -1,48 +1,107 @@
-//! Keeps the binary encoding of each change, so that it is encoded once for all watchers.
+//! The encodings of a selection. Each is measured once and built once, for all watchers that share the selection.
 //!
-//! Large changes are not kept: encoding them is little more than copying them.
+//! A front end asks for the size, reserves that memory, and then asks for the bytes.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
 
 use super::ChangeBatch;
-use crate::state::{Record, VersionedRecord};
+use crate::host;
+use crate::node::ReadError;
+use crate::types::Revision;
 
-/// The most bytes of key, value and previous value of a change whose encoding is kept.
-const CACHED_BYTES_MAX: usize = 64 * 1024;
+/// Where the encoding of each format is kept.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum FormatSlot {
+    Protobuf,
+    Lines,
+    LinesOfKeys,
+    Events,
+    EventsOfKeys,
+}
 
-/// What an encoding takes beside keys and values, by estimate.
-const OVERHEAD_BYTES: usize = 128;
+/// How a front end encodes changes. The result may depend on nothing but the batch and the slot.
+pub(crate) trait ChangeFormat: Copy + Send + 'static {
+    fn slot(self) -> FormatSlot;
 
-/// The encodings of one change: without and with its previous value.
-#[derive(Debug, Default)]
-pub(super) struct EncodedForms([OnceLock<Box<[u8]>>; 2]);
+    /// The most bytes that [`Self::encode`] returns.
+    fn size(self, batch: &ChangeBatch) -> usize;
 
-/// The memory that the encoding of so many bytes may take in the cache.
-pub(super) const fn cached_bytes(payload: usize) -> usize {
-    if payload <= CACHED_BYTES_MAX { payload + OVERHEAD_BYTES } else { 0 }
+    fn encode(self, batch: &ChangeBatch, size: usize) -> Result<EncodedChanges, String>;
+}
+
+pub(crate) struct EncodedChanges {
+    pub(crate) bytes: Bytes,
+    /// Where the bytes can be cut, for a format that limits the size of a message.
+    pub(crate) parts: Vec<EncodedPart>,
+}
+
+/// Some consecutive changes of [`EncodedChanges`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EncodedPart {
+    /// The offset after its last byte.
+    pub(crate) end: usize,
+    /// The revision of its last change.
+    pub(crate) revision: Revision,
+    /// Whether that revision continues in the next part.
+    pub(crate) is_fragment: bool,
+}
+
+#[derive(Default)]
+struct Encoding {
+    size: OnceLock<usize>,
+    encoded: OnceLock<Arc<EncodedChanges>>,
+}
+
+#[derive(Default)]
+pub(super) struct Encodings([Encoding; FormatSlot::EventsOfKeys as usize + 1]);
+
+fn failed(error: impl std::fmt::Display) -> ReadError {
+    ReadError::NotReady(format!("encoding changes failed: {error}"))
 }
 
 impl ChangeBatch {
-    /// Appends the encoding of the change at this position of [`Self::iter`]. All callers must pass the same `encode`.
-    pub(crate) fn write_encoded(
+    /// The most bytes that [`Self::encode`] returns.
+    pub(crate) async fn encoded_size(&self, format: impl ChangeFormat) -> Result<usize, ReadError> {
+        self.once(format.slot(), |encoding| &encoding.size, move |batch| Ok(format.size(batch))).await
+    }
+
+    pub(crate) async fn encode(&self, format: impl ChangeFormat) -> Result<Arc<EncodedChanges>, ReadError> {
+        let size = self.encoded_size(format).await?;
+        let encode = move |batch: &Self| {
+            batch.selections.grow(&batch.selection.key, size);
+            format.encode(batch, size).map(Arc::new).map_err(failed)
+        };
+        self.once(format.slot(), |encoding| &encoding.encoded, encode).await
+    }
+
+    /// The value of a cell. For a large selection it is computed on a blocking thread, one at a time for the whole node.
+    async fn once<T: Clone + Send + Sync + 'static>(
         &self,
-        at: usize,
-        out: &mut Vec<u8>,
-        encode: fn(&VersionedRecord, Option<&Record>, &mut Vec<u8>),
-    ) {
-        let position = self.positions[at] as usize;
-        let change = &self.segment.changes[position].record;
-        let previous = self.previous.get(at).and_then(|previous| previous.record());
-        let form = &self.segment.encoded[position].0[usize::from(previous.is_some())];
-        if let Some(encoded) = form.get() {
-            return out.extend_from_slice(encoded);
+        slot: FormatSlot,
+        field: fn(&Encoding) -> &OnceLock<T>,
+        compute: impl FnOnce(&Self) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let get = move |batch: &Self| field(&batch.selection.encodings.0[slot as usize]).get().cloned();
+        let set = move |batch: &Self| {
+            let value = compute(batch)?;
+            Ok(field(&batch.selection.encodings.0[slot as usize]).get_or_init(|| value).clone())
+        };
+        if let Some(value) = get(self) {
+            return Ok(value);
         }
-        let start = out.len();
-        encode(change, previous, out);
-        // The size of the cache does not count previous values that were read on demand.
-        let is_counted = previous.is_none() || self.segment.previous[position].kept.is_some();
-        if is_counted && out.len() - start <= CACHED_BYTES_MAX {
-            let _ = form.set(out[start..].into());
+        if self.selection.is_small() {
+            return set(self);
         }
+        let (batch, selections) = (self.clone(), Arc::clone(&self.selections));
+        let computing = self.selections.tasks.spawn(async move {
+            let _turn = selections.encoder.lock().await;
+            match get(&batch) {
+                Some(value) => Ok(value),
+                None => host::blocking(move || set(&batch)).await.map_err(failed)?,
+            }
+        });
+        computing.await.map_err(failed)?
     }
 }

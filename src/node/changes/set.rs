@@ -4,44 +4,17 @@
 //! fixes a revision and brings every watcher exactly to it. That ends even while writes go on, and the revision is neither
 //! ahead of a change that is still to come nor below one that was delivered.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-
-use super::watchers::Wakeup;
+use super::cursor::{ReadyQueue, Ticket};
+use super::watcher::{NO_LIMIT, Start};
 use super::{ChangeBatch, Changes, WatchError, WatchSpec, Watcher};
 use crate::types::Revision;
 
 /// A watcher's turn ends after this many bytes, or after this many reads from memory.
 const TURN_BYTES: usize = 256 * 1024;
 const TURN_READS: usize = 64;
-
-/// The ids of the watchers that may have changes.
-#[derive(Debug, Default)]
-struct ReadyQueue {
-    ids: Mutex<VecDeque<i64>>,
-    filled: Notify,
-}
-
-/// Puts a watcher into the queue of its set, unless it is waiting for its turn or having it.
-#[derive(Debug)]
-pub(super) struct Ticket {
-    id: i64,
-    queue: Arc<ReadyQueue>,
-    is_queued: AtomicBool,
-}
-
-impl Ticket {
-    pub(super) fn enqueue(&self) {
-        if !self.is_queued.swap(true, Ordering::AcqRel) {
-            self.queue.ids.lock().push_back(self.id);
-            self.queue.filled.notify_one();
-        }
-    }
-}
 
 /// What a set delivers.
 #[derive(Debug)]
@@ -57,63 +30,93 @@ pub(crate) enum SetUpdate {
 /// The watchers that have not reached the revision of a progress report.
 struct Round {
     revision: Revision,
-    ids: VecDeque<i64>,
+    tickets: VecDeque<Ticket>,
+}
+
+struct Turn {
+    ticket: Ticket,
+    /// The turn ends only with the next call of [`WatchSet::next`], because the changes may be put back until then.
+    has_read: bool,
 }
 
 /// See the module.
 pub(crate) struct WatchSet {
     changes: Changes,
-    watchers: HashMap<i64, Watcher>,
+    /// Each with the serial number of its ticket.
+    watchers: HashMap<i64, (u64, Watcher)>,
+    last_serial: u64,
     queue: Arc<ReadyQueue>,
-    /// The watcher whose turn it is.
-    current: Option<i64>,
-    /// Watchers that still read the history from before their creation. A round would make the others wait for them.
-    replaying: HashSet<i64>,
+    turn: Option<Turn>,
+    /// Watchers that still read the history from before their creation, up to this revision. A round would make the others
+    /// wait for them.
+    replaying: HashMap<i64, Revision>,
     round: Option<Round>,
 }
 
 impl WatchSet {
     pub(in crate::node) fn new(changes: Changes) -> Self {
-        let (watchers, replaying) = (HashMap::new(), HashSet::new());
-        Self { changes, watchers, queue: Arc::default(), current: None, replaying, round: None }
+        let (watchers, replaying) = (HashMap::new(), HashMap::new());
+        Self { changes, watchers, last_serial: 0, queue: Arc::default(), turn: None, replaying, round: None }
     }
 
     /// The compaction revision.
     pub(crate) fn compacted(&self) -> Revision {
-        (self.changes.0.reader)().applied().compacted
+        self.changes.compacted()
     }
 
     /// Adds a watcher under an id that is not in use. Its first revision may be the compaction revision.
     pub(crate) fn insert(&mut self, id: i64, spec: WatchSpec) {
-        let ticket = Ticket { id, queue: Arc::clone(&self.queue), is_queued: AtomicBool::new(false) };
-        let mut watcher = self.changes.register(spec, Wakeup::in_set(ticket));
-        watcher.compacted = watcher.compacted.filter(|oldest| watcher.delivered.next() < *oldest);
-        if watcher.compacted.is_some() || watcher.delivered < watcher.until {
-            self.replaying.insert(id);
-            self.queue.ids.lock().extend(self.round.take().into_iter().flat_map(|round| round.ids));
-            watcher.mark.ticket.iter().for_each(Ticket::enqueue);
+        self.add(id, spec, Start::AtCompaction);
+    }
+
+    /// As [`Self::insert`], for a watcher that starts after the newest revision. No compaction can come too early for it.
+    /// Returns the revision after which it starts.
+    pub(crate) fn insert_current(&mut self, id: i64, spec: WatchSpec) -> Revision {
+        let newest = spec.behind;
+        newest.max(self.add(id, spec, Start::Now))
+    }
+
+    /// Returns the compaction revision.
+    fn add(&mut self, id: i64, spec: WatchSpec, start: Start) -> Revision {
+        self.last_serial += 1;
+        let ticket = Ticket { id, serial: self.last_serial };
+        let watcher = Watcher::new(self.changes.clone(), spec, start, Some((Arc::clone(&self.queue), ticket)));
+        let unread = watcher.cursor.unread();
+        if watcher.is_too_late || unread.is_some() {
+            self.replaying.insert(id, unread.map_or(NO_LIMIT, |(_, offered)| offered));
+            self.queue.tickets.lock().extend(self.round.take().into_iter().flat_map(|round| round.tickets));
+            watcher.cursor.wake();
         }
-        self.watchers.insert(id, watcher);
+        let compacted = watcher.compacted;
+        self.watchers.insert(id, (ticket.serial, watcher));
+        compacted
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
-        // First, so that nothing queues it again.
         self.watchers.remove(&id);
         self.replaying.remove(&id);
-        self.current.take_if(|current| *current == id);
-        self.queue.ids.lock().retain(|other| *other != id);
-        if let Some(round) = &mut self.round {
-            round.ids.retain(|other| *other != id);
+        self.turn.take_if(|turn| turn.ticket.id == id);
+        // Its ticket is skipped later. A search of the queue for each removal would take quadratic time.
+        let mut tickets = self.queue.tickets.lock();
+        if tickets.len() > 2 * self.watchers.len() {
+            tickets.retain(|ticket| self.is_valid(*ticket));
         }
+    }
+
+    fn is_valid(&self, ticket: Ticket) -> bool {
+        self.watchers.get(&ticket.id).is_some_and(|(serial, _)| *serial == ticket.serial)
     }
 
     /// The next update. With `sync`, a revision that this node has applied, [`SetUpdate::Synced`] follows soon with that
     /// revision or a later one. Cancel-safe.
     pub(crate) async fn next(&mut self, sync: Option<Revision>) -> SetUpdate {
         loop {
+            if let Some(turn) = self.turn.take_if(|turn| turn.has_read) {
+                self.end_turn(turn.ticket);
+            }
             tokio::task::consume_budget().await;
-            if let Some(id) = self.current {
-                match self.take_turn(id).await {
+            if self.turn.is_some() {
+                match self.read().await {
                     Some(update) => return update,
                     None => continue,
                 }
@@ -126,18 +129,19 @@ impl WatchSet {
             if let Some(revision) = sync.filter(|_| self.round.is_none()) {
                 // Under the lock, every watcher with a change up to `to` is in the queue.
                 let dispatch = self.changes.0.dispatch.lock();
-                let round = || Round { revision: dispatch.to, ids: std::mem::take(&mut self.queue.ids.lock()) };
+                let round = || Round { revision: dispatch.to, tickets: std::mem::take(&mut self.queue.tickets.lock()) };
                 self.round = (dispatch.to >= revision).then(round);
             }
-            self.current = match &mut self.round {
-                Some(round) => round.ids.pop_front(),
-                None => self.queue.ids.lock().pop_front(),
+            let ticket = match &mut self.round {
+                Some(round) => round.tickets.pop_front(),
+                None => self.queue.tickets.lock().pop_front(),
             };
-            if self.current.is_none() {
-                match self.round.take() {
+            match ticket {
+                Some(ticket) => self.turn = self.is_valid(ticket).then_some(Turn { ticket, has_read: false }),
+                None => match self.round.take() {
                     Some(round) => return SetUpdate::Synced(round.revision),
                     None => self.wait(sync).await,
-                }
+                },
             }
         }
     }
@@ -151,98 +155,69 @@ impl WatchSet {
         }
     }
 
-    /// Reads for one watcher, and queues it again if it has more.
-    async fn take_turn(&mut self, id: i64) -> Option<SetUpdate> {
-        let limit = self.round.as_ref().map_or(Revision::new(u64::MAX), |round| round.revision);
-        let Some(watcher) = self.watchers.get_mut(&id) else {
-            self.current = None;
-            return None;
+    /// Undoes the last update, which had these changes. [`Self::read`] returns them again, or the first of them.
+    pub(crate) fn put_back(&mut self, batches: Vec<ChangeBatch>) {
+        if let Some((_, watcher)) = self.turn.as_ref().and_then(|turn| self.watchers.get_mut(&turn.ticket.id)) {
+            watcher.put_back(batches);
+        }
+    }
+
+    /// Reads for the watcher whose turn it is. Cancel-safe.
+    pub(crate) async fn read(&mut self) -> Option<SetUpdate> {
+        let limit = self.round.as_ref().map_or(NO_LIMIT, |round| round.revision);
+        let turn = self.turn.as_mut()?;
+        let id = turn.ticket.id;
+        let read = match self.watchers.get_mut(&id) {
+            Some((_, watcher)) => watcher.read_turn(limit).await,
+            None => Ok(Vec::new()),
         };
-        let batches = match watcher.read_turn(limit).await {
-            Ok(batches) => batches,
+        turn.has_read = true;
+        match read {
+            Ok(batches) => Some(SetUpdate::Changes { id, revision: batches.last()?.selection.key.until, batches }),
             Err(error) => {
                 self.remove(id);
-                return Some(SetUpdate::Failed { id, error });
+                Some(SetUpdate::Failed { id, error })
             }
-        };
-        self.current = None;
-        let revision = watcher.delivered;
-        if revision >= watcher.until && !self.replaying.is_empty() {
-            self.replaying.remove(&id);
+        }
+    }
+
+    /// Queues a watcher again if it has more to read.
+    fn end_turn(&mut self, ticket: Ticket) {
+        let Some((_, watcher)) = self.watchers.get(&ticket.id) else { return };
+        let position = watcher.cursor.unread().map_or(NO_LIMIT, |(delivered, _)| delivered);
+        if !self.replaying.is_empty() && self.replaying.get(&ticket.id).is_some_and(|until| position >= *until) {
+            self.replaying.remove(&ticket.id);
         }
         match &mut self.round {
-            Some(round) if watcher.has_unread() && watcher.delivered < limit => round.ids.push_back(id),
-            _ => watcher.end_turn(),
+            Some(round) if position < round.revision => round.tickets.push_back(ticket),
+            _ => watcher.cursor.end_turn(),
         }
-        (!batches.is_empty()).then_some(SetUpdate::Changes { id, batches, revision })
+        // A reset during the turn could not queue it.
+        if watcher.check().is_err() {
+            watcher.cursor.wake();
+        }
     }
 }
 
 impl Watcher {
-    /// Whether there may be changes after its position. Skips the revisions that are known to have none.
-    fn has_unread(&mut self) -> bool {
-        if self.delivered >= self.until
-            && let Some(first) = self.mark.try_take()
-        {
-            self.delivered = self.delivered.max(Revision::new(first.get() - 1));
-            self.until = self.changes.0.dispatch.lock().to;
-        }
-        self.delivered < self.until
-    }
-
-    fn end_turn(&self) {
-        let Some(ticket) = &self.mark.ticket else { return };
-        // Under the lock, so that a change cannot fall between the two steps.
-        let _dispatch = self.changes.0.dispatch.lock();
-        ticket.is_queued.store(false, Ordering::Release);
-        if self.delivered < self.until || self.mark.is_set() {
-            ticket.enqueue();
-        }
-    }
-
-    /// The next changes up to `limit`: several batches from memory, or one from the disk. Cancel-safe.
+    /// The next changes up to `limit`. Waits for at most one selection. Cancel-safe.
     async fn read_turn(&mut self, limit: Revision) -> Result<Vec<ChangeBatch>, WatchError> {
-        self.check_state()?;
-        if let Some(oldest) = self.compacted {
-            return Err(WatchError::Compacted { oldest });
-        }
-        let (mut batches, mut bytes) = (Vec::new(), 0);
-        if !self.has_unread() {
-            return Ok(batches);
-        }
-        let until = self.until.min(limit);
-        for reads in 0..TURN_READS {
-            if self.delivered >= until || bytes >= TURN_BYTES {
-                break;
-            }
-            let batch = match self.read_cached(until)? {
-                Some(batch) => batch,
-                None if reads == 0 => {
-                    let batch = self.read(until).await?;
-                    bytes = TURN_BYTES;
-                    batch
+        let (mut batches, mut bytes, mut has_loaded) = (Vec::new(), 0, false);
+        // After a put-back, the memory that the caller has reserved is only for the same changes.
+        let limit = self.unread(limit).map_or(Revision::ZERO, |key| key.until);
+        for _ in 0..TURN_READS {
+            self.check()?;
+            let Some(key) = self.unread(limit).filter(|_| bytes < TURN_BYTES) else { break };
+            match self.read_cached(key) {
+                Some(batch) if batch.is_empty() => {}
+                Some(batch) => {
+                    bytes += batch.memory();
+                    batches.push(batch);
                 }
+                None if batches.is_empty() && !std::mem::replace(&mut has_loaded, true) => self.load(key).await?,
                 None => break,
-            };
-            bytes += batch.bytes();
-            batches.extend(Some(batch).filter(|batch| !batch.positions.is_empty()));
+            }
         }
         Ok(batches)
-    }
-
-    /// As [`Self::read`], if that needs no disk.
-    fn read_cached(&mut self, until: Revision) -> Result<Option<ChangeBatch>, WatchError> {
-        let Some(segment) = self.changes.cached(self.delivered).filter(|_| self.reading.is_none()) else {
-            return Ok(None);
-        };
-        let mut batch = segment.select(&self.wanted, self.delivered, until);
-        if self.wanted.previous {
-            if !batch.has_previous_in_memory() {
-                return Ok(None);
-            }
-            batch = batch.with_previous(&(self.changes.0.reader)())?;
-        }
-        self.delivered = batch.end();
-        Ok(Some(batch))
     }
 }

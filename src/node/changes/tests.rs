@@ -1,14 +1,20 @@
 //! Tests that each watcher receives exactly the changes of the state machine, once and in order, under any
 //! interleaving.
 
+mod compaction;
+mod sharing;
+
 use std::time::Duration;
 
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{Command, Level, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use crate::state::{
+    Change, Command, Level, Operation, Principal, Record, StateConfig, StateMachine, Txn, TxnOp, VersionedRecord,
+};
 use crate::storage::MemoryEngine;
-use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
+use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Selector, Term, WallTime};
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -100,7 +106,7 @@ type Taken = (VersionedRecord, Option<Record>);
 async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
     let mut source = Source::new();
     let changes = source.changes();
-    let telling = tokio::spawn(changes.clone().notify());
+    let telling = tokio::spawn(changes.clone().dispatch());
     // Each with what it began with and was given.
     let mut watchers: Vec<(Watcher, WatchSpec, Vec<Taken>)> = Vec::new();
     for step in script.into_iter().chain([Step::Take]) {
@@ -215,6 +221,7 @@ async fn a_new_watch_does_not_replay_compacted_changes_from_the_cache() {
     let mut open = changes.watch(everything(0, false));
     assert_eq!(changes.watch(everything(0, false)).next().await.unwrap().iter().count(), 2);
     source.apply(Operation::Compact(Revision::new(2)));
+    changes.release_history(Revision::new(2));
     let mut late = changes.watch(everything(0, false));
     assert!(matches!(late.next().await, Err(WatchError::Compacted { oldest }) if oldest == Revision::new(2)));
     assert_eq!(late.delivered(), Revision::ZERO);
@@ -229,9 +236,10 @@ async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_c
     let (mut slow, mut quick) = (changes.watch(everything(1, true)), changes.watch(everything(1, false)));
     source.write(vec![put(0, 2), put(1, 1)]);
     source.write(vec![put(0, 3)]);
-    let telling = tokio::spawn(changes.clone().notify());
+    let telling = tokio::spawn(changes.clone().dispatch());
     quick.next().await.unwrap();
     source.apply(Operation::Compact(Revision::new(3)));
+    changes.release_history(Revision::new(3));
     assert_eq!(previous_lengths(&slow.next().await.unwrap()), [(Some(1), false), (None, false), (Some(2), false)]);
     telling.abort();
 }
@@ -244,6 +252,7 @@ async fn a_previous_value_that_is_compacted_is_marked_as_missing() {
     let mut replaying = changes.watch(everything(1, true));
     changes.watch(everything(1, false)).next().await.unwrap();
     source.apply(Operation::Compact(Revision::new(2)));
+    changes.release_history(Revision::new(2));
     assert_eq!(previous_lengths(&replaying.next().await.unwrap()), [(None, true), (Some(2), false)]);
 }
 
@@ -256,6 +265,27 @@ async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() 
     let found = source.changes().watch(everything(1, true)).next().await.unwrap();
     let expected = [(Some(600), false), (Some(600), false), (None, true), (None, false), (Some(1), false)];
     assert_eq!(previous_lengths(&found), expected);
+}
+
+/// A watcher that comes or goes while a segment is read makes only some changes of a key wanted.
+#[test]
+fn a_previous_value_does_not_depend_on_what_was_read_ahead() {
+    let mut source = Source::new();
+    (1..=4).for_each(|bytes| source.write(vec![put(0, bytes)]));
+    let history = source.machine.reader().hold_history();
+    let audience = selection::Audience { resets: 0, group: 1, previous: true, deletes: None };
+    for (first, end, after) in
+        (0..3).flat_map(|first| (first..=3).flat_map(move |end| (1..4).map(move |after| (first, end, after))))
+    {
+        let mut segment = Segment::read(&history, Revision::new(1)).unwrap();
+        segment.read_ahead(&history, std::iter::once(first..end).collect()).unwrap();
+        let key = SelectionKey { audience, starts_compacted: false, after: Revision::new(after), until: segment.to };
+        let selection = Selection::new(&segment, &KeyRange::all(), key, |change| Previous::read(&history, change));
+        let selections = Arc::new(Selections::new(TaskTracker::new()));
+        let batch = ChangeBatch { selection: Arc::new(selection.unwrap()), selections };
+        let expected: Vec<_> = (after as usize..4).map(|bytes| (Some(bytes), false)).collect();
+        assert_eq!(previous_lengths(&batch), expected, "{first}..{end} after {after}");
+    }
 }
 
 /// What the watchers of a set were given, and the last progress.
@@ -294,12 +324,13 @@ proptest! {
     #[test]
     fn a_set_reports_exact_progress_although_writes_never_pause(
         rounds in prop::collection::vec((selectors(), 0..5_u64, any::<bool>(), 0..9_u8), 1..8),
+        puts_back: bool,
     ) {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
             let (mut source, mut log) = (Source::new(), SetLog::default());
             let changes = source.changes();
             let mut set = WatchSet::new(changes.clone());
-            tokio::spawn(changes.notify());
+            tokio::spawn(changes.dispatch());
             for (id, (selector, back, previous, first)) in (0..).zip(rounds) {
                 let behind = Revision::new(source.revision().get().saturating_sub(back));
                 let spec = WatchSpec { selector, behind, previous, deletes: None };
@@ -309,7 +340,17 @@ proptest! {
                 let (asked, mut updates) = (source.revision(), 0);
                 while log.synced < Some(asked) {
                     source.write(vec![put(updates % 9, 1), put((updates + 4) % 9, 1)]);
-                    log.note(set.next(Some(asked)).await, &source);
+                    match set.next(Some(asked)).await {
+                        SetUpdate::Changes { batches, revision, .. } if puts_back => {
+                            set.put_back(batches);
+                            source.write(vec![put(updates % 9, 1)]);
+                            tokio::task::yield_now().await;
+                            let Some(again) = set.read().await else { continue };
+                            assert!(matches!(again, SetUpdate::Changes { revision: until, .. } if until <= revision));
+                            log.note(again, &source);
+                        }
+                        update => log.note(update, &source),
+                    }
                     updates += 1;
                     assert!(updates < 100, "no progress");
                 }

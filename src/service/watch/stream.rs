@@ -7,14 +7,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::access::authorize;
 use crate::clock;
 use crate::latest_value;
-use crate::node::{ChangeBatch, Node, SetUpdate, WatchError, WatchSet, WatchSpec};
+use crate::node::{ChangeBatch, Consistency, Node, ReadOptions, SetUpdate, WatchError, WatchSet, WatchSpec};
 use crate::service::{Caller, Permit, Service, ServiceError};
-use crate::state::{Change, Denial, Permission, Users};
+use crate::state::{Denial, Permission, Users};
 use crate::types::{Revision, Selector};
 
 /// The most watches on one stream.
@@ -87,8 +89,6 @@ struct OpenWatch {
     selector: Selector,
     /// No progress below this revision is reported: a client would resume from there.
     floor: Revision,
-    /// Its start, if that was compacted when it was created, and so has no previous values.
-    compacted_start: Option<Revision>,
     /// It filters out both puts and deletes.
     is_muted: bool,
     notifies: bool,
@@ -132,15 +132,21 @@ impl Service {
     }
 
     /// Adds a watch to a stream. Returns its id and the current revision, after which a watch without a start begins.
+    /// Call [`WatchStream::catch_up`] before such a watch.
     pub(crate) async fn add_watch(
         &self,
         stream: &mut WatchStream,
         watch: NewWatch,
     ) -> Result<(i64, Revision), CreateError> {
         let NewWatch { id, selector, start, previous, puts, deletes, notifies } = watch;
-        if start.is_none() && self.node.leader().is_some() {
+        let acknowledged = self.node.acknowledged_revision();
+        if start.is_none() && acknowledged > self.node.revision() && self.node.leader().is_some() {
             // A follower may have acknowledged a write that it has not applied yet. The watch must not deliver that.
-            self.node.catch_up(clock::now() + CATCH_UP_TIME).await;
+            let (consistency, deadline) = (Consistency::Stale, clock::now() + CATCH_UP_TIME);
+            let min_revision = Some(acknowledged);
+            let options = ReadOptions { consistency, min_revision, at_revision: None, local_only: true, deadline };
+            // A node that stays behind starts the watch where it is, as etcd does.
+            let _ = self.node.read(options).await;
         }
         self.node.confirm_permissions(self.deadline(None)).await?;
         self.check(&stream.caller, RIGHTS, (&selector).into())?;
@@ -151,14 +157,17 @@ impl Service {
             return Err(CreateError::TooMany { limit: STREAM_WATCHES_MAX });
         }
         let permit = self.admission.watches.enter(1)?;
-        let (id, current) = (id.unwrap_or_else(|| stream.free_id()), self.node.revision());
+        let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.node.revision());
         let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
         let only = (!puts || !deletes).then_some(!puts);
-        stream.set.insert(id, WatchSpec { selector: selector.clone(), behind, previous, deletes: only });
+        let spec = WatchSpec { selector: selector.clone(), behind, previous, deletes: only };
+        match start {
+            Some(_) => stream.set.insert(id, spec),
+            None => current = stream.set.insert_current(id, spec),
+        }
         let watch = OpenWatch {
             selector,
             floor: start.unwrap_or(current),
-            compacted_start: start.filter(|start| *start <= stream.set.compacted()),
             is_muted: !puts && !deletes,
             notifies,
             was_active: false,
@@ -168,18 +177,6 @@ impl Service {
         stream.watches.insert(id, watch);
         Ok((id, current))
     }
-}
-
-/// The first revision with a change whose previous value is missing, other than `excused`.
-fn first_missing_previous(batches: &[ChangeBatch], excused: Option<Revision>) -> Option<Revision> {
-    batches.iter().find_map(|batch| {
-        let missing = batch.iter().enumerate().filter(|(at, _)| batch.is_previous_missing(*at));
-        let mut records = missing.map(|(_, (change, _))| &change.record);
-        let first = records.find(|record| {
-            Some(record.revision) != excused && !matches!(record.change, Change::Put { version: 1, .. })
-        });
-        first.map(|record| record.revision)
-    })
 }
 
 async fn changed(users: &mut Option<latest_value::Receiver<Users>>) {
@@ -198,6 +195,21 @@ impl WatchStream {
             if !self.watches.contains_key(&id) {
                 return id;
             }
+        }
+    }
+
+    /// A function that waits until this node has applied every write that any node has acknowledged, or gives up. Each call
+    /// takes a round trip.
+    pub(crate) fn catch_up(&self) -> impl Fn() -> BoxFuture<'static, ()> + Send + Sync + use<> {
+        let node = self.node.clone();
+        move || {
+            let node = node.clone();
+            async move {
+                if node.leader().is_some() {
+                    node.catch_up(clock::now() + CATCH_UP_TIME).await;
+                }
+            }
+            .boxed()
         }
     }
 
@@ -225,6 +237,23 @@ impl WatchStream {
             _ = self.ticks.tick() => return self.tick().map(|()| Vec::new()),
             update = self.set.next(sync) => update,
         };
+        self.updates(update)
+    }
+
+    /// Undoes the last update, for a front end that can't send these changes yet. [`Self::read_again`] must follow.
+    pub(crate) fn put_back(&mut self, batches: Vec<ChangeBatch>) {
+        self.set.put_back(batches);
+    }
+
+    /// The changes that were put back, or the first of them, unless their watch has ended since.
+    pub(crate) async fn read_again(&mut self) -> Result<Option<StreamUpdate>, ServiceError> {
+        match self.set.read().await {
+            Some(update) => Ok(self.updates(update)?.pop()),
+            None => Ok(None),
+        }
+    }
+
+    fn updates(&mut self, update: SetUpdate) -> Result<Vec<StreamUpdate>, ServiceError> {
         match update {
             SetUpdate::Changes { id, batches, revision } => Ok(Vec::from_iter(self.deliver(id, batches, revision)?)),
             SetUpdate::Failed { id, error: WatchError::Compacted { oldest } } => {
@@ -274,7 +303,7 @@ impl WatchStream {
         if self.is_denied(watch)? {
             return Ok(Some(self.end(id, EndReason::Denied)));
         }
-        if let Some(missing) = first_missing_previous(&batches, watch.compacted_start) {
+        if let Some(missing) = batches.iter().find_map(ChangeBatch::first_missing_previous) {
             let oldest = self.set.compacted();
             let reason =
                 if missing <= oldest { EndReason::Compacted { oldest } } else { EndReason::PreviousTooLarge(missing) };

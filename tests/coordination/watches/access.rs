@@ -65,7 +65,11 @@ async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_a
     let root = enable_auth(&http).await;
     let ada = user(&http, &root, "ada", json!([{ "right": "watch", "prefix": "a" }])).await;
     put(&http, &root, "large", 2 * MIB).await;
-    let unread = begin(&http, "/v1/kv/large", &format!("authorization: {root}\r\n")).await;
+    let mut unread =
+        begin(&http, "/v1/kv?prefix=large", &format!("authorization: {root}\r\naccept: application/x-ndjson\r\n"))
+            .await;
+    // The head of a listing comes before its memory is reserved.
+    tokio::io::AsyncReadExt::read_u8(&mut unread).await.unwrap();
     let revoked = Lines::open(&http, "/v1/watch?key=a", Some(&ada)).await;
     let stopped = Lines::open(&http, "/v1/watch?key=a", Some(&root)).await;
     let revision = put(&http, &root, "a", 100_000).await;

@@ -1,4 +1,4 @@
-//! Values that JSON escapes make six times as long, in pages, transactions and watch messages.
+//! Large pages, transactions and watch messages, also of values that JSON escapes make six times as long.
 
 use quorate::api::model::{TxnOp, TxnPut, TxnRequest, WatchEvent, WatchMessage};
 use quorate::client::WriteOptions;
@@ -64,4 +64,31 @@ async fn previous_values_that_do_not_fit_in_a_message_are_marked_as_missing() {
     let events = first_changes(&http, deleted.revision).await;
     let seen: Vec<_> = events.iter().map(|event| (event.prev().is_some(), event.is_prev_missing())).collect();
     assert_eq!(seen, [vec![(true, false); 11], vec![(false, true); 2]].concat());
+}
+
+#[tokio::test]
+async fn watchers_that_wait_for_memory_each_get_a_large_revision_whole_and_in_their_own_form() {
+    let node = support::single_node_with(|api| api.answer_bytes_max = MIB).await;
+    let http = Http::new(&node.url);
+    let mut watchers = Vec::new();
+    for options in ["prev=true", "keys_only=true", "prev=false"].repeat(4) {
+        watchers.push((options, Lines::open(&http, &format!("/v1/watch?prefix=p/&{options}"), None).await));
+    }
+    let puts = (0..1_000).map(|number| serde_json::json!({ "put": { "key": format!("p/{number}"), "value": "v" } }));
+    http.txn(serde_json::json!({ "success": puts.collect::<Vec<_>>() })).await;
+    http.txn(serde_json::json!({ "success": [{ "delete": { "prefix": "p/" } }] })).await;
+    let read = async |(options, mut lines): (&str, Lines)| {
+        let mut seen = Vec::new();
+        while seen.len() < 2 {
+            let message: serde_json::Value = serde_json::from_slice(&lines.line().await.unwrap()).unwrap();
+            if let Some(events) = message["events"].as_array() {
+                let having = |field: &str| events.iter().filter(|event| event.get(field).is_some()).count();
+                seen.push((events.len(), having("value"), having("prev")));
+            }
+        }
+        let all_if = |condition: bool| 1_000 * usize::from(condition);
+        let expected = [(1_000, all_if(options != "keys_only=true"), 0), (1_000, 0, all_if(options == "prev=true"))];
+        assert_eq!(seen, expected, "{options}");
+    };
+    futures::future::join_all(watchers.into_iter().map(&read)).await;
 }

@@ -1,0 +1,130 @@
+//! The position of one watcher, which the dispatcher shares: it offers revisions, and the watcher reads them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::clock::{self, Instant};
+use crate::types::Revision;
+
+/// A watcher in the queue of its set. An id can be used again; a serial number can't.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Ticket {
+    pub(super) id: i64,
+    pub(super) serial: u64,
+}
+
+/// The watchers of a set that may have changes.
+#[derive(Default)]
+pub(super) struct ReadyQueue {
+    pub(super) tickets: Mutex<VecDeque<Ticket>>,
+    pub(super) filled: Notify,
+}
+
+struct Position {
+    /// The watcher has all its changes up to here.
+    delivered: Revision,
+    /// It may have more up to here. It has none between this and the dispatcher's revision.
+    offered: Revision,
+    /// When the oldest unread changes were offered, and the revision up to which that time counts.
+    oldest_offer: (Instant, Revision),
+    /// When the first offer after that revision was made.
+    next_offer_at: Option<Instant>,
+    /// Whether it waits for its turn in a set, or has it.
+    is_queued: bool,
+}
+
+impl Position {
+    fn has_unread(&self) -> bool {
+        self.delivered < self.offered
+    }
+}
+
+pub(super) struct Cursor {
+    position: Mutex<Position>,
+    woken: Notify,
+    /// For a watcher in a set, which is queued instead of woken.
+    queue: Option<(Arc<ReadyQueue>, Ticket)>,
+}
+
+impl Cursor {
+    pub(super) fn new(delivered: Revision, offered: Revision, queue: Option<(Arc<ReadyQueue>, Ticket)>) -> Self {
+        let oldest_offer = (clock::now(), offered);
+        let position = Position { delivered, offered, oldest_offer, next_offer_at: None, is_queued: false };
+        Self { position: Mutex::new(position), woken: Notify::new(), queue }
+    }
+
+    /// Reports that the revisions after `after`, up to `to`, may have changes for the watcher.
+    pub(super) fn offer(&self, after: Revision, to: Revision, now: Instant) {
+        let mut position = self.position.lock();
+        if position.has_unread() {
+            position.next_offer_at.get_or_insert(now);
+        } else {
+            position.delivered = position.delivered.max(after);
+            (position.oldest_offer, position.next_offer_at) = ((now, to), None);
+        }
+        position.offered = to;
+        if position.has_unread() {
+            self.wake_locked(&mut position);
+        }
+    }
+
+    pub(super) fn wake(&self) {
+        self.wake_locked(&mut self.position.lock());
+    }
+
+    fn wake_locked(&self, position: &mut Position) {
+        let Some((queue, ticket)) = &self.queue else { return self.woken.notify_one() };
+        if !std::mem::replace(&mut position.is_queued, true) {
+            queue.tickets.lock().push_back(*ticket);
+            queue.filled.notify_one();
+        }
+    }
+
+    /// Returns once a watcher that is in no set was woken.
+    pub(super) async fn woken(&self) {
+        self.woken.notified().await;
+    }
+
+    /// Ends the turn of a watcher in a set, and queues it again if it has more to read.
+    pub(super) fn end_turn(&self) {
+        let mut position = self.position.lock();
+        position.is_queued = false;
+        if position.has_unread() {
+            self.wake_locked(&mut position);
+        }
+    }
+
+    /// The revisions that are left to read: after the first, up to the second.
+    pub(super) fn unread(&self) -> Option<(Revision, Revision)> {
+        let position = self.position.lock();
+        position.has_unread().then_some((position.delivered, position.offered))
+    }
+
+    pub(super) fn set_delivered(&self, revision: Revision) {
+        let mut position = self.position.lock();
+        position.delivered = revision;
+        if revision >= position.oldest_offer.1
+            && let Some(offered_at) = position.next_offer_at.take()
+        {
+            position.oldest_offer = (offered_at, position.offered);
+        }
+    }
+
+    /// The revision up to which the watcher has all its changes, given that all up to `dispatched` were offered.
+    pub(super) fn delivered(&self, dispatched: Revision) -> Revision {
+        let mut position = self.position.lock();
+        if !position.has_unread() {
+            position.delivered = position.delivered.max(dispatched);
+        }
+        position.delivered
+    }
+
+    /// Since when the watcher's oldest unread changes wait, if it may have any up to this revision.
+    pub(super) fn behind_since(&self, revision: Revision) -> Option<Instant> {
+        let position = self.position.lock();
+        (position.has_unread() && position.delivered < revision).then_some(position.oldest_offer.0)
+    }
+}

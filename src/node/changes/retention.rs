@@ -1,0 +1,66 @@
+//! Keeps compacted history on this replica until the open watchers have had it.
+//!
+//! A member can apply changes and their compaction in one step. So the history is always held, and the hold follows the
+//! compaction revision: once the dispatcher has offered the changes, and the watchers that keep up have read them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Changes;
+use crate::clock;
+use crate::state::HistoryHold;
+use crate::types::Revision;
+
+/// A watcher no longer holds history once changes have waited for it this long.
+pub(super) const LAG_MAX: Duration = Duration::from_secs(3);
+
+/// The longest wait for one compaction, even if the dispatcher can't keep up with the writes or can't read the disk.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Changes {
+    /// The history that watchers read. Keep it for one read only.
+    pub(super) fn history(&self) -> Arc<HistoryHold> {
+        let mut history = self.0.history.lock();
+        let reader = (self.0.reader)();
+        if !history.belongs_to(&reader) {
+            *history = Arc::new(reader.hold_history());
+        }
+        Arc::clone(&history)
+    }
+
+    /// Releases the history of each compaction, until the node stops.
+    pub(super) async fn follow_compactions(self) {
+        let mut applied = self.0.applied.clone();
+        loop {
+            applied.borrow_and_update();
+            let (held, compacted) = {
+                let history = self.history();
+                (history.oldest(), history.compacted())
+            };
+            if held < compacted {
+                let deadline = clock::now() + WAIT_MAX;
+                // A state that replaces this one may be at a lower revision.
+                while self.is_needed(compacted.min(self.history().compacted())) && clock::now() < deadline {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                self.release_history(compacted);
+            } else if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Whether a watcher that keeps up may still have to read changes up to this revision.
+    fn is_needed(&self, revision: Revision) -> bool {
+        let (dispatch, now) = (self.0.dispatch.lock(), clock::now());
+        let mut behind_since = dispatch.watchers.cursors().filter_map(|cursor| cursor.behind_since(revision));
+        !dispatch.watchers.is_empty() && (dispatch.to < revision || behind_since.any(|since| now < since + LAG_MAX))
+    }
+
+    pub(super) fn release_history(&self, compacted: Revision) {
+        let mut history = self.0.history.lock();
+        *history = Arc::new(history.advanced_to(compacted));
+    }
+}

@@ -1,0 +1,297 @@
+//! A selection: the changes of one segment for all watchers with the same range and options.
+//!
+//! It is built once, and found in a cache by the other watchers. It does not keep its segment in memory.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio_util::task::TaskTracker;
+
+use super::cache::Cache;
+use super::encoded::Encodings;
+use super::segment::{self, Previous, RECORD_OVERHEAD_BYTES, Segment};
+use crate::clock::{self, Instant};
+use crate::node::ReadError;
+use crate::state::{Change, Record, VersionedRecord};
+use crate::types::{KeyRange, Revision};
+
+const MIB: usize = 1024 * 1024;
+
+/// The most bytes of previous values for one revision. A range delete can remove far more than fits in memory.
+const REVISION_BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 48 * MIB };
+
+/// The serving thread selects and encodes at most this many changes at a time, and this many bytes of them.
+const INLINE_CHANGES_MAX: usize = 128;
+const INLINE_BYTES_MAX: usize = 256 * 1024;
+
+/// The serving thread filters at most this many changes at a time.
+const INLINE_CANDIDATES_MAX: usize = 1_024;
+
+/// The memory of an empty selection, by estimate.
+const OVERHEAD_BYTES: usize = 512;
+
+/// The limits of the three caches. They are separate, so that many small selections do not evict one that was costly.
+const INLINE_CACHE_BYTES: usize = 16 * MIB;
+const BACKGROUND_CACHE_BYTES: usize = 16 * MIB;
+const LARGE_CACHE_BYTES: usize = 96 * MIB;
+
+/// A selection above this size is large.
+const LARGE_BYTES: usize = 4 * MIB;
+
+/// Large selections are dropped when none was used for this long.
+const LARGE_IDLE_TIME: Duration = Duration::from_secs(10);
+
+/// A change of a key.
+#[derive(Debug)]
+pub struct KeyChange {
+    /// What it was changed to.
+    pub record: VersionedRecord,
+    /// A place for the caller to keep an encoding of the change. Watchers that share the batch share it.
+    pub form: OnceLock<Bytes>,
+}
+
+/// What watchers must have in common to share selections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Audience {
+    /// How often the state had been reset when they began.
+    pub(super) resets: u64,
+    /// The id of their range in the index.
+    pub(super) group: u64,
+    pub(super) previous: bool,
+    pub(super) deletes: Option<bool>,
+}
+
+/// The changes for an audience after one revision, up to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SelectionKey {
+    pub(super) audience: Audience,
+    /// Whether the first revision was the compaction revision when the watch began. It then has no previous values.
+    pub(super) starts_compacted: bool,
+    pub(super) after: Revision,
+    pub(super) until: Revision,
+}
+
+pub(super) struct Selection {
+    pub(super) key: SelectionKey,
+    changes: Vec<(KeyChange, Previous)>,
+    /// Bytes of keys, values and previous values.
+    payload_bytes: usize,
+    /// See [`ChangeBatch::first_missing_previous`].
+    first_missing_previous: Option<Revision>,
+    pub(super) encodings: Encodings,
+}
+
+/// The positions of the changes that a selection has, in the order of the history.
+fn positions(segment: &Segment, candidates: &[usize], key: &SelectionKey) -> Vec<usize> {
+    let is_wanted = |position: &usize| {
+        let change = &segment.changes[*position];
+        (key.after.next()..=key.until).contains(&change.revision)
+            && key.audience.deletes.is_none_or(|deletes| deletes == matches!(change.change, Change::Delete))
+    };
+    let mut positions: Vec<usize> = candidates.iter().copied().filter(is_wanted).collect();
+    positions.sort_unstable();
+    positions
+}
+
+impl Selection {
+    /// Selects from a segment with the revision after `key.after`. It may end before `key.until`.
+    pub(super) fn new(
+        segment: &Segment,
+        range: &KeyRange,
+        key: SelectionKey,
+        read_previous: impl Fn(&VersionedRecord) -> Result<Previous, ReadError>,
+    ) -> Result<Self, ReadError> {
+        Self::of_positions(segment, &positions(segment, segment.positions_in(range), &key), key, read_previous)
+    }
+
+    /// As [`Self::new`], if that is little work and needs no disk.
+    pub(super) fn inline(segment: &Segment, range: &KeyRange, key: SelectionKey) -> Option<Self> {
+        let candidates = Some(segment.positions_in(range)).filter(|all| all.len() <= INLINE_CANDIDATES_MAX)?;
+        let positions = Some(positions(segment, candidates, &key)).filter(|all| all.len() <= INLINE_CHANGES_MAX)?;
+        if key.audience.previous && !positions.iter().all(|position| segment.previous.contains_key(position)) {
+            return None;
+        }
+        Self::of_positions(segment, &positions, key, |_| Ok(Previous::Missing)).ok().filter(Self::is_small)
+    }
+
+    /// Once the previous values are large, the following revisions are left for the next selection.
+    fn of_positions(
+        segment: &Segment,
+        positions: &[usize],
+        mut key: SelectionKey,
+        read_previous: impl Fn(&VersionedRecord) -> Result<Previous, ReadError>,
+    ) -> Result<Self, ReadError> {
+        key.until = key.until.min(segment.to);
+        let (mut changes, mut first_missing_previous) = (Vec::with_capacity(positions.len()), None);
+        let (mut bytes, mut previous_bytes, mut of_revision, mut revision) = (0, 0, 0, key.after);
+        for position in positions {
+            let record = &segment.changes[*position];
+            if record.revision != revision {
+                if previous_bytes >= segment::BYTES_MAX {
+                    key.until = revision;
+                    break;
+                }
+                (revision, of_revision) = (record.revision, 0);
+            }
+            let is_compacted = key.starts_compacted && revision == key.after.next();
+            let is_creation = matches!(record.change, Change::Put { version: 1, .. });
+            let previous = match segment.previous.get(position) {
+                _ if !key.audience.previous => Previous::Absent,
+                _ if is_compacted || of_revision >= REVISION_BYTES_MAX && !is_creation => Previous::Missing,
+                Some(read_ahead) => read_ahead.clone(),
+                None => read_previous(record)?,
+            };
+            if matches!(previous, Previous::Missing) && !is_compacted && !is_creation {
+                first_missing_previous.get_or_insert(revision);
+            }
+            bytes += record.payload_len();
+            previous_bytes += previous.value_len();
+            of_revision += previous.value_len();
+            changes.push((KeyChange { record: record.clone(), form: OnceLock::new() }, previous));
+        }
+        let payload_bytes = bytes + previous_bytes;
+        Ok(Self { key, changes, payload_bytes, first_missing_previous, encodings: Encodings::default() })
+    }
+
+    /// Whether the serving thread may encode it.
+    pub(super) fn is_small(&self) -> bool {
+        self.changes.len() <= INLINE_CHANGES_MAX && self.payload_bytes <= INLINE_BYTES_MAX
+    }
+
+    /// Its memory without encodings, by estimate.
+    fn memory(&self) -> usize {
+        let records = self.changes.len() * (1 + usize::from(self.key.audience.previous));
+        OVERHEAD_BYTES + self.payload_bytes + records * RECORD_OVERHEAD_BYTES
+    }
+}
+
+struct Caches {
+    inline: Cache<SelectionKey, Arc<Selection>>,
+    background: Cache<SelectionKey, Arc<Selection>>,
+    large: Cache<SelectionKey, Arc<Selection>>,
+    large_used_at: Option<Instant>,
+}
+
+impl Caches {
+    fn all(&mut self) -> [&mut Cache<SelectionKey, Arc<Selection>>; 3] {
+        [&mut self.inline, &mut self.background, &mut self.large]
+    }
+}
+
+/// The selections of a node.
+pub(super) struct Selections {
+    caches: Mutex<Caches>,
+    /// Held while a selection is measured or encoded on a blocking thread.
+    pub(super) encoder: tokio::sync::Mutex<()>,
+    /// Work that takes a lock for all watchers runs in a task. A watcher's own future is not polled while its client does not read.
+    pub(super) tasks: TaskTracker,
+}
+
+impl Selections {
+    pub(super) fn new(tasks: TaskTracker) -> Self {
+        let caches = Caches {
+            inline: Cache::new(INLINE_CACHE_BYTES),
+            background: Cache::new(BACKGROUND_CACHE_BYTES),
+            large: Cache::new(LARGE_CACHE_BYTES),
+            large_used_at: None,
+        };
+        Self { caches: Mutex::new(caches), encoder: tokio::sync::Mutex::default(), tasks }
+    }
+
+    /// A selection for this key, which may end before `key.until`.
+    pub(super) fn find(&self, key: SelectionKey) -> Option<Arc<Selection>> {
+        let (mut caches, keys) = (self.caches.lock(), || SelectionKey { until: key.after, ..key }..=key);
+        if let Some(found) = caches.inline.last_in(keys()).or_else(|| caches.background.last_in(keys())) {
+            return Some(Arc::clone(found));
+        }
+        let found = Arc::clone(caches.large.last_in(keys())?);
+        caches.large_used_at = Some(clock::now());
+        Some(found)
+    }
+
+    pub(super) fn insert_inline(&self, selection: Selection) -> Arc<Selection> {
+        let selection = Arc::new(selection);
+        if !selection.changes.is_empty() {
+            self.caches.lock().inline.insert(selection.key, Arc::clone(&selection), selection.memory());
+        }
+        selection
+    }
+
+    pub(super) fn insert(&self, selection: Selection) {
+        let (mut caches, key, bytes) = (self.caches.lock(), selection.key, selection.memory());
+        if bytes > LARGE_BYTES {
+            caches.large.insert(key, Arc::new(selection), bytes);
+            caches.large_used_at = Some(clock::now());
+        } else {
+            caches.background.insert(key, Arc::new(selection), bytes);
+        }
+    }
+
+    /// Counts an encoding of a selection, before it is built.
+    pub(super) fn grow(&self, key: &SelectionKey, bytes: usize) {
+        self.caches.lock().all().into_iter().for_each(|cache| cache.grow(key, bytes));
+    }
+
+    pub(super) fn drop_unused(&self) {
+        let mut caches = self.caches.lock();
+        if caches.large_used_at.take_if(|used_at| used_at.elapsed() >= LARGE_IDLE_TIME).is_some() {
+            caches.large.clear();
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        self.caches.lock().all().into_iter().for_each(Cache::clear);
+    }
+}
+
+/// Changes for one watcher: whole revisions, in order.
+#[derive(Clone)]
+pub struct ChangeBatch {
+    pub(super) selection: Arc<Selection>,
+    pub(super) selections: Arc<Selections>,
+}
+
+impl fmt::Debug for ChangeBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChangeBatch").field("changes", &self.selection.changes).finish_non_exhaustive()
+    }
+}
+
+impl ChangeBatch {
+    /// The changes, each with what the key was before: `None` if it was absent, was not asked for, or is missing
+    /// ([`Self::is_previous_missing`]).
+    pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
+        self.selection.changes.iter().map(|(change, previous)| (change, previous.record()))
+    }
+
+    /// What keys and values take, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.selection.payload_bytes
+    }
+
+    /// Whether the previous value of the change at this position of [`Self::iter`] was asked for and can't be delivered: it is
+    /// compacted, or those of its revision are too large.
+    #[must_use]
+    pub fn is_previous_missing(&self, position: usize) -> bool {
+        matches!(self.selection.changes.get(position), Some((_, Previous::Missing)))
+    }
+
+    /// The first revision with an update or a delete whose previous value is missing. A start at the compaction revision
+    /// does not count.
+    pub(crate) fn first_missing_previous(&self) -> Option<Revision> {
+        self.selection.first_missing_previous
+    }
+
+    /// Its memory by estimate, which also measures the work of delivering it.
+    pub(crate) fn memory(&self) -> usize {
+        self.selection.memory()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.selection.changes.is_empty()
+    }
+}

@@ -1,0 +1,167 @@
+//! [`Watcher`]: reads the changes that the dispatcher has offered to one cursor.
+
+use std::sync::Arc;
+
+use tokio::task::JoinHandle;
+
+use super::cursor::{Cursor, ReadyQueue, Ticket};
+use super::index::Registration;
+use super::selection::{Audience, SelectionKey};
+use super::{ChangeBatch, Changes, WatchError};
+use crate::node::ReadError;
+use crate::node::verify::QUARANTINED;
+use crate::types::{KeyRange, Revision, Selector};
+
+/// A limit that allows every revision.
+pub(super) const NO_LIMIT: Revision = Revision::new(u64::MAX);
+
+/// The changes that a watcher receives.
+#[derive(Debug, Clone)]
+pub struct WatchSpec {
+    /// The keys to watch.
+    pub selector: Selector,
+    /// The watch starts after this revision.
+    pub behind: Revision,
+    /// Whether each change comes with the previous value of its key.
+    pub previous: bool,
+    /// Only deletes, or only puts.
+    pub deletes: Option<bool>,
+}
+
+/// The earliest start that a watcher can have.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Start {
+    AfterCompaction,
+    /// Its first revision may be the compaction revision, as in etcd.
+    AtCompaction,
+    /// It was given the newest revision. If a compaction has passed that since, it starts after the compaction.
+    Now,
+}
+
+/// A position in the history of some keys, from which their changes are read.
+pub struct Watcher {
+    changes: Changes,
+    registration: Registration,
+    audience: Audience,
+    pub(super) cursor: Arc<Cursor>,
+    /// The compaction revision when it began.
+    pub(super) compacted: Revision,
+    /// Whether it starts too far back. Caches and held history are only for the watchers that were open at the compaction.
+    pub(super) is_too_late: bool,
+    /// The end of the changes that were put back.
+    reread_until: Revision,
+    /// Its next selection is being built. That goes on while nobody waits, so that a progress notification does not restart it.
+    loading: Option<JoinHandle<Result<(), WatchError>>>,
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.changes.0.dispatch.lock().watchers.remove(&self.registration);
+    }
+}
+
+impl Watcher {
+    pub(super) fn new(
+        changes: Changes,
+        spec: WatchSpec,
+        start: Start,
+        queue: Option<(Arc<ReadyQueue>, Ticket)>,
+    ) -> Self {
+        let WatchSpec { selector, behind: after, previous, deletes } = spec;
+        let range = match selector {
+            Selector::Key(key) => KeyRange::single(&key),
+            Selector::Range(range) => range,
+        };
+        let mut dispatch = changes.0.dispatch.lock();
+        // Under the lock, so that a later compaction finds this watcher.
+        let compacted = changes.compacted();
+        let (after, is_too_late) = match start {
+            Start::AfterCompaction => (after, after < compacted),
+            Start::AtCompaction => (after, after.next() < compacted),
+            Start::Now => (after.max(compacted), false),
+        };
+        if dispatch.watchers.is_empty() {
+            changes.resume(&mut dispatch);
+        }
+        let cursor = Arc::new(Cursor::new(after, dispatch.to, queue));
+        let registration = dispatch.watchers.add(range, previous, Arc::clone(&cursor));
+        let audience = Audience { resets: changes.resets(), group: registration.group, previous, deletes };
+        drop(dispatch);
+        let reread_until = Revision::ZERO;
+        Self { changes, registration, audience, cursor, compacted, is_too_late, reread_until, loading: None }
+    }
+
+    /// The next changes of its keys, as soon as there are some. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`WatchError`].
+    pub async fn next(&mut self) -> Result<ChangeBatch, WatchError> {
+        loop {
+            tokio::task::consume_budget().await;
+            self.check()?;
+            let Some(key) = self.unread(NO_LIMIT) else {
+                self.cursor.woken().await;
+                continue;
+            };
+            match self.read_cached(key) {
+                Some(batch) if batch.is_empty() => {}
+                Some(batch) => return Ok(batch),
+                None => self.load(key).await?,
+            }
+        }
+    }
+
+    /// The revision up to which all changes were delivered to this watcher.
+    pub fn delivered(&mut self) -> Revision {
+        // In this order: every change up to there has been offered to the cursor.
+        let dispatched = self.changes.0.dispatch.lock().to;
+        self.cursor.delivered(if self.check().is_ok() { dispatched } else { Revision::ZERO })
+    }
+
+    /// Undoes the last reads, so that a caller need not keep the changes in memory while it can't send them. The next read
+    /// returns no more than these.
+    pub(crate) fn put_back(&mut self, batches: Vec<ChangeBatch>) {
+        if let (Some(first), Some(last)) = (batches.first(), batches.last()) {
+            self.cursor.set_delivered(first.selection.key.after);
+            self.reread_until = last.selection.key.until;
+        }
+    }
+
+    /// Fails if it starts too far back, or the replica was quarantined since: its position may mean something else by now.
+    pub(super) fn check(&self) -> Result<(), WatchError> {
+        if self.is_too_late {
+            return Err(WatchError::Compacted { oldest: self.compacted });
+        }
+        if self.changes.resets() != self.audience.resets {
+            return Err(ReadError::NotReady(QUARANTINED.into()).into());
+        }
+        Ok(())
+    }
+
+    /// What it has to read next, if anything up to `limit`.
+    pub(super) fn unread(&self, limit: Revision) -> Option<SelectionKey> {
+        let (after, offered) = self.cursor.unread()?;
+        let until = if after < self.reread_until { self.reread_until } else { offered }.min(limit);
+        let key = SelectionKey { audience: self.audience, starts_compacted: after < self.compacted, after, until };
+        (after < until).then_some(key)
+    }
+
+    /// Reads the next batch, which may be empty, if that is little work.
+    pub(super) fn read_cached(&mut self, key: SelectionKey) -> Option<ChangeBatch> {
+        let batch = self.changes.select_cached(&self.registration.range, key)?;
+        self.cursor.set_delivered(batch.selection.key.until);
+        self.loading = None;
+        Some(batch)
+    }
+
+    /// Waits until the next batch is in the cache. Cancel-safe.
+    pub(super) async fn load(&mut self, key: SelectionKey) -> Result<(), WatchError> {
+        let loading = self.loading.get_or_insert_with(|| {
+            let (range, cursor) = (self.registration.range.clone(), Arc::downgrade(&self.cursor));
+            self.changes.0.selections.tasks.spawn(self.changes.clone().load(range, key, cursor))
+        });
+        let loaded = loading.await;
+        self.loading = None;
+        loaded.map_err(|error| ReadError::NotReady(error.to_string()))?
+    }
+}

@@ -288,6 +288,8 @@ fn text_of(name: &str, summary: &Summary, watches: &WatchReport) -> String {
             "  {} watchers checked {} events and {} progress notifications on {} streams\n",
             watches.watchers, watches.events, watches.progress_notifications, watches.streams
         );
+        text +=
+            &format!("  {} short watches checked {} more events\n", watches.short_watches, watches.short_watch_events);
     }
     text
 }

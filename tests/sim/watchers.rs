@@ -1,20 +1,25 @@
 //! Simulated watchers. Each watches some keys, on one machine after another.
 //!
-//! A watcher resumes after the last revision that it received, whatever happened to the previous machine. Progress
-//! notifications and the closing of watches belong to `service`, and are not simulated.
+//! A watcher resumes after the last revision that it received, whatever happened to the previous machine. Short watches
+//! come and go beside it, on keys, prefixes and ranges that overlap. Progress notifications and the closing of watches
+//! belong to `service`, and are not simulated.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::node::{Lost, Wanted};
+use quorate::node::{KeyChange, Lost, Node, Wanted};
 use quorate::state::{Record, VersionedRecord};
 use quorate::types::{KeyRange, Revision, Selector};
 use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::clients::key;
+use crate::clients::{PLAIN, key};
 use crate::invariants::Violation;
+use crate::machine::Machine;
 use crate::network::MachineIndex;
-use crate::plan::MACHINES;
+use crate::plan::{MACHINES, random_for};
 use crate::world::World;
 
 /// A watcher stays at a machine for so many steps at most.
@@ -22,6 +27,19 @@ const STAY: u64 = 3_000;
 
 /// It asks again after so many steps where a node does not serve yet.
 const ASK_AGAIN: u64 = 40;
+
+/// The most short watches beside one watcher.
+const SHORT_WATCHES_MAX: usize = 3;
+
+/// A short watch begins once in this many steps on average, and stays for at most this many.
+const SHORT_INTERVAL: u32 = 100;
+const SHORT_STAY: u64 = 400;
+
+/// A short watch replays at most this many revisions.
+const SHORT_REPLAY: u64 = 12;
+
+/// Selects the random numbers of the short watches.
+const SHORT_RANDOM: u64 = 0x5707;
 
 /// A change, and what the key was before.
 pub(crate) type Seen = (VersionedRecord, Option<Record>);
@@ -37,19 +55,80 @@ pub(crate) enum WatchEvent {
     Nothing(String),
 }
 
+/// A watch on one machine. Dropping it closes the watch.
+#[derive(Default)]
+struct OpenWatch {
+    events: Arc<Mutex<Vec<WatchEvent>>>,
+    _open: Option<DropGuard>,
+}
+
+impl OpenWatch {
+    /// Nothing arrives if no process runs on the machine.
+    fn new(machine: &Machine, wanted: Wanted) -> Self {
+        let (events, closed) = (Arc::<Mutex<Vec<WatchEvent>>>::default(), CancellationToken::new());
+        machine.within(|node, runtime| {
+            runtime.spawn(closed.clone().run_until_cancelled_owned(receive(node.clone(), wanted, Arc::clone(&events))));
+        });
+        Self { events, _open: Some(closed.drop_guard()) }
+    }
+
+    fn take_events(&self) -> Vec<WatchEvent> {
+        std::mem::take(&mut *self.events.lock())
+    }
+}
+
+async fn receive(node: Node, wanted: Wanted, events: Arc<Mutex<Vec<WatchEvent>>>) {
+    let mut watcher = match node.watch(wanted) {
+        Ok(watcher) => watcher,
+        Err(error) => return events.lock().push(WatchEvent::Nothing(error.to_string())),
+    };
+    let seen = |(change, previous): (&KeyChange, Option<&Record>)| (change.record.clone(), previous.cloned());
+    let last = loop {
+        match watcher.next().await {
+            Ok(batch) => events.lock().push(WatchEvent::Changes(batch.iter().map(seen).collect(), watcher.delivered())),
+            Err(Lost::Compacted { oldest }) => break WatchEvent::Compacted(oldest),
+            Err(Lost::Failed(error)) => break WatchEvent::Nothing(error.to_string()),
+        }
+    };
+    events.lock().push(last);
+}
+
+/// A watch that does not resume.
+struct ShortWatch {
+    wanted: Wanted,
+    until: u64,
+    watch: OpenWatch,
+}
+
+/// A key, a prefix or a range of the keys that clients write most.
+fn draw_selector(random: &mut SmallRng) -> Selector {
+    let first = random.random_range(0..4);
+    match random.random_range(0..3) {
+        0 => Selector::Key(key(first)),
+        1 => Selector::Range(KeyRange::prefix(*["", "k", "k00", "g", PLAIN].choose(random).unwrap()).unwrap()),
+        _ => {
+            let end = key(first + random.random_range(1..6)).into_bytes();
+            Selector::Range(KeyRange::new(key(first).into_bytes(), Some(end)).unwrap())
+        }
+    }
+}
+
 pub(crate) struct Watcher {
     /// What it wants, behind what it has heard.
     pub(crate) wanted: Wanted,
     /// The machine, and which of its processes.
     at: Option<(MachineIndex, u64)>,
     until: u64,
-    news: Arc<Mutex<Vec<WatchEvent>>>,
+    watch: OpenWatch,
+    short: Vec<ShortWatch>,
+    /// For the short watches.
+    random: Option<SmallRng>,
 }
 
 impl Watcher {
     fn new(selector: Selector, previous: bool) -> Self {
         let wanted = Wanted { selector, behind: Revision::ZERO, previous, deletes: None };
-        Self { wanted, at: None, until: 0, news: Arc::default() }
+        Self { wanted, at: None, until: 0, watch: OpenWatch::default(), short: Vec::new(), random: None }
     }
 
     /// One of everything, with what was there before, and one of a single key.
@@ -66,7 +145,7 @@ impl World {
             let is_there = watcher
                 .at
                 .is_some_and(|(place, life)| self.machines[place].runs() && self.machines[place].lives == life);
-            for news in std::mem::take(&mut *watcher.news.lock()) {
+            for news in watcher.watch.take_events() {
                 watcher.wanted.behind = self.checks.watched(&watcher.wanted, &news)?;
                 let behind = watcher.wanted.behind.get();
                 let mut why: &[u8] = b"watched";
@@ -80,6 +159,7 @@ impl World {
                 let place = self.random.random_range(0..MACHINES);
                 self.follow(number, place);
             }
+            self.churn_short_watches(number)?;
         }
         Ok(())
     }
@@ -87,37 +167,36 @@ impl World {
     /// A watcher goes to a machine, if a process runs there.
     fn follow(&mut self, number: usize, place: MachineIndex) {
         let (watcher, machine) = (&mut self.watchers[number], &self.machines[place]);
-        // Whatever the machine before still says is not heard.
-        watcher.news = Arc::default();
         watcher.at = machine.runs().then_some((place, machine.lives));
         watcher.until = self.now + self.random.random_range(1..STAY);
-        let (wanted, news) = (watcher.wanted.clone(), Arc::clone(&watcher.news));
-        machine.within(|node, runtime| {
-            let node = node.clone();
-            runtime.spawn(async move {
-                let mut follower = match node.follow(wanted) {
-                    Ok(follower) => follower,
-                    Err(error) => return news.lock().push(WatchEvent::Nothing(error.to_string())),
-                };
-                // Until nobody hears it any more.
-                while Arc::strong_count(&news) > 1 {
-                    let told = match follower.next().await {
-                        Ok(found) => {
-                            let seen = |(change, previous): (&quorate::node::KeyChange, Option<&Record>)| {
-                                (change.record.clone(), previous.cloned())
-                            };
-                            WatchEvent::Changes(found.iter().map(seen).collect(), follower.given())
-                        }
-                        Err(Lost::Compacted { oldest }) => WatchEvent::Compacted(oldest),
-                        Err(Lost::Failed(error)) => WatchEvent::Nothing(error.to_string()),
-                    };
-                    let is_last = !matches!(told, WatchEvent::Changes(..));
-                    news.lock().push(told);
-                    if is_last {
-                        return;
-                    }
-                }
-            });
-        });
+        watcher.watch = OpenWatch::new(machine, watcher.wanted.clone());
+    }
+
+    /// Checks and closes the short watches beside a watcher, and now and then opens one on its machine.
+    fn churn_short_watches(&mut self, number: usize) -> Result<(), Violation> {
+        let newest = self.watchers.iter().map(|watcher| watcher.wanted.behind.get()).max().unwrap_or(0);
+        let watcher = &mut self.watchers[number];
+        for short in &mut watcher.short {
+            for event in short.watch.take_events() {
+                short.wanted.behind = self.checks.watched(&short.wanted, &event)?;
+                self.trace.note(&[self.now, number as u64, short.wanted.behind.get()], b"short watch");
+            }
+        }
+        watcher.short.retain(|short| short.until > self.now);
+        let random = watcher.random.get_or_insert_with(|| random_for(self.plan.seed, SHORT_RANDOM + number as u64));
+        if let Some((place, _)) = watcher.at
+            && watcher.short.len() < SHORT_WATCHES_MAX
+            && random.random_ratio(1, SHORT_INTERVAL)
+        {
+            let wanted = Wanted {
+                selector: draw_selector(random),
+                behind: Revision::new(newest.saturating_sub(random.random_range(0..=SHORT_REPLAY))),
+                previous: random.random_bool(0.8),
+                deletes: random.random_bool(0.25).then(|| random.random()),
+            };
+            let watch = OpenWatch::new(&self.machines[place], wanted.clone());
+            watcher.short.push(ShortWatch { wanted, until: self.now + random.random_range(1..SHORT_STAY), watch });
+        }
+        Ok(())
     }
 }

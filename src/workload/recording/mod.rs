@@ -15,6 +15,7 @@ mod final_reads;
 mod generator;
 mod keys;
 mod watch_checker;
+mod watch_churn;
 mod watchers;
 
 use std::sync::Arc;

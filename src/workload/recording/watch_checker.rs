@@ -59,7 +59,7 @@ fn hash(value: impl Hash) -> u64 {
 
 /// What the watcher keeps of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct RecordDigest {
+pub(super) struct RecordDigest {
     create_revision: i64,
     mod_revision: i64,
     version: i64,
@@ -73,6 +73,48 @@ impl From<&KeyValue> for RecordDigest {
     }
 }
 
+/// One change, with the record that it replaced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ChangeDigest {
+    pub(super) revision: i64,
+    pub(super) key: Bytes,
+    /// `None` for a delete.
+    pub(super) record: Option<RecordDigest>,
+    pub(super) previous: Option<RecordDigest>,
+}
+
+impl From<&Event> for ChangeDigest {
+    fn from(event: &Event) -> Self {
+        Self {
+            revision: revision_of(event),
+            // A copy, because the key would keep the whole response in memory.
+            key: event.kv.as_ref().map_or_else(Bytes::new, |record| Bytes::copy_from_slice(&record.key)),
+            record: event.kv.as_ref().filter(|_| event.r#type() == EventType::Put).map(RecordDigest::from),
+            previous: event.prev_kv.as_ref().map(RecordDigest::from),
+        }
+    }
+}
+
+/// Whether the events of a response have `prev_kv`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PreviousValues {
+    Required,
+    /// They may lack it, because the revisions before them were compacted.
+    Compacted,
+    NotRequested,
+}
+
+impl PreviousValues {
+    /// Whether an event may have `sent` as its `prev_kv`, if the record before it was `actual`.
+    pub(super) fn allow(self, sent: Option<RecordDigest>, actual: Option<RecordDigest>) -> bool {
+        match self {
+            Self::Required => sent == actual,
+            Self::Compacted => sent == actual || sent.is_none(),
+            Self::NotRequested => sent.is_none(),
+        }
+    }
+}
+
 /// The state of one watcher.
 #[derive(Debug, Default)]
 pub(super) struct WatchChecker {
@@ -83,6 +125,9 @@ pub(super) struct WatchChecker {
     received: Vec<RevisionDigest>,
     /// The revisions that a listing replaced: at the start, and after a compaction.
     listed: Vec<RangeInclusive<i64>>,
+    /// The changes after `recent_after`, each with its previous record from the replica.
+    recent: Vec<ChangeDigest>,
+    recent_after: i64,
 }
 
 impl WatchChecker {
@@ -94,17 +139,29 @@ impl WatchChecker {
         &self.received
     }
 
+    /// The revision after which the changes are known, up to [`Self::position`], and those changes.
+    pub(super) fn recent(&self) -> (i64, &[ChangeDigest]) {
+        (self.recent_after, &self.recent)
+    }
+
+    /// Keeps only about this many of the recent changes.
+    pub(super) fn trim_recent(&mut self, kept: usize) {
+        if let Some(last) = self.recent.len().checked_sub(kept + 1) {
+            self.recent_after = self.recent[last].revision;
+            self.recent.retain(|change| change.revision > self.recent_after);
+        }
+    }
+
     /// Continues from a linearizable listing of all keys at this revision.
     pub(super) fn reset(&mut self, revision: i64, records: &[KeyValue]) {
         self.listed.push(self.position + 1..=revision);
-        self.position = revision;
+        (self.position, self.recent_after) = (revision, revision);
+        self.recent.clear();
         self.replica = records.iter().map(|record| (Bytes::copy_from_slice(&record.key), record.into())).collect();
     }
 
     /// Checks a response with events, or a progress notification.
-    ///
-    /// `is_compacted` says whether events may lack `prev_kv`, because the revisions before them were compacted.
-    pub(super) fn check(&mut self, response: &WatchResponse, is_compacted: bool) -> Result<(), String> {
+    pub(super) fn check(&mut self, response: &WatchResponse, previous_values: PreviousValues) -> Result<(), String> {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         if response.events.is_empty() {
             if header < self.position {
@@ -120,7 +177,7 @@ impl WatchChecker {
                     self.position
                 ));
             }
-            events.iter().try_for_each(|event| self.apply(event, is_compacted))?;
+            events.iter().try_for_each(|event| self.apply(event, previous_values))?;
             let changes = events.iter().filter_map(|event| {
                 let record = event.kv.as_ref()?;
                 Some((&record.key[..], (event.r#type() == EventType::Put).then_some(&record.value[..])))
@@ -131,19 +188,20 @@ impl WatchChecker {
         Ok(())
     }
 
-    fn apply(&mut self, event: &Event, is_compacted: bool) -> Result<(), String> {
+    fn apply(&mut self, event: &Event, previous_values: PreviousValues) -> Result<(), String> {
         let record = event.kv.as_ref().ok_or("an event has no record")?;
+        let change = ChangeDigest::from(event);
         let (before, follows) = if event.r#type() == EventType::Put {
-            // A copy, because the key would keep the whole response in memory.
-            let before = self.replica.insert(Bytes::copy_from_slice(&record.key), record.into());
+            let before = self.replica.insert(change.key.clone(), record.into());
             let expected = before.map_or((record.mod_revision, 1), |old| (old.create_revision, old.version + 1));
             (before, (record.create_revision, record.version) == expected)
         } else {
             let before = self.replica.remove(&record.key);
             (before, before.is_some())
         };
-        let previous = event.prev_kv.as_ref().map(RecordDigest::from);
-        if follows && (previous == before || (previous.is_none() && is_compacted)) {
+        let previous = change.previous;
+        if follows && previous_values.allow(previous, before) {
+            self.recent.push(ChangeDigest { previous: before, ..change });
             return Ok(());
         }
         Err(format!(
@@ -178,15 +236,20 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::etcd_proto::etcdserverpb::ResponseHeader;
 
-    fn record(key: &'static str, create_revision: i64, mod_revision: i64, version: i64) -> KeyValue {
+    pub(in crate::workload::recording) fn record(
+        key: &'static str,
+        create_revision: i64,
+        mod_revision: i64,
+        version: i64,
+    ) -> KeyValue {
         KeyValue { key: key.into(), create_revision, mod_revision, version, value: "v".into(), lease: 0 }
     }
 
-    fn response(revision: i64, events: Vec<Event>) -> WatchResponse {
+    pub(in crate::workload::recording) fn response(revision: i64, events: Vec<Event>) -> WatchResponse {
         let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
         WatchResponse { header, events, ..WatchResponse::default() }
     }
@@ -204,10 +267,10 @@ mod tests {
         ]
     }
 
-    fn run(responses: &[WatchResponse]) -> Result<WatchChecker, String> {
+    pub(in crate::workload::recording) fn run(responses: &[WatchResponse]) -> Result<WatchChecker, String> {
         let mut checker = WatchChecker::default();
         checker.reset(1, &[]);
-        responses.iter().try_for_each(|response| checker.check(response, false))?;
+        responses.iter().try_for_each(|response| checker.check(response, PreviousValues::Required))?;
         Ok(checker)
     }
 

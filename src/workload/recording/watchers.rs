@@ -3,23 +3,28 @@
 //! A watcher resumes at the next node when its stream ends, and also after a fixed time, so it meets nodes that lag. It
 //! requests progress as Kubernetes does. The first watcher also adds each event to the history, as a read at the event's
 //! revision, so that the history checker reports an event of a refused write.
+//!
+//! Short watches come and go on each watcher's stream (`watch_churn`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 use serde::Serialize;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::RecordingContext;
 use super::client::CONNECT_TIMEOUT;
 use super::etcd_exchange::{self, RANGE, bytes, prefix_end};
 use super::exchange::unknown;
-use super::watch_checker::WatchChecker;
+use super::watch_checker::{PreviousValues, WatchChecker};
+use super::watch_churn::{ALL_WATCHES, ShortWatches};
 use crate::clock;
 use crate::etcd_proto::Client;
 use crate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
@@ -36,6 +41,22 @@ const STREAM_DURATION: Duration = Duration::from_secs(2);
 
 /// The interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The interval at which short watches are created and canceled.
+const CHURN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// One stream in this many asks for the previous values of all keys. The others leave that to the short watches, so that
+/// the keys whose previous values a node reads keep changing.
+const STREAMS_PER_PREVIOUS: u64 = 4;
+
+/// The changes from earlier streams that a short watch can replay.
+const RECENT_CHANGES: usize = 1_000;
+
+/// The most requests of short watches that wait to be sent.
+const UNSENT_REQUESTS_MAX: usize = 64;
+
+/// The server gives this id to the first watch of a stream.
+const MAIN_WATCH: i64 = 0;
 
 /// The pause before a watcher connects to the next node.
 const RESUME_PAUSE: Duration = Duration::from_millis(20);
@@ -61,6 +82,10 @@ pub struct WatchReport {
     pub events: u64,
     /// The progress notifications that they received.
     pub progress_notifications: u64,
+    /// The short watches that came and went on their streams.
+    pub short_watches: u64,
+    /// The events of short watches that were compared with the history.
+    pub short_watch_events: u64,
     /// Watchers that had not reached the last acknowledged write when the time was up.
     pub lagging: u64,
     /// The first violation that each watcher found.
@@ -127,6 +152,8 @@ impl Watchers {
             total.streams += report.streams;
             total.events += report.events;
             total.progress_notifications += report.progress_notifications;
+            total.short_watches += report.short_watches;
+            total.short_watch_events += report.short_watch_events;
             match violation.or_else(|| checker.check_complete(&changes).err()) {
                 Some(violation) => total.violations.push(format!("watcher {number}: {violation}")),
                 None => total.lagging += u64::from(checker.position() < last),
@@ -177,16 +204,45 @@ impl Watcher {
             self.list(&client).await?;
         }
         let end = clock::now() + STREAM_DURATION;
-        let mut responses = within(STREAM_DURATION, self.open(&client)).await?;
+        let wants_previous = (self.report.streams + self.number as u64).is_multiple_of(STREAMS_PER_PREVIOUS);
+        let (requests, unsent) = mpsc::channel(UNSENT_REQUESTS_MAX);
+        let mut responses = within(STREAM_DURATION, self.open(&client, wants_previous, unsent)).await?;
         self.report.streams += 1;
+        self.checker.trim_recent(RECENT_CHANGES);
+        let seed = self.shared.config.seed ^ ((self.number as u64) << 32) ^ self.report.streams;
+        let (mut short, mut ticks) = (ShortWatches::new(SmallRng::seed_from_u64(seed)), interval(CHURN_INTERVAL));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.violation.is_none() && !self.has_arrived(stop) && clock::now() < end {
-            let Some(response) = within(STREAM_DURATION, responses.message()).await? else { break };
-            if response.canceled {
+            let response = tokio::select! {
+                biased;
+                _ = ticks.tick() => {
+                    if let Ok(permits) = requests.try_reserve_many(2) {
+                        permits.zip(short.churn(&self.checker)).for_each(|(permit, request)| permit.send(request));
+                    }
+                    continue;
+                }
+                response = responses.message() => response?,
+            };
+            let Some(response) = response else { break };
+            let is_main = matches!(response.watch_id, MAIN_WATCH | ALL_WATCHES);
+            if is_main && response.canceled {
                 self.needs_listing = response.compact_revision > 0;
                 return Err(Status::cancelled(response.cancel_reason));
             }
-            if !response.created {
-                self.receive(&client, &response).await?;
+            let is_requested = if is_main { wants_previous } else { short.wants_previous(response.watch_id) };
+            let previous_values = match is_requested {
+                true if self.lacks_compacted_previous(&client, &response).await? => PreviousValues::Compacted,
+                true => PreviousValues::Required,
+                false => PreviousValues::NotRequested,
+            };
+            if is_main && !response.created {
+                self.receive(&response, previous_values).await;
+            }
+            self.report.short_watches += u64::from(!is_main && response.created);
+            short.receive(&response, previous_values);
+            match short.check(&self.checker) {
+                Ok(events) => self.report.short_watch_events += events,
+                Err(violation) => _ = self.violation.get_or_insert(violation),
             }
         }
         Ok(())
@@ -215,24 +271,29 @@ impl Watcher {
         Ok(())
     }
 
-    async fn open(&self, client: &Client) -> Result<Streaming<WatchResponse>, Status> {
+    async fn open(
+        &self,
+        client: &Client,
+        prev_kv: bool,
+        mut unsent: mpsc::Receiver<RequestUnion>,
+    ) -> Result<Streaming<WatchResponse>, Status> {
         let RangeRequest { key, range_end, .. } = self.all_keys();
         let start_revision = self.checker.position() + 1;
-        let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+        let create = WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() };
         let progress = stream::repeat(RequestUnion::ProgressRequest(WatchProgressRequest {})).then(async |request| {
             sleep(PROGRESS_INTERVAL).await;
             request
         });
-        let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(progress);
+        let short = stream::poll_fn(move |cx| unsent.poll_recv(cx));
+        let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(stream::select(progress, short));
         // The requests end with the watcher's time at this node, so that the stream closes.
         let requests = requests.take_until(sleep(2 * STREAM_DURATION));
         let requests = requests.map(|request| WatchRequest { request_union: Some(request) });
         client.stream("/etcdserverpb.Watch/Watch", requests).await
     }
 
-    async fn receive(&mut self, client: &Client, response: &WatchResponse) -> Result<(), Status> {
-        let is_compacted = self.lacks_compacted_previous(client, response).await?;
-        self.violation = self.checker.check(response, is_compacted).err();
+    async fn receive(&mut self, response: &WatchResponse, previous_values: PreviousValues) {
+        self.violation = self.checker.check(response, previous_values).err();
         self.report.events += response.events.len() as u64;
         self.report.progress_notifications += u64::from(response.events.is_empty());
         if self.number == 0 {
@@ -240,7 +301,6 @@ impl Watcher {
                 self.add_to_history(event).await;
             }
         }
-        Ok(())
     }
 
     /// Whether an event lacks its `prev_kv`, and the revision before it is in fact compacted.

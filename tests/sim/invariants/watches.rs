@@ -4,7 +4,7 @@
 //! to have reached. Delivery time is checked only at the end of a run.
 
 use quorate::node::Wanted;
-use quorate::state::VersionedRecord;
+use quorate::state::{Change, VersionedRecord};
 use quorate::types::{Revision, Selector};
 
 use super::Violation;
@@ -21,7 +21,9 @@ pub(super) fn unheard(wanted: &Wanted, to: Revision, reference: &Reference) -> V
         Selector::Key(key) => *key == change.key,
         Selector::Range(range) => range.contains(change.key.as_bytes()),
     };
-    reference.changes(wanted.behind.next(), to).into_iter().filter(is_wanted).collect()
+    let is_of_kind =
+        |change: &VersionedRecord| wanted.deletes.is_none_or(|deletes| deletes == (change.change == Change::Delete));
+    reference.changes(wanted.behind.next(), to).into_iter().filter(is_wanted).filter(is_of_kind).collect()
 }
 
 /// Judges what a watcher is told; gives where it goes on.

@@ -8,6 +8,7 @@
 //! starts with a handshake, followed by request and response frames. A pipe sends requests without waiting for
 //! responses; the listener still handles them one at a time.
 
+mod dial;
 mod frames;
 mod handshake;
 pub mod listener;
@@ -158,6 +159,18 @@ pub trait Transport: Send + Sync + 'static {
         })
     }
 
+    /// Like [`Self::call`], on a connection that is opened for it. Only such a call's failure is evidence about the
+    /// peer, because a firewall or a proxy may have dropped older connections.
+    fn call_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.call(peer, channel, request, deadline)
+    }
+
     /// Like [`Self::call`], but accepts any member at the address, even if [`Self::expect`] names one.
     fn ask_anybody<'a>(
         &'a self,
@@ -188,6 +201,16 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
         let reason = "this transport does not support pipelining".to_owned();
         Box::pin(std::future::ready(Err(CallError::Unreachable { peer: peer.to_owned(), reason })))
+    }
+
+    /// Like [`Self::pipe`], on a connection that is opened for it, so that other calls keep theirs.
+    fn pipe_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
+        self.pipe(peer, channel, deadline)
     }
 
     /// Round-trip time to a peer, as last measured; `None` where it never was.

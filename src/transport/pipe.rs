@@ -57,6 +57,12 @@ impl TcpPipe {
         error
     }
 
+    /// Like [`Self::fail`], for a connection that was closed or reset.
+    fn broke(&mut self, reason: impl ToString) -> CallError {
+        self.peer.close_idle();
+        self.fail(reason)
+    }
+
     async fn send(&mut self, request: Bytes, deadline: Instant) -> Result<(), CallError> {
         if request.len() > FRAME_BYTES_MAX {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
@@ -66,7 +72,7 @@ impl TcpPipe {
         let at = clock::now();
         match timeout_at(deadline, frames.write(&request)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(self.fail(error.source)),
+            Ok(Err(error)) => return Err(self.broke(error.source)),
             Err(_elapsed) => return Err(self.fail("timed out sending the request")),
         }
         self.frames = Some(frames);
@@ -81,8 +87,8 @@ impl TcpPipe {
         let Some(frames) = self.frames.as_mut() else { return Err(self.fail("the connection is closed")) };
         let answer = match timeout_at(deadline, frames.next()).await {
             Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Err(self.fail("it closed the connection without a response")),
-            Ok(Err(error)) => return Err(self.fail(error)),
+            Ok(Ok(None)) => return Err(self.broke("it closed the connection without a response")),
+            Ok(Err(error)) => return Err(self.broke(error)),
             Err(_elapsed) => return Err(self.fail("the deadline passed")),
         };
         if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {

@@ -7,32 +7,34 @@
 //! Connecting takes two round trips. If a call times out before that, the next call continues the attempt. Otherwise
 //! calls with short deadlines could never reach a distant peer.
 //!
+//! A firewall can drop old connections, which shows only when they are used. So once a connection breaks, the idle
+//! ones to that peer are closed too. A timeout closes no other connection. After two in a row without any response
+//! from the peer, calls use new connections until it responds.
+//!
 //! [`CallError::Unreachable`] means that no byte of the request was sent. After the first byte, the result is a
 //! response or [`CallError::NoAnswer`]. Nothing is retried. With TLS, the peer's certificate must name the member
 //! expected at that address.
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Semaphore;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 
+use super::dial::{Dialer, PeerTls};
 use super::frames::{FramedConnection, WriteError};
-use super::handshake::{self, SUPPORTED_VERSIONS};
 use super::metrics::{ChannelMetrics, TransportMetrics};
 use super::pipe::TcpPipe;
 use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use crate::clock::{self, Instant};
-use crate::tls::{NodeTls, Stream};
+use crate::tls::NodeTls;
 
 /// Connections to one peer for one channel, in use and idle. A call beyond them waits for one to come free.
 pub const CONNECTIONS_PER_CHANNEL_MAX: usize = 8;
@@ -47,8 +49,11 @@ const POOL_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Time to open a connection, hello included, unless set otherwise.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Addresses of one name that are tried, each with an equal share of the time that is left.
-const ADDRESSES_MAX: usize = 8;
+/// The connect timeout covers at least this many round trips. TCP, TLS and the hello take three or four.
+const CONNECT_ROUND_TRIPS: u32 = 6;
+
+/// The least time after which a TCP connect is repeated.
+const REDIAL_MIN: Duration = Duration::from_millis(100);
 
 /// The weight of the newest sample in the smoothed round-trip time, as a divisor: 1/8, as TCP has it (RFC 6298 §2).
 const RTT_SMOOTHING: u64 = 8;
@@ -59,6 +64,9 @@ pub struct TcpTransport {
     peers: RwLock<HashMap<String, Arc<Peer>>>,
     /// What was set, if anything.
     connect_timeout: Option<Duration>,
+    /// The round-trip time that the operator has configured.
+    configured_rtt: Duration,
+    reserved_thread: Option<ThreadId>,
     tls: Option<NodeTls>,
     /// Which member is at an address: names by address.
     expected: RwLock<HashMap<String, String>>,
@@ -70,12 +78,54 @@ pub struct TcpTransport {
 /// What is kept of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
-    pools: [ChannelPool; Channel::ALL.len()],
+    /// Those of all other threads, then those of `reserved_thread`.
+    pools: [[ChannelPool; Channel::ALL.len()]; 2],
+    reserved_thread: Option<ThreadId>,
     /// Smoothed heartbeat round trip in nanoseconds; 0 until the first.
     rtt_nanos: AtomicU64,
     /// When the last answer came, in nanoseconds since the transport's epoch; 0 if none did.
     last_ok_nanos: AtomicU64,
     round_trip: Gauge<f64, AtomicU64>,
+    silence: Mutex<Silence>,
+}
+
+/// The calls to a peer that ended without a response, since its last response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Silence {
+    None,
+    /// One did, at this time.
+    Once(Instant),
+    /// So did another that was sent after that.
+    Repeated,
+}
+
+/// Which connection a call may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Connection {
+    Any,
+    Fresh,
+}
+
+/// One call. If it is dropped between its request and its response, it counts towards the peer's [`Silence`].
+struct Call<'a> {
+    peer: &'a Peer,
+    address: &'a str,
+    channel: Channel,
+    connection: Connection,
+    /// Since when the peer may have seen some of the request.
+    sent: Option<Instant>,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        let Some(sent) = self.sent else { return };
+        let mut silence = self.peer.silence.lock();
+        *silence = match *silence {
+            Silence::None => Silence::Once(clock::now()),
+            Silence::Once(ended) if ended <= sent => Silence::Repeated,
+            unchanged => unchanged,
+        };
+    }
 }
 
 /// The connections to one peer for one channel. Idle ones stay until the peer is dropped; the peer's listener closes
@@ -135,6 +185,8 @@ impl TcpTransport {
         Self {
             peers: RwLock::default(),
             connect_timeout: None,
+            configured_rtt: Duration::ZERO,
+            reserved_thread: None,
             tls: None,
             expected: RwLock::default(),
             metrics,
@@ -156,9 +208,30 @@ impl TcpTransport {
         self
     }
 
-    fn connect_timeout(&self) -> Duration {
+    /// Extends the default connect timeout, if it is too short for this round-trip time.
+    #[must_use]
+    pub(crate) fn with_rtt(mut self, rtt: Duration) -> Self {
+        self.configured_rtt = rtt;
+        self
+    }
+
+    /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also stay
+    /// registered with that thread's runtime, so they are served while another runtime is blocked.
+    #[must_use]
+    pub(crate) fn with_reserved_thread(mut self, thread: ThreadId) -> Self {
+        self.reserved_thread = Some(thread);
+        self
+    }
+
+    pub(super) fn connect_timeout(&self) -> Duration {
         // TLS takes round trips of its own.
-        self.connect_timeout.unwrap_or(CONNECT_TIMEOUT * if self.tls.is_some() { 2 } else { 1 })
+        let usual = CONNECT_TIMEOUT * if self.tls.is_some() { 2 } else { 1 };
+        self.connect_timeout.unwrap_or(usual.max(self.configured_rtt * CONNECT_ROUND_TRIPS))
+    }
+
+    fn dialer(&self, address: &str, channel: Channel, tls: Option<PeerTls>) -> Dialer {
+        let redial = REDIAL_MIN.max(self.rtt(address).unwrap_or(self.configured_rtt) * 2);
+        Dialer { address: address.to_owned(), channel, tls, limit: self.connect_timeout(), redial }
     }
 
     /// The smoothed round-trip time of heartbeats to a peer, its work on them included and the opening of connections left
@@ -204,7 +277,7 @@ impl TcpTransport {
                 self.metrics.forget(&silent);
             }
         }
-        let peer = Arc::new(Peer::new(address, &self.metrics));
+        let peer = Arc::new(Peer::new(address, &self.metrics, self.reserved_thread));
         peers.insert(address.to_owned(), Arc::clone(&peer));
         peer
     }
@@ -212,8 +285,7 @@ impl TcpTransport {
     /// Makes one call and records its metrics.
     async fn measured_call(
         &self,
-        address: &str,
-        channel: Channel,
+        (address, channel, connection): (&str, Channel, Connection),
         request: Bytes,
         deadline: Instant,
         abandoned: impl Future<Output = ()>,
@@ -221,20 +293,20 @@ impl TcpTransport {
         let peer = self.peer(address);
         let pool = peer.pool(channel);
         let started = clock::now();
-        let mut sent = None;
+        let mut call = Call { peer: &peer, address, channel, connection, sent: None };
         let result = tokio::select! {
             biased;
-            result = self.bounded_call(pool, address, &request, started, deadline, &mut sent) => Some(result),
+            result = self.bounded_call(&mut call, &request, started, deadline) => Some(result),
             () = abandoned => None,
         };
-        let result = result.unwrap_or_else(|| match sent {
+        let result = result.unwrap_or_else(|| match call.sent {
             Some(_) => Err(ExchangeError::Sent(ABANDONED.to_owned()).of(address)),
             None => Err(ExchangeError::NotSent(ABANDONED.to_owned()).of(address)),
         });
         match &result {
             Ok(answer) => {
                 let ended = clock::now();
-                peer.answered(channel, ended - sent.unwrap_or(started), ended - self.epoch);
+                peer.answered(channel, ended - call.sent.take().unwrap_or(started), ended - self.epoch);
                 pool.metrics.answered(request.len(), answer.len(), (ended - started).as_secs_f64());
             }
             Err(error) => pool.metrics.failed(error),
@@ -245,12 +317,10 @@ impl TcpTransport {
     /// One call, over by its deadline.
     async fn bounded_call(
         &self,
-        pool: &ChannelPool,
-        address: &str,
+        call: &mut Call<'_>,
         request: &[u8],
         started: Instant,
         deadline: Instant,
-        sent: &mut Option<Instant>,
     ) -> Result<Bytes, CallError> {
         if request.len() > FRAME_BYTES_MAX {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
@@ -259,44 +329,42 @@ impl TcpTransport {
         let failure = if deadline <= started {
             ExchangeError::NotSent("its deadline had passed before it was sent".to_owned())
         } else {
-            match timeout_at(deadline, self.exchange(pool, address, request, sent)).await {
+            match timeout_at(deadline, self.exchange(call, request)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(failure)) => failure,
-                Err(_elapsed) if sent.is_some() => ExchangeError::Sent("the deadline passed".to_owned()),
+                Err(_elapsed) if call.sent.is_some() => ExchangeError::Sent("the deadline passed".to_owned()),
                 Err(_elapsed) => ExchangeError::NotSent("no connection by the deadline".to_owned()),
             }
         };
-        Err(failure.of(address))
+        Err(failure.of(call.address))
     }
 
-    /// Sends a request and reads its answer. `sent` tells since when the peer may have seen some of the request; dropping
-    /// the future closes the connection.
-    async fn exchange(
-        &self,
-        pool: &ChannelPool,
-        address: &str,
-        request: &[u8],
-        sent: &mut Option<Instant>,
-    ) -> Result<Bytes, ExchangeError> {
+    /// Sends a request and reads its answer. Dropping the future closes the connection.
+    async fn exchange(&self, call: &mut Call<'_>, request: &[u8]) -> Result<Bytes, ExchangeError> {
+        let (peer, pool) = (call.peer, call.peer.pool(call.channel));
         let Ok(_slot) = pool.slots.acquire().await else {
             return Err(ExchangeError::NotSent("the transport is closed".to_owned()));
         };
-        let mut idle = pool.take_idle();
+        let mut idle = peer.take_idle(call.channel, call.connection);
+        let broken = |reason: String| {
+            peer.close_idle();
+            ExchangeError::Sent(reason)
+        };
         let mut frames = loop {
             let pooled = idle.is_some();
             let mut frames = match idle.take() {
                 Some(frames) => frames,
-                None => self.connect(pool, address).await.map_err(ExchangeError::NotSent)?,
+                None => self.connect(pool, call.address, call.connection).await.map_err(ExchangeError::NotSent)?,
             };
-            *sent = Some(clock::now());
+            call.sent = Some(clock::now());
             match frames.write(request).await {
                 Ok(()) => break frames,
                 // An idle connection that died unnoticed: as nothing left, a fresh one may carry the call.
-                Err(WriteError { nothing_sent: true, .. }) if pooled => *sent = None,
+                Err(WriteError { nothing_sent: true, .. }) if pooled => call.sent = None,
                 Err(WriteError { nothing_sent: true, source }) => {
                     return Err(ExchangeError::NotSent(source.to_string()));
                 }
-                Err(WriteError { nothing_sent: false, source }) => return Err(ExchangeError::Sent(source.to_string())),
+                Err(WriteError { nothing_sent: false, source }) => return Err(broken(source.to_string())),
             }
         };
         match frames.next().await {
@@ -304,19 +372,24 @@ impl TcpTransport {
                 pool.put_back(frames);
                 Ok(answer)
             }
-            Ok(None) => Err(ExchangeError::Sent("it closed the connection without a response".to_owned())),
-            Err(error) => Err(ExchangeError::Sent(error.to_string())),
+            Ok(None) => Err(broken("it closed the connection without a response".to_owned())),
+            Err(error) => Err(broken(error.to_string())),
         }
     }
 
     /// Opens a connection for a pool within the connect timeout, or continues an earlier call's attempt.
-    async fn connect(&self, pool: &ChannelPool, address: &str) -> Result<FramedConnection, String> {
+    async fn connect(
+        &self,
+        pool: &ChannelPool,
+        address: &str,
+        connection: Connection,
+    ) -> Result<FramedConnection, String> {
         let (limit, now) = (self.connect_timeout(), clock::now());
-        let pending = pool.pending.lock().take().filter(|pending| now.saturating_duration_since(pending.since) < limit);
+        let pending = pool.pending.lock().take_if(|_| connection == Connection::Any);
+        let pending = pending.filter(|pending| now.saturating_duration_since(pending.since) < limit);
         let opening = pending.unwrap_or_else(|| {
-            let security = self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned()));
-            let opened = Box::pin(open(address.to_owned(), pool.channel, limit, security));
-            PendingConnection { opened, since: now }
+            let tls = self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned()));
+            PendingConnection { opened: Box::pin(self.dialer(address, pool.channel, tls).open()), since: now }
         });
         let mut awaited = PendingConnectionGuard { pool, opening: Some(opening) };
         let Some(opening) = awaited.opening.as_mut() else { return Err("no connection is being opened".to_owned()) };
@@ -335,7 +408,7 @@ impl TcpTransport {
         request: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
-        let opened = timeout_at(deadline, open(address.to_owned(), channel, self.connect_timeout(), Some((tls, None))));
+        let opened = timeout_at(deadline, self.dialer(address, channel, Some((tls, None))).open());
         let opened = opened.await.unwrap_or_else(|_elapsed| Err("no connection by the deadline".to_owned()));
         let mut frames = opened.map_err(|reason| ExchangeError::NotSent(reason).of(address))?;
         let exchange = async {
@@ -349,14 +422,18 @@ impl TcpTransport {
     }
 
     /// Opens a connection for pipelining.
-    async fn open_pipe(&self, address: &str, channel: Channel, deadline: Instant) -> Result<TcpPipe, CallError> {
+    async fn open_pipe(
+        &self,
+        (address, channel, connection): (&str, Channel, Connection),
+        deadline: Instant,
+    ) -> Result<Box<dyn Pipe>, CallError> {
         let peer = self.peer(address);
         let pool = peer.pool(channel);
         let opened = async {
             let slot = Arc::clone(&pool.slots).acquire_owned().await.map_err(|error| error.to_string())?;
-            let frames = match pool.take_idle() {
+            let frames = match peer.take_idle(channel, connection) {
                 Some(frames) => frames,
-                None => self.connect(pool, address).await?,
+                None => self.connect(pool, address, connection).await?,
             };
             Ok((slot, frames))
         };
@@ -367,7 +444,7 @@ impl TcpTransport {
             pool.metrics.failed(&error);
             error
         })?;
-        Ok(TcpPipe::new(Arc::clone(&peer), channel, address, frames, slot, self.epoch))
+        Ok(Box::new(TcpPipe::new(Arc::clone(&peer), channel, address, frames, slot, self.epoch)))
     }
 }
 
@@ -382,94 +459,50 @@ impl ExchangeError {
     }
 }
 
-/// The TLS settings of a connection, and the member expected at its other end, if known.
-type PeerTls = (NodeTls, Option<String>);
-
-/// Opens a connection, hello included.
-async fn open(
-    address: String,
-    channel: Channel,
-    limit: Duration,
-    security: Option<PeerTls>,
-) -> Result<FramedConnection, String> {
-    let opened = timeout(limit, async {
-        let stream = dial(&address, limit).await.map_err(|error| error.to_string())?;
-        let stream = match security {
-            Some(security) => secure(stream, &address, limit, security).await?,
-            None => stream.into(),
-        };
-        let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
-        let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, channel)).await;
-        // Read even if that failed: a listener that has no room says so without waiting for a hello.
-        let answer = frames.read_bare().await.map_err(|error| {
-            format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
-        })?;
-        handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
-        Ok(frames)
-    });
-    opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {limit:?}")))
-}
-
-/// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
-/// reconnects without TLS.
-async fn secure(stream: TcpStream, address: &str, limit: Duration, (tls, expected): PeerTls) -> Result<Stream, String> {
-    match tls.connect_to_member(stream).await {
-        Ok((_, name)) if expected.as_ref().is_some_and(|expected| *expected != name) => {
-            Err(format!("the peer's certificate belongs to {name}, not to {}", expected.unwrap_or_default()))
-        }
-        Ok((stream, _)) => Ok(stream),
-        Err(error) if tls.allows_plaintext() && NodeTls::is_plaintext_peer(&error) => {
-            dial(address, limit).await.map(Stream::from).map_err(|error| error.to_string())
-        }
-        Err(error) if NodeTls::is_plaintext_peer(&error) => {
-            Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
-        }
-        Err(error) => Err(format!("the peer can't be trusted: {error}")),
-    }
-}
-
-/// Resolves a name and connects to the first of its addresses that answers. One that swallows packets must not use up
-/// the time of the others.
-async fn dial(address: &str, limit: Duration) -> io::Result<TcpStream> {
-    let deadline = clock::now() + limit;
-    let addresses: Vec<SocketAddr> = lookup_host(address).await?.take(ADDRESSES_MAX).collect();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for (tried, address) in addresses.iter().enumerate() {
-        let left = deadline.saturating_duration_since(clock::now());
-        // At most ADDRESSES_MAX, so the cast and the division are exact enough.
-        let share = left / (addresses.len() - tried) as u32;
-        match timeout(share, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => last = error,
-            Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
-        }
-    }
-    Err(last)
-}
-
 impl Peer {
-    fn new(address: &str, metrics: &TransportMetrics) -> Self {
+    fn new(address: &str, metrics: &TransportMetrics, reserved_thread: Option<ThreadId>) -> Self {
+        let pool = |channel| ChannelPool {
+            channel,
+            slots: Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX)),
+            idle: Mutex::default(),
+            pending: Mutex::default(),
+            metrics: metrics.pool(address, channel),
+        };
         Self {
-            pools: Channel::ALL.map(|channel| ChannelPool {
-                channel,
-                slots: Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX)),
-                idle: Mutex::default(),
-                pending: Mutex::default(),
-                metrics: metrics.pool(address, channel),
-            }),
+            pools: [Channel::ALL.map(pool), Channel::ALL.map(pool)],
+            reserved_thread,
             rtt_nanos: AtomicU64::new(0),
             last_ok_nanos: AtomicU64::new(0),
             round_trip: metrics.round_trip(address),
+            silence: Mutex::new(Silence::None),
         }
     }
 
-    /// Its connections for one channel.
+    /// The calling thread's connections for one channel.
     pub(super) fn pool(&self, channel: Channel) -> &ChannelPool {
-        &self.pools[channel.index()]
+        &self.own_pools()[channel.index()]
+    }
+
+    fn own_pools(&self) -> &[ChannelPool] {
+        let is_reserved = self.reserved_thread.is_some_and(|reserved| reserved == thread::current().id());
+        &self.pools[usize::from(is_reserved)]
+    }
+
+    /// An idle connection, unless the call needs a new one.
+    fn take_idle(&self, channel: Channel, connection: Connection) -> Option<FramedConnection> {
+        let may_reuse = connection == Connection::Any && *self.silence.lock() != Silence::Repeated;
+        may_reuse.then(|| self.pool(channel).take_idle()).flatten()
+    }
+
+    /// Closes the calling thread's idle connections of all channels, after one has broken. A peer also closes a
+    /// connection for a query that it does not know, and Raft must not lose its connections for that.
+    pub(super) fn close_idle(&self) {
+        self.own_pools().iter().for_each(|pool| pool.idle.lock().clear());
     }
 
     /// Keeps the time of an answer and, for a heartbeat, how long it took. Two at once may lose one sample.
     pub(super) fn answered(&self, channel: Channel, took: Duration, at: Duration) {
+        *self.silence.lock() = Silence::None;
         self.last_ok_nanos.fetch_max(nanos(at).max(1), Ordering::Relaxed);
         if channel == Channel::Heartbeat {
             let smoothed = match self.rtt_nanos.load(Ordering::Relaxed) {
@@ -500,7 +533,7 @@ impl ChannelPool {
         None
     }
 
-    /// Keeps a connection for the next call. Bounded by the slots: a connection is put back before its slot is free.
+    /// Keeps a connection for the next call. In a full pool it replaces the oldest.
     pub(super) fn put_back(&self, frames: FramedConnection) {
         // Bytes behind the answer belong to no call: the two sides are out of step.
         if frames.has_unread() {
@@ -509,6 +542,9 @@ impl ChannelPool {
         let since = clock::now();
         let mut idle = self.idle.lock();
         idle.retain(|old| since.saturating_duration_since(old.since) <= POOL_IDLE_MAX);
+        if idle.len() >= CONNECTIONS_PER_CHANNEL_MAX {
+            idle.remove(0);
+        }
         idle.push(IdleConnection { frames, since });
     }
 }
@@ -526,7 +562,17 @@ impl Transport for TcpTransport {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(self.measured_call(peer, channel, request, deadline, std::future::pending()))
+        Box::pin(self.measured_call((peer, channel, Connection::Any), request, deadline, std::future::pending()))
+    }
+
+    fn call_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(self.measured_call((peer, channel, Connection::Fresh), request, deadline, std::future::pending()))
     }
 
     fn call_until<'a>(
@@ -537,7 +583,7 @@ impl Transport for TcpTransport {
         deadline: Instant,
         abandoned: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(self.measured_call(peer, channel, request, deadline, abandoned))
+        Box::pin(self.measured_call((peer, channel, Connection::Any), request, deadline, abandoned))
     }
 
     fn ask_anybody<'a>(
@@ -567,7 +613,16 @@ impl Transport for TcpTransport {
         channel: Channel,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
-        Box::pin(async move { Ok(Box::new(self.open_pipe(peer, channel, deadline).await?) as Box<dyn Pipe>) })
+        Box::pin(self.open_pipe((peer, channel, Connection::Any), deadline))
+    }
+
+    fn pipe_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
+        Box::pin(self.open_pipe((peer, channel, Connection::Fresh), deadline))
     }
 
     fn rtt(&self, peer: &str) -> Option<Duration> {

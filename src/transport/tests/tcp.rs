@@ -183,6 +183,28 @@ async fn connections_per_peer_and_channel_are_limited() {
 }
 
 #[tokio::test]
+async fn the_calls_of_other_threads_cannot_take_the_connections_of_the_reserved_one() {
+    let raft = crate::host::runtime_thread::RuntimeThread::start("raft").unwrap();
+    let mut wire = Wire::new().await;
+    wire.transport = Arc::new(TcpTransport::new(wire.metrics.clone()).with_reserved_thread(raft.id()));
+    let stuck = join_all((0..CONNECTIONS_PER_CHANNEL_MAX).map(|_| ask(&wire, Channel::Control, b"hang")));
+    tokio::select! {
+        biased;
+        _ = stuck => panic!("the stuck calls ended"),
+        () = async {
+            while wire.handler.begun() < CONNECTIONS_PER_CHANNEL_MAX {
+                wire.handler.waiting.notified().await;
+            }
+            let (transport, address) = (Arc::clone(&wire.transport), wire.address());
+            let vote = raft.handle().spawn(async move {
+                transport.call(&address, Channel::Control, Bytes::from_static(b"x"), clock::now() + AMPLE).await
+            });
+            vote.await.unwrap().unwrap();
+        } => {}
+    }
+}
+
+#[tokio::test]
 async fn a_name_is_resolved_at_each_connect() {
     let wire = Wire::new().await;
     let name = format!("localhost:{}", wire.address.port());
@@ -552,4 +574,82 @@ async fn the_peer_that_was_silent_longest_is_forgotten_first() {
     }
     assert!(wire.transport.last_ok(&wire.address()).is_some(), "the one that answers is kept");
     assert_eq!(wire.transport.peers_known(), PEERS_MAX);
+}
+
+/// An echoing member behind a firewall, with `idle` pooled connections on each of two channels. All of these are old:
+/// at its next request, each is reset, or silently dropped. Returns the transport and the member's address.
+async fn behind_a_firewall(idle: usize, resets: bool) -> (TcpTransport, String) {
+    let epoch = Arc::new(AtomicUsize::new(0));
+    let current = Arc::clone(&epoch);
+    let address = impostor(move |mut stream| {
+        let (opened_in, current) = (current.load(Ordering::SeqCst), Arc::clone(&current));
+        async move {
+            stream.read_exact(&mut [0; 8]).await.unwrap();
+            stream.write_all(ACCEPTED).await.unwrap();
+            let mut request = [0; 4];
+            while stream.read_exact(&mut request).await.is_ok() {
+                if current.load(Ordering::SeqCst) == opened_in {
+                    stream.write_all(&request).await.unwrap();
+                } else if resets {
+                    return;
+                }
+            }
+        }
+    })
+    .await;
+    let transport = TcpTransport::new(TransportMetrics::default());
+    for channel in [Channel::Control, Channel::Heartbeat] {
+        let calls = (0..idle).map(|_| transport.call_fresh(&address, channel, Bytes::new(), clock::now() + AMPLE));
+        assert!(join_all(calls).await.iter().all(Result::is_ok));
+    }
+    epoch.fetch_add(1, Ordering::SeqCst);
+    (transport, address)
+}
+
+#[tokio::test]
+async fn a_fresh_call_passes_a_firewall_that_resets_old_connections() {
+    let (transport, address) = behind_a_firewall(3, true).await;
+    transport.call_fresh(&address, Channel::Control, Bytes::new(), clock::now() + AMPLE).await.unwrap();
+    let mut pipe = transport.pipe_fresh(&address, Channel::Heartbeat, clock::now() + AMPLE).await.unwrap();
+    pipe.send(Bytes::new(), clock::now() + AMPLE).await.unwrap();
+    pipe.answer(clock::now() + AMPLE).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_firewall_that_resets_old_connections_fails_one_call_for_all_channels() {
+    let (transport, address) = behind_a_firewall(3, true).await;
+    let mut answered = Vec::new();
+    for channel in [Channel::Control, Channel::Control, Channel::Heartbeat] {
+        answered.push(transport.call(&address, channel, Bytes::new(), clock::now() + AMPLE).await.is_ok());
+    }
+    assert_eq!(answered, [false, true, true]);
+}
+
+#[tokio::test]
+async fn a_firewall_that_silently_drops_old_connections_fails_two_heartbeats() {
+    let (transport, address) = behind_a_firewall(CONNECTIONS_PER_CHANNEL_MAX, false).await;
+    let mut answered = Vec::new();
+    for patience in [BRIEF, BRIEF, AMPLE, AMPLE] {
+        answered
+            .push(transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + patience).await.is_ok());
+    }
+    assert_eq!(answered, [false, false, true, true]);
+}
+
+#[tokio::test]
+async fn slow_calls_close_no_connection_of_other_calls() {
+    let wire = Wire::new().await;
+    assert_answers(&wire).await;
+    for _ in 0..3 {
+        ask_within(&wire, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
+    }
+    ask(&wire, Channel::Heartbeat, b"x").await.unwrap();
+    assert_answers(&wire).await;
+    assert_eq!(wire.connects(Channel::Append), 1);
+}
+
+#[test]
+fn there_is_time_to_connect_at_the_longest_round_trip() {
+    let transport = |rtt| TcpTransport::new(TransportMetrics::default()).with_rtt(Duration::from_millis(rtt));
+    assert_eq!([10, 2_000].map(|rtt| transport(rtt).connect_timeout().as_secs()), [3, 12]);
 }

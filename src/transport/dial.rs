@@ -1,0 +1,140 @@
+//! Opens a connection to another member: name resolution, TCP, TLS and the hello.
+//!
+//! The kernel repeats a lost SYN after a second or more, so a connect that began during a network cut would end long
+//! after the cut. A connect without a response is therefore repeated on a new socket.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{sleep, timeout};
+
+use super::Channel;
+use super::frames::FramedConnection;
+use super::handshake::{self, SUPPORTED_VERSIONS};
+use crate::clock;
+use crate::tls::{NodeTls, Stream};
+
+/// Addresses of one name that are tried, each with an equal share of the time that is left.
+const ADDRESSES_MAX: usize = 8;
+
+/// The TLS settings of a connection, and the member expected at its other end, if known.
+pub(super) type PeerTls = (NodeTls, Option<String>);
+
+/// The settings for one new connection.
+pub(super) struct Dialer {
+    pub(super) address: String,
+    pub(super) channel: Channel,
+    pub(super) tls: Option<PeerTls>,
+    /// The time for all steps together.
+    pub(super) limit: Duration,
+    /// The time after which a TCP connect is repeated.
+    pub(super) redial: Duration,
+}
+
+impl Dialer {
+    pub(super) async fn open(self) -> Result<FramedConnection, String> {
+        let opened = timeout(self.limit, async {
+            let stream = self.dial().await.map_err(|error| error.to_string())?;
+            let stream = match &self.tls {
+                Some(tls) => self.secure(stream, tls).await?,
+                None => stream.into(),
+            };
+            let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
+            let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, self.channel)).await;
+            // Read even if that failed: a listener that has no room says so without waiting for a hello.
+            let answer = frames.read_bare().await.map_err(|error| {
+                format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
+            })?;
+            handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
+            Ok(frames)
+        });
+        opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {:?}", self.limit)))
+    }
+
+    /// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
+    /// reconnects without TLS.
+    async fn secure(&self, stream: TcpStream, (tls, expected): &PeerTls) -> Result<Stream, String> {
+        match tls.connect_to_member(stream).await {
+            Ok((stream, name)) => match expected {
+                Some(expected) if *expected != name => {
+                    Err(format!("the peer's certificate belongs to {name}, not to {expected}"))
+                }
+                _ => Ok(stream),
+            },
+            Err(error) if tls.allows_plaintext() && NodeTls::is_plaintext_peer(&error) => {
+                self.dial().await.map(Stream::from).map_err(|error| error.to_string())
+            }
+            Err(error) if NodeTls::is_plaintext_peer(&error) => {
+                Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
+            }
+            Err(error) => Err(format!("the peer can't be trusted: {error}")),
+        }
+    }
+
+    /// Resolves the name and connects to the first of its addresses that responds. One that drops packets must not use
+    /// up the time of the others.
+    async fn dial(&self) -> io::Result<TcpStream> {
+        let deadline = clock::now() + self.limit;
+        let addresses: Vec<SocketAddr> = lookup_host(&self.address).await?.take(ADDRESSES_MAX).collect();
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+        for (tried, address) in addresses.iter().enumerate() {
+            let left = deadline.saturating_duration_since(clock::now());
+            // At most ADDRESSES_MAX, so the cast and the division are exact enough.
+            let share = left / (addresses.len() - tried) as u32;
+            match timeout(share, first_to_end(self.redial, || TcpStream::connect(*address))).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => last = error,
+                Err(_elapsed) => last = io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not respond")),
+            }
+        }
+        Err(last)
+    }
+}
+
+/// Starts an attempt every `interval` until one ends. Each replaces the one before, except that the first is kept,
+/// because the peer may be further away than `interval`.
+async fn first_to_end<F: Future>(interval: Duration, mut attempt: impl FnMut() -> F) -> F::Output {
+    let first = pin!(attempt());
+    let later = async {
+        sleep(interval).await;
+        loop {
+            if let Ok(result) = timeout(interval, attempt()).await {
+                return result;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = first => result,
+        result = later => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The milliseconds until a connect succeeds, if every SYN before `healed` is lost.
+    async fn connected_after(healed: u64, rtt: u64) -> u128 {
+        let began = clock::now();
+        let connect = || async {
+            while began.elapsed() < Duration::from_millis(healed) {
+                // The kernel's own retransmission.
+                sleep(Duration::from_secs(1)).await;
+            }
+            sleep(Duration::from_millis(rtt)).await;
+        };
+        first_to_end(Duration::from_millis(100), connect).await;
+        began.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connect_ends_soon_after_a_cut_and_also_reaches_a_distant_peer() {
+        assert_eq!(connected_after(0, 5).await, 5);
+        assert_eq!(connected_after(1_050, 5).await, 1_105);
+        assert_eq!(connected_after(0, 700).await, 700);
+    }
+}

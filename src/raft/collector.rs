@@ -44,11 +44,11 @@ impl RaftCollector {
         let applied = raft.last_applied.as_ref().map(|id| id.index);
         let lag = raft.local_committed.as_ref().map(|id| id.index.saturating_sub(applied.unwrap_or(0)));
         let quorum = raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_secs_f64());
-        let leads = f64::from(u8::from(raft.state.is_leader()));
+        let leads = f64::from(u8::from(self.leadership.leads()));
         let knows = f64::from(u8::from(self.leadership.leader_heard(self.silence) != Leader::None));
         vec![
             ("raft_term", "Current term", number(Some(raft.current_term.get()))),
-            ("raft_is_leader", "Whether this node is the leader", Some(leads)),
+            ("raft_is_leader", "Whether this node is the leader and has a quorum", Some(leads)),
             (
                 "raft_has_leader",
                 "Whether this node is the leader with a quorum, or has recently heard from a leader",

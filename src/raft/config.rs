@@ -55,6 +55,10 @@ const SILENCE_ELECTIONS: u32 = 2;
 /// starts its election in about half that time.
 const CUT_OFF_ELECTIONS: u32 = 4;
 
+/// [`Timers::failover_silence`] is counted in this many steps, so that time in which this process did not run does not
+/// count.
+pub(super) const SILENCE_STEPS: u32 = 14;
+
 impl Timers {
     /// How long a member goes without a leader that has a quorum, and without an election, before it counts as cut off.
     pub(super) fn cut_off_after(&self) -> Duration {
@@ -64,6 +68,10 @@ impl Timers {
     /// How long a leader may be silent before a voter suspects that it has failed.
     pub(super) fn failover_silence(&self) -> Duration {
         self.election_min * 7 / 5
+    }
+
+    pub(super) fn silence_step(&self) -> Duration {
+        self.failover_silence() / SILENCE_STEPS
     }
 
     /// How long a leader may be silent before it is not called leader any more: in a connected majority another one was
@@ -153,8 +161,8 @@ impl RaftConfig {
             enable_pre_vote: Some(true),
             // A restarted leader may not resume without an election: its read index would be of another life.
             enable_leader_restore: Some(false),
-            // Without it heartbeats of a leader that has lost its quorum one way keep a connected quorum from electing.
-            quorum_loss_probe_interval: Some(ms(election_max) * 2),
+            // Its fixed pauses would outlast a network cut. `replication::quorum_watch` withholds the heartbeats instead.
+            quorum_loss_probe_interval: None,
             // A member whose disk lied comes back with less than it acknowledged; what can be noticed of it at home is refused there
             // (`log_store::end_mark`). openraft warns of this setting, because such a member may vote for a leader without
             // committed entries. It may do so whatever is set here: this alone decides what the leader does that notices. With

@@ -8,7 +8,8 @@ use super::config::Timers;
 use super::leadership::Leadership;
 use super::replication::messages::Request;
 use super::replication::network::{PeerError, Peers};
-use crate::transport::Channel;
+use crate::clock;
+use crate::transport::{CallError, Channel};
 use crate::types::{Member, NodeId};
 
 /// How many consecutive probes must fail while the leader's heartbeats still arrive. The link may only be congested.
@@ -23,11 +24,13 @@ pub(super) struct LeaderProbe {
 }
 
 impl LeaderProbe {
-    /// Returns once the member at `address` does not respond, or is being replaced because it has failed.
+    /// Returns once the member at `address` does not respond or is being replaced because it has failed, or once a
+    /// network cut has stranded the request.
     pub(super) async fn unresponsive(&self, leader: NodeId, address: &str) {
         tokio::select! {
             biased;
             () = self.leadership.detector().abandoned(leader) => {}
+            () = self.peers.contacts.stranded(leader, clock::now()) => {}
             () = self.probes_fail(leader, address) => {}
         }
     }
@@ -41,7 +44,17 @@ impl LeaderProbe {
             let member = Member { peer_addr: address.to_owned(), ..Member::default() };
             let mut failures = 0;
             loop {
-                let probe = self.peers.call(leader, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
+                let probe = async {
+                    let (request, deadline) = (Request::LeadershipStatus, clock::now() + timeout);
+                    match self.peers.call(leader, &member, Channel::Heartbeat, &request, timeout).await {
+                        // An old connection that breaks is no evidence.
+                        Err(PeerError::Call(CallError::NoAnswer { .. })) if clock::now() < deadline => {
+                            let left = deadline.saturating_duration_since(clock::now());
+                            self.peers.call_fresh(leader, &member, Channel::Heartbeat, &request, left).await
+                        }
+                        response => response,
+                    }
+                };
                 let (response, ()) = tokio::join!(biased; probe, tokio::time::sleep(timeout));
                 failures = if matches!(response, Err(PeerError::Call(_))) { failures + 1 } else { 0 };
                 let is_heard = self.leadership.leader_heard(timeout).id() == Some(leader);

@@ -107,7 +107,7 @@ impl Leadership {
     pub(super) fn heard(&self) {
         self.note(&self.heard_ms);
         self.detector.contact();
-        // A leader in a minority still sends a heartbeat now and then, and a link can fail in one direction.
+        // An older leader in a minority still sends heartbeats now and then, and a link can fail in one direction.
         if self.leader_lacks_quorum.load(Ordering::Relaxed) || self.leader_is_unreachable.load(Ordering::Relaxed) {
             return;
         }
@@ -328,14 +328,6 @@ fn confirmed_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Option<Duration>> 
 fn leads_others(metrics: &RaftMetrics<TypeConfig>) -> bool {
     let alone = || metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
     metrics.state.is_leader() && !alone()
-}
-
-/// For how much longer than `lease` a quorum has not confirmed this leader of others; `None` if it has, or never did, or this
-/// is no such leader.
-pub(super) fn overdue(metrics: &RaftMetrics<TypeConfig>, lease: Duration) -> Option<Duration> {
-    // The time first: this is asked for each append.
-    let overdue = metrics.last_quorum_acked.as_ref()?.elapsed().checked_sub(lease)?;
-    (!overdue.is_zero() && leads_others(metrics)).then_some(overdue)
 }
 
 impl Leader {

@@ -125,7 +125,7 @@ impl EarlyCommit {
             }
             tokio::select! {
                 biased;
-                _ = received.changed() => {}
+                changed = received.changed() => if changed.is_err() { return },
                 changed = progress.changed(), if waits_for_flush => if changed.is_err() { return },
             }
         }

@@ -73,7 +73,7 @@ impl Notifier {
                 tokio::select! {
                     biased;
                     Some(id) = links.next() => busy.remove(&id),
-                    _ = announcements.changed() => break,
+                    changed = announcements.changed() => if changed.is_ok() { break } else { return },
                 };
             }
         }
@@ -113,7 +113,7 @@ impl Notifier {
                 tokio::select! {
                     biased;
                     response = pipe.answer(deadline) => drop((response?, deadlines.pop_front())),
-                    _ = announcements.changed(), if deadlines.len() < IN_FLIGHT_MAX => break,
+                    Ok(()) = announcements.changed(), if deadlines.len() < IN_FLIGHT_MAX => break,
                 }
             }
             if deadlines.is_empty() && !announcements.has_changed() {

@@ -1,10 +1,11 @@
 //! Detects a failed leader and campaigns, sooner than openraft's election timer would (ADR 24).
 //!
-//! Each voter keeps one call open at the leader. If that call breaks and a second one fails too, the leader's process
-//! is gone. A leader that is only silent is suspected after [`Timers::failover_silence`].
+//! Each follower keeps one call open at the leader. If that call breaks and one on a new connection fails too, the
+//! leader's process is gone. A leader that is only silent, or reports that no quorum responds to it, is suspected after
+//! [`Timers::failover_silence`].
 //!
-//! A suspecting voter asks for pre-votes once per round trip, and campaigns when a quorum suspects the leader too.
-//! openraft's timer remains as the fallback.
+//! A suspecting voter asks for pre-votes once per round trip, and campaigns when a quorum suspects the leader too. A
+//! voter that stays without any leader also asks often. openraft's timer remains as the fallback.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,19 +21,17 @@ use prometheus_client::metrics::counter::Counter;
 use super::detector::FailureDetector;
 use super::votes::VoteGate;
 use crate::clock::{self, Instant};
-use crate::raft::config::Timers;
+use crate::raft::config::{SILENCE_STEPS, Timers};
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::LogStore;
 use crate::raft::quorum::{is_quorum, is_voter, voters};
-use crate::raft::replication::messages::{Request, Response};
+use crate::raft::read::lease::ReadLease;
+use crate::raft::replication::messages::{LeadershipStatus, Request, Response};
 use crate::raft::replication::network::{PeerError, Peers};
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;
-use crate::types::Member;
-
-/// Silence is counted in this many steps, so that time in which this process did not run does not count.
-const SILENCE_STEPS: u32 = 14;
+use crate::types::{Member, NodeId};
 
 /// The leader responds to the open call this many times within the silence that makes it suspect.
 const RESPONSES_PER_SILENCE: u32 = 3;
@@ -44,14 +43,25 @@ const WARM_INTERVAL: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     Leads,
-    /// The connection was refused or reset, or the member has restarted.
+    /// A new connection was refused or reset, or the member has restarted.
     Failed,
-    /// The member is of an older version.
-    Unsupported,
+    /// The leader is alive, but no quorum responds to it.
+    NoQuorum,
     /// There was no response in time.
     Silent,
     /// An election is in progress.
     Inconclusive,
+}
+
+impl Probe {
+    fn of(leader: Vote, status: &LeadershipStatus) -> Self {
+        match status {
+            _ if status.vote.leader_id != leader.leader_id => Self::Inconclusive,
+            LeadershipStatus { leads: true, .. } => Self::Leads,
+            _ if status.vote.committed => Self::NoQuorum,
+            _ => Self::Failed,
+        }
+    }
 }
 
 /// The task of one node that watches the leader.
@@ -60,6 +70,7 @@ pub(in crate::raft) struct Failover {
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) leadership: Leadership,
     pub(in crate::raft) votes: VoteGate,
+    pub(in crate::raft) lease: ReadLease,
     pub(in crate::raft) timers: Timers,
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) state: StateAccess,
@@ -69,15 +80,28 @@ pub(in crate::raft) struct Failover {
 
 impl Failover {
     pub(in crate::raft) async fn run(self) {
+        // The vote under which this node has led, until it follows another leader or campaigns.
+        let mut led: Option<Vote> = None;
         loop {
             let mut changes = self.leadership.subscribe();
-            let vote = self.leadership.vote();
+            let (vote, leader) = (self.leadership.vote(), self.leadership.leader());
+            led = match leader {
+                Leader::Me => Some(vote),
+                Leader::Other(..) => None,
+                Leader::None => led.filter(|led| *led == vote || vote.leader_id.node_id != self.peers.me),
+            };
+            let was_deposed = led.is_some_and(|led| !self.lease.has_ended(led));
+            let is_voter = is_voter(&self.leadership.membership(), self.peers.me);
             let watch = async {
-                if let Leader::Other(_, leader) = self.leadership.leader()
-                    && is_voter(&self.leadership.membership(), self.peers.me)
-                {
-                    let detect = futures::future::join(self.probe_leader(vote, &leader), self.count_silence(vote));
-                    futures::future::join3(detect, self.campaign(vote), self.keep_connections_warm()).await;
+                match &leader {
+                    Leader::Other(_, leader) if is_voter => {
+                        let detect = futures::future::join(self.probe_leader(vote, leader), self.count_silence(vote));
+                        futures::future::join3(detect, self.campaign(vote), self.keep_connections_warm()).await;
+                    }
+                    // Without these calls, a learner could not distinguish a slow call from a stranded one.
+                    Leader::Other(_, leader) => self.probe_leader(vote, leader).await,
+                    Leader::None if is_voter => self.campaign_without_leader(vote, was_deposed).await,
+                    Leader::None | Leader::Me => {}
                 }
                 std::future::pending::<()>().await;
             };
@@ -97,53 +121,80 @@ impl Failover {
         self.leadership.detector()
     }
 
-    /// Keeps a call open at the leader, and suspects the leader if it cannot be reached after that call broke.
+    /// Keeps a call open at the leader, and suspects the leader if it has failed or can't reach its followers.
     async fn probe_leader(&self, vote: Vote, leader: &Member) {
         let hold = self.timers.failover_silence() / RESPONSES_PER_SILENCE;
-        let watch = Request::WatchLeader { hold_ms: u64::try_from(hold.as_millis()).unwrap_or(u64::MAX) };
-        let mut backoff = self.timers.rtt;
+        let (mut backoff, mut is_unreachable) = (self.timers.rtt, false);
         loop {
             let began = clock::now();
-            let mut probe = self.probe(vote, leader, &watch, hold + self.timers.election_max).await;
-            if matches!(probe, Probe::Failed | Probe::Unsupported) {
-                probe = self.probe(vote, leader, &Request::LeadershipStatus, self.timers.election_max).await;
-            }
-            self.leadership.set_leader_unreachable(matches!(probe, Probe::Failed | Probe::Silent));
-            if probe == Probe::Failed {
-                self.detector().suspect(vote, self.detector().contacts());
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(self.timers.election_min);
-                continue;
-            }
-            if probe == Probe::Leads {
-                self.detector().contact();
-                backoff = self.timers.rtt;
-            }
-            tokio::time::sleep_until(began + hold).await;
+            let probe = tokio::select! {
+                biased;
+                probe = self.watch_leader(vote, leader, hold) => probe,
+                probe = self.ping_leader(vote, leader, if is_unreachable { Duration::ZERO } else { hold * 2 }) => probe,
+            };
+            is_unreachable = matches!(probe, Probe::Failed | Probe::Silent);
+            self.leadership.set_leader_unreachable(is_unreachable);
+            let contacts = self.detector().contacts();
+            let is_heard = || self.leadership.leader_heard(self.timers.failover_silence()) != Leader::None;
+            let next = match probe {
+                Probe::NoQuorum if is_heard() => began + self.timers.rtt,
+                Probe::Failed | Probe::NoQuorum => {
+                    self.detector().suspect(vote, contacts);
+                    let pause = backoff;
+                    backoff = (backoff * 2).min(self.timers.heartbeat);
+                    clock::now() + pause
+                }
+                Probe::Leads => {
+                    self.detector().contact();
+                    backoff = self.timers.rtt;
+                    began + hold
+                }
+                Probe::Silent | Probe::Inconclusive => began + hold,
+            };
+            tokio::time::sleep_until(next).await;
         }
     }
 
-    async fn probe(&self, vote: Vote, leader: &Member, request: &Request, timeout: Duration) -> Probe {
-        let deadline = clock::now() + timeout;
-        match self.peers.call_located(vote.leader_id.node_id, leader, Channel::Control, request, timeout).await {
-            Ok(Response::LeadershipStatus(status)) if status.vote.leader_id == vote.leader_id => {
-                if status.leads {
-                    Probe::Leads
-                } else {
-                    Probe::Failed
-                }
-            }
+    /// One open call. If it breaks, a call on a new connection decides.
+    async fn watch_leader(&self, vote: Vote, leader: &Member, hold: Duration) -> Probe {
+        let (id, leader) = (vote.leader_id.node_id, self.peers.located(vote.leader_id.node_id, leader));
+        let watch = Request::WatchLeader { hold_ms: u64::try_from(hold.as_millis()).unwrap_or(u64::MAX) };
+        let (status, timeout) = (Request::LeadershipStatus, self.timers.election_max);
+        let mut deadline = clock::now() + hold + timeout;
+        let mut response = self.peers.call(id, &leader, Channel::Control, &watch, hold + timeout).await;
+        if matches!(response, Err(PeerError::Refused(_))) {
+            // The leader is of an older version.
+            deadline = clock::now() + timeout;
+            response = self.peers.call(id, &leader, Channel::Control, &status, timeout).await;
+        }
+        if matches!(response, Err(PeerError::Call(_))) && clock::now() < deadline {
+            deadline = clock::now() + timeout;
+            response = self.peers.call_fresh(id, &leader, Channel::Control, &status, timeout).await;
+        }
+        match response {
+            Ok(Response::LeadershipStatus(status)) => Probe::of(vote, &status),
             Err(PeerError::Call(_)) if clock::now() < deadline => Probe::Failed,
             Err(PeerError::Call(_)) => Probe::Silent,
-            Err(PeerError::Refused(_)) => Probe::Unsupported,
             Ok(_) | Err(_) => Probe::Inconclusive,
+        }
+    }
+
+    /// After `delay`, pings the leader until it responds. The open call may stay stuck after a network cut has healed.
+    async fn ping_leader(&self, vote: Vote, leader: &Member, delay: Duration) -> Probe {
+        let (mut next, timeout) = (clock::now() + delay, self.timers.heartbeat);
+        loop {
+            tokio::time::sleep_until(next).await;
+            next = clock::now() + timeout;
+            if let Ok(status) = self.peers.ping(vote.leader_id.node_id, leader, Channel::Heartbeat, timeout).await {
+                return Probe::of(vote, &status);
+            }
         }
     }
 
     async fn count_silence(&self, vote: Vote) {
         let (mut contacts, mut steps) = (self.detector().contacts(), 0);
         loop {
-            tokio::time::sleep(self.timers.failover_silence() / SILENCE_STEPS).await;
+            tokio::time::sleep(self.timers.silence_step()).await;
             let before = std::mem::replace(&mut contacts, self.detector().contacts());
             steps = if before == contacts { (steps + 1).min(SILENCE_STEPS + 1) } else { 1 };
             if steps == SILENCE_STEPS {
@@ -162,11 +213,8 @@ impl Failover {
             let is_recent = |at: Instant| now < at + self.timers.leader_silence();
             let first = attempts.filter(|(_, last)| is_recent(*last)).map_or(now, |(first, _)| first);
             attempts = Some((first, now));
-            let may_campaign = || {
-                let is_eligible = self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_fenced();
-                is_eligible && self.detector().suspected() == Some(vote)
-            };
-            if may_campaign() && self.wins_pre_vote(vote).await && may_campaign() {
+            let may_campaign = || self.is_eligible() && self.detector().suspected() == Some(vote);
+            if may_campaign() && self.wins_pre_vote(vote, Some(vote.leader_id.node_id)).await && may_campaign() {
                 if self.votes.campaign(&self.raft, vote).await.unwrap_or(false) {
                     tracing::info!(
                         leader = vote.leader_id.node_id.get(),
@@ -177,19 +225,46 @@ impl Failover {
                 return;
             }
             // If the others still hear the leader after that long, the fault is in this node's link.
-            tokio::time::sleep_until(now + if is_recent(first) { self.timers.rtt } else { self.timers.election_min })
+            tokio::time::sleep_until(now + if is_recent(first) { self.timers.rtt } else { self.timers.heartbeat })
                 .await;
         }
     }
 
+    /// Campaigns after an election has failed, as soon as a quorum would vote for this node.
+    ///
+    /// When a cut heals, a candidate can depose the leader that resumes at that moment, and still lose. That leader
+    /// has the longest log, so it tries first. All other voters leave the election its full time.
+    async fn campaign_without_leader(&self, vote: Vote, was_deposed: bool) {
+        // A sole voter needs no help, and must not interrupt itself while its disk is slow.
+        if voters(&self.leadership.membership()).len() == 1 {
+            return;
+        }
+        let mut next = clock::now() + if was_deposed { self.timers.heartbeat } else { self.timers.election_max };
+        loop {
+            tokio::time::sleep_until(next).await;
+            self.votes.promise_ended().await;
+            next = clock::now() + self.timers.heartbeat;
+            if self.is_eligible() && self.wins_pre_vote(vote, None).await && self.is_eligible() {
+                if self.votes.campaign(&self.raft, vote).await.unwrap_or(false) {
+                    tracing::info!("the last election has failed; starting another");
+                }
+                return;
+            }
+        }
+    }
+
+    fn is_eligible(&self) -> bool {
+        self.may_campaign.load(Ordering::Relaxed) && !self.state.integrity.is_fenced()
+    }
+
     /// Whether a quorum would vote for this node. A voter with a longer log refuses, and campaigns itself.
-    async fn wins_pre_vote(&self, leader: Vote) -> bool {
+    async fn wins_pre_vote(&self, vote: Vote, suspect: Option<NodeId>) -> bool {
         let (me, membership) = (self.peers.me, self.leadership.membership());
         let last_log_id = self.log.last().max(self.state.applied().borrow().position).map(LogId::from);
-        let request = Request::PreVote(VoteRequest::new(Vote::new(leader.leader_id.term.next(), me), last_log_id));
+        let request = Request::PreVote(VoteRequest::new(Vote::new(vote.leader_id.term.next(), me), last_log_id));
         let mut responses = FuturesUnordered::new();
         for (id, member) in voters(&membership) {
-            if id != me && id != leader.leader_id.node_id {
+            if id != me && Some(id) != suspect {
                 let call = self.peers.call_located(id, member, Channel::Control, &request, self.timers.heartbeat);
                 responses.push(async move {
                     matches!(call.await, Ok(Response::Vote(response)) if response.vote_granted).then_some(id)

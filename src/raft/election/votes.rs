@@ -88,7 +88,8 @@ impl VoteGate {
             return Ok(refusal(raft).await?);
         }
         // The flag only makes openraft ignore that it has recently heard from the leader.
-        request.leadership_transfer |= detector.suspected().is_some();
+        let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
+        request.leadership_transfer |= detector.suspected().is_some() || has_stepped_down(current, request.vote);
         raft.vote(request).await
     }
 
@@ -101,22 +102,29 @@ impl VoteGate {
     ) -> Result<VoteResponse<TypeConfig>, openraft::error::RaftError<TypeConfig>> {
         let (candidate, last_log_id) = (request.vote, request.last_log_id);
         let mut response = raft.pre_vote(request).await?;
-        if detector.suspected() == Some(response.vote) {
+        if detector.suspected() == Some(response.vote) || has_stepped_down(response.vote, candidate) {
             response.vote_granted = candidate > response.vote && last_log_id >= response.last_log_id;
         }
         response.vote_granted &= self.promised_until().is_none();
         Ok(response)
     }
 
-    /// Starts an election, unless this node has voted since it followed `leader`; returns whether it did.
-    pub(super) async fn campaign(&self, raft: &Raft, leader: Vote) -> Result<bool, Fatal<TypeConfig>> {
+    /// Starts an election, unless this node has voted or found a leader since `vote`; returns whether it did.
+    pub(super) async fn campaign(&self, raft: &Raft, vote: Vote) -> Result<bool, Fatal<TypeConfig>> {
         let _voting = self.0.voting.lock().await;
-        let follows = raft.with_raft_state(move |state| *state.vote_ref() == leader).await?;
-        if follows {
+        let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
+        // A restarted leader's vote is committed on disk only.
+        let is_unchanged = current.leader_id == vote.leader_id && (vote.committed || !current.committed);
+        if is_unchanged {
             raft.trigger().elect(false).await?;
         }
-        Ok(follows)
+        Ok(is_unchanged)
     }
+}
+
+/// Whether the candidate is the leader that this node follows, which then no longer leads.
+fn has_stepped_down(leader: Vote, candidate: Vote) -> bool {
+    leader.committed && candidate.leader_id.node_id == leader.leader_id.node_id && candidate > leader
 }
 
 async fn refusal(raft: &Raft) -> VoteResult {

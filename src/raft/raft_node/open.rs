@@ -28,8 +28,10 @@ use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
 use crate::raft::read::lease::ReadLease;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
+use crate::raft::replication::contacts::Contacts;
 use crate::raft::replication::lost_entries::AckTracker;
-use crate::raft::replication::network::{NetworkFactory, Peers, Quorum};
+use crate::raft::replication::network::{NetworkFactory, Peers};
+use crate::raft::replication::quorum_watch::QuorumWatch;
 use crate::raft::replication::server::PeerServer;
 use crate::raft::replication::snapshot_transfer::{
     LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
@@ -241,13 +243,13 @@ fn network(
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
     let pipelined = config.timers.far() && transport.has_pipes();
-    let quorum = Quorum::new(config.timers.election_max);
+    let (notices, contacts) = (Default::default(), Contacts::new(config.timers));
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
-    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices: Default::default() };
+    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices, contacts };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
     let (refusals, voter_logs) = (Arc::default(), VoterLogs::new(config.timers));
-    NetworkFactory { peers, outgoing, pipelined, quorum, refusals, acknowledged, votes, lease, voter_logs }
+    NetworkFactory { peers, outgoing, pipelined, refusals, acknowledged, votes, lease, voter_logs }
 }
 
 async fn start_openraft(
@@ -257,11 +259,8 @@ async fn start_openraft(
     store: StateStore,
 ) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
     let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
-    let quorum = network.quorum.clone();
     let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);
-    let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
-    quorum.watch(raft.metrics());
-    Ok(raft)
+    raft.await.map_err(|error| OpenError::Raft(error.to_string()))
 }
 
 fn maintenance(
@@ -300,7 +299,8 @@ fn read_index_source(
     ReadIndexSource { raft, peers, leadership, timers, early_commit, lease }
 }
 
-/// Starts early commit, the renewal of read leases, and fast failover. Returns the switch for campaigns of the last.
+/// Starts the quorum watch, early commit, the renewal of read leases, and fast failover.
+/// Returns the switch for campaigns of the last.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -308,13 +308,16 @@ fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<At
         peers: source.peers.clone(),
         leadership: source.leadership.clone(),
         votes: server.votes.clone(),
+        lease: source.lease.clone(),
         timers: source.timers,
         log: server.log.clone(),
         state: server.state.clone(),
         may_campaign: may_campaign.clone(),
         elections: counters.fast_elections.clone(),
     };
-    let tasks: [BoxFuture<'static, ()>; 3] = [
+    let ReadIndexSource { raft, peers, leadership, lease, timers, .. } = source.clone();
+    let tasks: [BoxFuture<'static, ()>; 4] = [
+        Box::pin(QuorumWatch { raft, peers, leadership, lease, timers }.run()),
         Box::pin(source.early_commit.clone().run()),
         Box::pin(source.clone().renew_lease(server.votes.clone())),
         Box::pin(failover.run()),

@@ -1,4 +1,4 @@
-//! Proposes a command, and repeats it at the next leader where that is safe.
+//! Proposes a command, and repeats it after a failover or a broken connection where that is safe.
 
 use super::RaftNode;
 use crate::clock::{self, Instant};
@@ -7,7 +7,7 @@ use crate::state::{Command, Outcome};
 
 impl RaftNode {
     /// Proposes one command and waits for its outcome, no longer than to `deadline`. A follower forwards it, one hop.
-    /// If the leader fails meanwhile, a command with an idempotency key is sent to the next leader.
+    /// If the leader or the connection fails meanwhile, a command with an idempotency key is sent once more.
     ///
     /// # Errors
     /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether it was or will be applied.
@@ -25,21 +25,33 @@ impl RaftNode {
 
     async fn propose_idempotent(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
         let leadership = &self.0.leadership;
-        let leader = leadership.vote().leader_id;
+        let (leader, began) = (leadership.vote().leader_id, clock::now());
         let first = self.propose_once(command.clone(), deadline).await;
         if !matches!(first, Err(ProposeError::Unknown(_))) {
             return first;
         }
-        let patience = deadline.min(clock::now() + self.0.server.read_index.timers.election_max);
-        let is_replaced = tokio::select! {
+        let (timers, failed_at) = (self.0.server.read_index.timers, clock::now());
+        let patience = deadline.min(failed_at + timers.election_max);
+        // A leader that has used up most of the time is slow, and a second attempt would add to its load.
+        let has_time = deadline.saturating_duration_since(failed_at) > (deadline - began) / 4;
+        let leader_is_heard = async {
+            loop {
+                tokio::time::sleep(timers.heartbeat / 4).await;
+                if leadership.leader_heard(failed_at.elapsed()).id().is_some() {
+                    return;
+                }
+            }
+        };
+        let may_repeat = tokio::select! {
             biased;
             () = tokio::time::sleep_until(patience) => false,
             () = self.0.shutdown.cancelled() => false,
             () = leadership.cut_off() => false,
             () = leadership.replaced(leader) => true,
+            () = leader_is_heard, if has_time => true,
         };
         // Any failure of the second attempt says nothing about the first.
-        match is_replaced {
+        match may_repeat {
             true => self.propose_once(command, deadline).await.ok().filter(Result::is_ok).map_or(first, Ok),
             false => first,
         }

@@ -231,6 +231,7 @@ impl Cluster {
     fn peers(&self, me: u64) -> Peers {
         Peers {
             notices: Default::default(),
+            contacts: Default::default(),
             transport: Arc::new(self.network.endpoint(&address(me))),
             cluster: CLUSTER,
             me: NodeId::new(me),

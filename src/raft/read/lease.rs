@@ -3,6 +3,8 @@
 //! The leader keeps asking each voter, itself included, for a promise (`election::votes`). While the promises of a
 //! quorum bind, no other leader can be elected. The leader counts each promise from before it asked for it, and for
 //! less time than the voter does.
+//!
+//! The requests have a connection of their own, so that they never take or close one that a read or a heartbeat needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +21,9 @@ use crate::raft::election::votes::{PROMISE, VoteGate};
 use crate::raft::leadership::Leader;
 use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::messages::{Request, Response};
+use crate::raft::replication::network::{PeerError, parse_response};
 use crate::raft::types::Vote;
-use crate::transport::Channel;
+use crate::transport::{Channel, Pipe};
 use crate::types::{LogIndex, Member, NodeId};
 
 /// How long the leader relies on a promise.
@@ -65,7 +68,8 @@ impl ReadLease {
         }
     }
 
-    fn has_ended(&self, leader: Vote) -> bool {
+    /// Whether `leader` has begun a leadership transfer.
+    pub(in crate::raft) fn has_ended(&self, leader: Vote) -> bool {
         self.promises.lock().transferred.is_some_and(|transferred| transferred >= leader)
     }
 
@@ -121,23 +125,46 @@ impl ReadIndexSource {
     }
 
     async fn renew_promises(&self, votes: &VoteGate, leader: Vote, id: NodeId, member: &Member) {
+        let mut pipe = None;
         while !self.lease.has_ended(leader) {
             let (next, requested) = (clock::now() + RENEWAL_INTERVAL, Uptime::now());
             // A leader that receives no responses must let the voters elect another.
-            if self.leadership.leads() && self.request_promise(votes, leader, id, member).await {
+            let has_quorum = self.leadership.leads() && !self.peers.contacts.is_quorum_silent();
+            if has_quorum && self.request_promise(votes, leader, (id, member), &mut pipe).await.unwrap_or(false) {
                 self.lease.promises.lock().requested.insert(id, (leader, requested));
             }
             tokio::time::sleep_until(next).await;
         }
     }
 
-    async fn request_promise(&self, votes: &VoteGate, leader: Vote, id: NodeId, member: &Member) -> bool {
+    /// Asks a voter for a promise, on the connection in `pipe`. An error closes that connection.
+    async fn request_promise(
+        &self,
+        votes: &VoteGate,
+        leader: Vote,
+        (id, member): (NodeId, &Member),
+        pipe: &mut Option<Box<dyn Pipe>>,
+    ) -> Result<bool, PeerError> {
         if id == self.peers.me {
-            return self.promise(votes, leader).await;
+            return Ok(self.promise(votes, leader).await);
         }
-        let request = Request::LeasePromise { leader };
-        let response = self.peers.call_located(id, member, Channel::Heartbeat, &request, LEASE).await;
-        matches!(response, Ok(Response::LeasePromise(true)))
+        let (member, transport) = (self.peers.located(id, member), &self.peers.transport);
+        // A promise that arrives after `LEASE` is of no use, but giving up on it would cost the connection.
+        let (request, timeout) = (Request::LeasePromise { leader }, self.timers.election_max.max(LEASE));
+        let response = if transport.has_pipes() {
+            let deadline = clock::now() + timeout;
+            let mut open = match pipe.take() {
+                Some(open) => open,
+                None => transport.pipe_fresh(&member.peer_addr, Channel::Control, deadline).await?,
+            };
+            open.send(self.peers.encode(id, &member, &request).await?, deadline).await?;
+            let response = open.answer(deadline).await?;
+            *pipe = Some(open);
+            parse_response(&response)?
+        } else {
+            self.peers.call(id, &member, Channel::Control, &request, timeout).await?
+        };
+        Ok(matches!(response, Response::LeasePromise(true)))
     }
 
     /// Makes a promise to `leader`; returns whether it did.

@@ -113,7 +113,8 @@ pub(in crate::raft) enum Request {
     },
     /// Reports how far the sender has flushed a leader's log.
     FlushNotice(FlushNotice),
-    /// Asks for the vote and role after a delay. The open call lets a follower notice at once that the leader has died.
+    /// Asks for the vote and role after a delay. The open call lets a follower notice at once that the leader has died,
+    /// or that no quorum responds to it.
     WatchLeader { hold_ms: u64 },
     /// Asks a voter to withhold its vote for a fixed time, so that the leader holds a read lease.
     LeasePromise { leader: Vote },
@@ -210,7 +211,8 @@ pub(in crate::raft) enum Response {
 pub(in crate::raft) struct LeadershipStatus {
     /// Whom it has voted for or follows.
     pub(in crate::raft) vote: Vote,
-    /// Whether it is that leader itself.
+    /// Whether it is that leader itself, and a quorum responds to it. A leader that only lacks its quorum still reports
+    /// its vote as committed. One that has restarted or stepped down does not.
     pub(in crate::raft) leads: bool,
     /// The last entry that it knew to be committed. A leader includes those that a follower may have committed early.
     pub(in crate::raft) committed: Option<LogId>,

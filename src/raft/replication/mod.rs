@@ -3,11 +3,13 @@
 pub(super) mod address_book;
 pub(super) mod commit_notices;
 pub(super) mod compression;
+pub(super) mod contacts;
 pub(super) mod heartbeat;
 pub(super) mod lost_entries;
 pub(super) mod messages;
 pub(super) mod network;
 pub(super) mod pipeline;
+pub(super) mod quorum_watch;
 pub(super) mod rejections;
 pub(super) mod server;
 mod snapshot_handlers;

@@ -6,12 +6,12 @@
 
 use std::borrow::Cow;
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::BoxFuture;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
@@ -19,21 +19,22 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{AnyError, RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{AnyError, RaftNetworkFactory, RaftNetworkV2};
 
 use super::address_book::AddressBook;
 use super::commit_notices::CommitNotices;
 use super::compression::MessageCompressor;
+use super::contacts::Contacts;
 use super::lost_entries::AckTracker;
-use super::messages::{Envelope, LeaderTimes, Request, Response, decode_timed_response, encode_request};
+use super::messages::{
+    Envelope, LeaderTimes, LeadershipStatus, Request, Response, decode_timed_response, encode_request,
+};
 use super::pipeline;
 use super::rejections::Rejections;
 use super::snapshot_transfer::{self, OutgoingTransfers};
 use super::voter_logs::VoterLogs;
 use crate::clock::{self, Instant};
 use crate::raft::election::votes::VoteGate;
-use crate::raft::leadership::overdue;
 use crate::raft::proposer::clocks::Clocks;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::store::snapshot_store::SnapshotHandle;
@@ -47,12 +48,6 @@ const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The least bandwidth assumed for a link, in bytes per second. An append's timeout includes its transmission time at
 /// this rate. Otherwise a large entry would time out and be resent forever, and block all later ones.
 const LINK_BYTES_PER_SECOND_MIN: u64 = 512 * 1024;
-
-/// A leader that has lost its quorum sends no entries for this many leases, so that another can be elected even after
-/// one or two split votes. It then sends for this many, which is longer than openraft's pause between attempts, and
-/// repeats the cycle.
-const HELD_BACK_LEASES: u32 = 4;
-const SENT_LEASES: u32 = 4;
 
 /// The transmission time of `bytes` on the slowest supported link.
 pub(in crate::raft) fn transmission_time(bytes: usize) -> Duration {
@@ -72,6 +67,7 @@ pub(in crate::raft) struct Peers {
     pub(in crate::raft) packer: MessageCompressor,
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) notices: CommitNotices,
+    pub(in crate::raft) contacts: Contacts,
 }
 
 impl Peers {
@@ -90,7 +86,50 @@ impl Peers {
             Request::Append(_) => deadline + transmission_time(bytes.len()),
             _ => deadline,
         };
-        parse_response(&self.transport.call(&member.peer_addr, channel, bytes, deadline).await?)
+        // Appends and snapshots have their own rules for giving up.
+        let may_strand = matches!(channel, Channel::Heartbeat | Channel::Control)
+            && timeout > self.contacts.timers().failover_silence();
+        let call = if may_strand {
+            let stranded = Box::pin(self.contacts.stranded(to, clock::now()));
+            self.transport.call_until(&member.peer_addr, channel, bytes, deadline, stranded)
+        } else {
+            self.transport.call(&member.peer_addr, channel, bytes, deadline)
+        };
+        parse_response(&call.await?).inspect(|_| self.contacts.responded(to))
+    }
+
+    /// [`Self::call`] on a new connection. Only such a call's failure is evidence that the member has failed.
+    pub(in crate::raft) async fn call_fresh(
+        &self,
+        to: NodeId,
+        member: &Member,
+        channel: Channel,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, PeerError> {
+        let deadline = clock::now() + timeout;
+        let bytes = self.encode(to, member, request).await?;
+        let response = self.transport.call_fresh(&member.peer_addr, channel, bytes, deadline).await?;
+        parse_response(&response).inspect(|_| self.contacts.responded(to))
+    }
+
+    /// Asks a member for its vote and role. That resets no timer there, and does not wait for its Raft task.
+    pub(in crate::raft) async fn ping(
+        &self,
+        to: NodeId,
+        member: &Member,
+        channel: Channel,
+        timeout: Duration,
+    ) -> Result<LeadershipStatus, PeerError> {
+        let mut response = self.call_located(to, member, channel, &Request::WatchLeader { hold_ms: 0 }, timeout).await;
+        if matches!(response, Err(PeerError::Refused(_))) {
+            // The member is of an older version.
+            response = self.call_located(to, member, channel, &Request::LeadershipStatus, timeout).await;
+        }
+        match response? {
+            Response::LeadershipStatus(status) => Ok(status),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// The member with the address at which it was last found.
@@ -198,49 +237,11 @@ pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) outgoing: Arc<OutgoingTransfers>,
     /// Whether appends are sent ahead of the answers to those before.
     pub(in crate::raft) pipelined: bool,
-    pub(in crate::raft) quorum: Quorum,
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
     pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) lease: ReadLease,
     pub(in crate::raft) voter_logs: VoterLogs,
-}
-
-/// Whether a quorum answers this leader. Clones share it.
-///
-/// A leader that receives nothing can still be heard. openraft then pauses its heartbeats, so that its followers elect
-/// another leader. But it keeps resending unconfirmed entries, and each would postpone the election. So those are held
-/// back too, but only for a while: if a quorum needs a member that lacks one of this leader's entries, no other leader
-/// can be elected until that member has it. A leader whose leadership transfer has failed never sends heartbeats again.
-#[derive(Clone)]
-pub(in crate::raft) struct Quorum {
-    metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
-    lease: Duration,
-}
-
-impl Quorum {
-    /// The quorum counts as lost when the leadership was not confirmed for `lease`.
-    pub(in crate::raft) fn new(lease: Duration) -> Self {
-        Self { metrics: Arc::default(), lease }
-    }
-
-    /// Where it is looked up, once Raft runs.
-    pub(in crate::raft) fn watch(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
-        // Set once: Raft is started once.
-        let _ = self.metrics.set(metrics);
-    }
-
-    fn is_lost(&self) -> bool {
-        let overdue = self.metrics.get().and_then(|metrics| overdue(&metrics.borrow_watched(), self.lease));
-        overdue.is_some_and(|overdue| holds_back(overdue, self.lease))
-    }
-}
-
-/// Whether entries are held back once the quorum is lost for so long.
-fn holds_back(lost: Duration, lease: Duration) -> bool {
-    let round = lease * (HELD_BACK_LEASES + SENT_LEASES);
-    let into_round = lost.as_nanos() % round.as_nanos().max(1);
-    into_round < (lease * HELD_BACK_LEASES).as_nanos()
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -254,7 +255,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             channel: Channel::Append,
             outgoing: Arc::clone(&self.outgoing),
             pipelined: self.pipelined,
-            quorum: self.quorum.clone(),
+            was_stranded: AtomicBool::new(false),
             refusals: self.refusals.clone(),
             acknowledged: self.acknowledged.clone(),
             votes: self.votes.clone(),
@@ -283,21 +284,48 @@ pub(in crate::raft) struct PeerClient {
     channel: Channel,
     outgoing: Arc<OutgoingTransfers>,
     pipelined: bool,
-    quorum: Quorum,
+    /// Whether an append was stranded since the last response to one.
+    was_stranded: AtomicBool,
     votes: VoteGate,
     lease: ReadLease,
     voter_logs: VoterLogs,
 }
 
 impl PeerClient {
-    /// Whether appends may be sent now. Heartbeats have their own rule in openraft.
+    /// Whether this append or heartbeat may be sent now (`quorum_watch`).
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
-        if self.channel == Channel::Append && self.quorum.is_lost() {
-            return Err(PeerError::Refused(
-                "not sent: this leader has lost its quorum and yields to a new election".into(),
-            ));
+        let contacts = &self.peers.contacts;
+        // Entries are not repeated to a member that responds, so they can't postpone an election for long.
+        let responds = || contacts.has_responded_within(self.target, contacts.timers().failover_silence());
+        if contacts.is_quorum_silent() && !(self.channel == Channel::Append && responds()) {
+            return Err(PeerError::Refused("not sent: no quorum responds to this leader".into()));
         }
         Ok(())
+    }
+
+    /// Runs a step of an append that has waited since `since`, unless a network cut strands it (`contacts`).
+    pub(super) async fn unless_stranded<T>(
+        &self,
+        since: Instant,
+        step: impl Future<Output = Result<T, PeerError>>,
+    ) -> Result<T, PeerError> {
+        // A large append can itself delay the heartbeats on a slow link. So the next attempt gets all of its time.
+        let may_give_up = self.channel == Channel::Append && !self.was_stranded.load(Ordering::Relaxed);
+        tokio::select! {
+            biased;
+            result = step => result,
+            () = self.peers.contacts.stranded(self.target, since), if may_give_up => {
+                self.was_stranded.store(true, Ordering::Relaxed);
+                let (peer, reason) = (self.member().peer_addr.clone(), "its connection stalled in a network cut".into());
+                Err(CallError::NoAnswer { peer, reason }.into())
+            }
+        }
+    }
+
+    /// Records the response to an append.
+    pub(super) fn responded(&self) {
+        self.was_stranded.store(false, Ordering::Relaxed);
+        self.peers.contacts.responded(self.target);
     }
 
     /// How long an append may take, beside what its bytes take on the way.
@@ -402,8 +430,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         self.may_append()?;
         let timeout = self.append_timeout(&option);
         let question = self.acknowledged.ask(self.target, rpc.vote, rpc.prev_log_id, last_of(&rpc));
-        match self.call(self.channel, &Request::Append(rpc), timeout).await? {
+        let request = Request::Append(rpc);
+        match self.unless_stranded(clock::now(), self.call(self.channel, &request, timeout)).await? {
             Response::Append(response) => {
+                self.responded();
                 self.acknowledged.answered(&question, &response);
                 Ok(response)
             }
@@ -475,7 +505,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().copied(),
         };
-        match self.call(Channel::Control, &request, option.hard_ttl()).await? {
+        let mut response = self.call(Channel::Control, &request, option.hard_ttl()).await;
+        if matches!(response, Err(PeerError::Call(CallError::NoAnswer { .. }))) {
+            // The connection may have been dead, and a transfer can't be taken back. A repetition is harmless.
+            let member = self.member();
+            response = self.peers.call_fresh(self.target, &member, Channel::Control, &request, option.hard_ttl()).await;
+        }
+        match response? {
             Response::TransferLeader(Ok(())) => Ok(Ok(())),
             Response::TransferLeader(Err(reason)) => Err(PeerError::Refused(reason).into()),
             other => Err(unexpected(&other).into()),
@@ -524,6 +560,7 @@ mod tests {
                 packer,
                 clocks,
                 notices: Default::default(),
+                contacts: Contacts::default(),
             },
             transport,
         )

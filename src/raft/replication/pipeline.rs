@@ -86,9 +86,10 @@ where
             }
             let room = self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX;
             let (may_send, due) = (room && !self.input_ended, self.due());
+            let since = self.sent.front().map(|front| front.at.max(self.answered));
             tokio::select! {
                 biased;
-                answer = answer(&mut self.pipe, due) => return self.take(&answer?),
+                answer = answer(self.client, &mut self.pipe, since.zip(due)) => return self.take(&answer?),
                 request = self.input.next(), if may_send => match request {
                     None => self.input_ended = true,
                     Some(request) => self.send(request).await?,
@@ -116,12 +117,13 @@ where
         let request = Request::Append(request);
         let mut pipe = match self.pipe.take() {
             Some(pipe) => pipe,
-            None => self.client.pipe(at + self.timeout).await?,
+            None => self.client.unless_stranded(at, self.client.pipe(at + self.timeout)).await?,
         };
         let request = self.client.encode(&request).await?;
         let bytes = request.len();
         // All that is before it may have to leave first.
-        pipe.send(request, at + self.timeout + transmission_time(self.bytes_in_flight() + bytes)).await?;
+        let deadline = at + self.timeout + transmission_time(self.bytes_in_flight() + bytes);
+        self.client.unless_stranded(at, async { Ok(pipe.send(request, deadline).await?) }).await?;
         self.pipe = Some(pipe);
         if self.due().is_some_and(|due| due <= clock::now()) {
             // Nobody has listened since, and an end that takes more is alive.
@@ -138,6 +140,7 @@ where
             other => return Err(unexpected(&other)),
         };
         self.answered = clock::now();
+        self.client.responded();
         let Some(InFlightAppend { prev, last, question, .. }) = self.sent.pop_front() else { return Ok(None) };
         self.client.acknowledged.answered(&question, &response);
         if self.sent.is_empty() {
@@ -152,10 +155,16 @@ where
     }
 }
 
-/// The next answer; for ever if none is due.
-async fn answer(pipe: &mut Option<Box<dyn Pipe>>, deadline: Option<Instant>) -> Result<bytes::Bytes, PeerError> {
-    match (pipe, deadline) {
-        (Some(pipe), Some(deadline)) => Ok(pipe.answer(deadline).await?),
+/// The next response, given since when it is awaited and its deadline. Never returns if none is due.
+async fn answer(
+    client: &PeerClient,
+    pipe: &mut Option<Box<dyn Pipe>>,
+    wait: Option<(Instant, Instant)>,
+) -> Result<bytes::Bytes, PeerError> {
+    match (pipe, wait) {
+        (Some(pipe), Some((since, deadline))) => {
+            client.unless_stranded(since, async { Ok(pipe.answer(deadline).await?) }).await
+        }
         _ => std::future::pending().await,
     }
 }
@@ -174,7 +183,7 @@ mod tests {
     use crate::raft::replication::address_book::{AddressBook, MemberLocation};
     use crate::raft::replication::compression::{MessageCompressor, MessageDecompressor};
     use crate::raft::replication::messages::{Form, decode_request, encode_response, form};
-    use crate::raft::replication::network::{NetworkFactory, Peers, Quorum};
+    use crate::raft::replication::network::{NetworkFactory, Peers};
     use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, TransferMetrics};
     use crate::raft::types::{Entry, LeaderId, Payload, Vote};
     use crate::state::Batch;
@@ -268,21 +277,12 @@ mod tests {
             packer,
             clocks,
             notices: Default::default(),
+            contacts: Default::default(),
         };
         let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
-        let quorum = Quorum::new(TIMEOUT);
         let (refusals, acknowledged, votes, lease, voter_logs) = Default::default();
-        let mut network = NetworkFactory {
-            peers,
-            outgoing,
-            pipelined: true,
-            quorum,
-            refusals,
-            acknowledged,
-            votes,
-            lease,
-            voter_logs,
-        };
+        let mut network =
+            NetworkFactory { peers, outgoing, pipelined: true, refusals, acknowledged, votes, lease, voter_logs };
         let mut client = network.new_client(OTHER, &Member::default()).await;
         let answers = append(&mut client, stream::iter(requests), &RPCOption::new(Duration::from_millis(100)));
         let taken = |answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>| answer.unwrap().unwrap();

@@ -32,7 +32,7 @@ use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
 use crate::raft::store::state_store::{StateAccess, StateStore};
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{Entry, TypeConfig};
 use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
@@ -125,6 +125,7 @@ impl PeerServer {
         let detector = self.leadership.detector();
         Ok(match request {
             Request::Append(mut rpc) => {
+                self.check_disk_space(&rpc.entries)?;
                 // A stale replication stream can send a later leader's commit index (openraft#2245).
                 rpc.leader_commit.take_if(|commit| commit.leader_id > rpc.vote.leader_id);
                 let response = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
@@ -153,6 +154,7 @@ impl PeerServer {
             Request::SnapshotBegin(offer) => Box::pin(self.begin_snapshot(offer)).await?,
             Request::SnapshotPart(part) => {
                 self.leadership.heard();
+                self.state.snapshots.disk.check_snapshot(self.state.snapshots.dir(), 0)?;
                 let received = self.receiver.lock().await.part(part).await.map_err(io::Error::other)?;
                 Response::SnapshotProgress { received }
             }
@@ -165,7 +167,7 @@ impl PeerServer {
             Request::LeadershipStatus => {
                 let (status, _) = self.read_index.leadership_status().await.map_err(io::Error::other)?;
                 self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
-                Response::LeadershipStatus(status)
+                self.report(status)
             }
             Request::WatchLeader { hold_ms } => Box::pin(self.status_after(Duration::from_millis(hold_ms))).await,
             Request::LeasePromise { leader } => {
@@ -190,11 +192,30 @@ impl PeerServer {
         })
     }
 
+    /// A member without disk space lags, which is better than exiting. The leader sends the entries again.
+    fn check_disk_space(&self, entries: &[Entry]) -> io::Result<()> {
+        let bytes = entries.iter().map(|entry| match &entry.payload {
+            openraft::EntryPayload::Normal(batch) => batch.as_bytes().len() as u64,
+            openraft::EntryPayload::Blank | openraft::EntryPayload::Membership(_) => 0,
+        });
+        self.state.snapshots.disk.check_entries(bytes.sum(), self.log.metrics().appended_bytes.get())
+    }
+
     async fn status_after(&self, hold: Duration) -> Response {
-        self.shutdown.run_until_cancelled(tokio::time::sleep(hold.min(CALL_TIMEOUT_MAX))).await;
+        if !hold.is_zero() {
+            let held = tokio::time::timeout(hold.min(CALL_TIMEOUT_MAX), self.read_index.peers.contacts.quorum_silent());
+            self.shutdown.run_until_cancelled(held).await;
+        }
         // Not from Raft's own task, which waits for an fsync whenever the log starts a new file.
         let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
-        Response::LeadershipStatus(LeadershipStatus { vote, leads, committed: None, membership: None })
+        self.report(LeadershipStatus { vote, leads, committed: None, membership: None })
+    }
+
+    /// The status for other members. See [`LeadershipStatus::leads`].
+    fn report(&self, mut status: LeadershipStatus) -> Response {
+        status.vote.committed &= status.leads || status.vote.leader_id.node_id != self.me;
+        status.leads &= !self.read_index.peers.contacts.is_quorum_silent();
+        Response::LeadershipStatus(status)
     }
 
     async fn propose(

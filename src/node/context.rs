@@ -139,13 +139,19 @@ impl Context {
         found.unwrap_or_else(|| Member { name: id.get().to_string(), ..Member::default() })
     }
 
-    /// Proves with a read barrier that linearizable reads can be served.
+    /// Proves that linearizable reads can be served, and that the leader can replicate to this node.
     pub(super) async fn ready(&self, deadline: Instant) -> Result<(), String> {
         let raft = self.raft()?;
         if let Some(reason) = self.fatal.reason() {
             return Err(reason);
         }
-        raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))
+        raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))?;
+        // The barrier needs only calls to the leader. A rolling restart must not go on before calls from it arrive too.
+        if raft.is_reached_by_leader(deadline).await {
+            return Ok(());
+        }
+        let address = self.find_member(raft.id()).peer_addr;
+        Err(self.explain_not_ready(format!("no call from the leader arrives at {address}; check DNS and firewalls")))
     }
 
     /// Adds the likely cause to a reason for not being ready: the leader can't reach this node, or a member rejects it.

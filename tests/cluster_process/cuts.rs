@@ -191,3 +191,37 @@ async fn a_bounded_read_that_waited_for_a_revision_proves_its_age_behind_the_wai
     assert_eq!(bounded(stale).await.text().await.unwrap(), "new");
     links.heal();
 }
+
+/// As in Kubernetes while the leader still resolves a restarted pod's name to its old address.
+#[apply(concurrent_test!)]
+async fn a_restarted_member_is_not_ready_until_the_leader_reaches_it() {
+    without_elections(None, a_restarted_member_is_not_called).await;
+}
+
+async fn a_restarted_member_is_not_called() -> Result<(), String> {
+    let (mut cluster, links) = Links::start(&Settings::default()).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    set(&cluster, leader, "old").await;
+    let term = cluster.converged().await.term;
+    cluster.nodes[follower].terminate().await;
+    links.cut_calls(&(0..3).map(|caller| (caller, follower)).collect::<Vec<_>>());
+    cluster.nodes[follower].start();
+    links.know(&cluster);
+    let (url, deadline) = (cluster.nodes[follower].url("/readyz"), Instant::now() + PATIENCE);
+    loop {
+        if let Ok(answer) = http().get(&url).header("quorate-timeout", "500ms").timeout(PATIENCE).send().await {
+            assert_eq!(answer.status(), 503, "it is ready, although the leader can't reach it");
+            // This reason is given only after a read barrier has succeeded.
+            if answer.text().await.unwrap().contains("no call from the leader arrives") {
+                break;
+            }
+        }
+        if Instant::now() > deadline {
+            return Err(format!("it passed no read barrier in term {term}"));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    links.heal();
+    cluster.nodes[follower].ready().await;
+    Ok(())
+}

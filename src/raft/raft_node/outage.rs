@@ -1,7 +1,9 @@
 //! Lets requests stop waiting when this node is cut off, or the leader that they were forwarded to is.
 
 use super::RaftNode;
+use crate::clock::{self, Instant};
 use crate::raft::leader_probe::LeaderProbe;
+use crate::raft::leadership::Leader;
 use crate::transport::BoxFuture;
 use crate::types::NodeId;
 
@@ -14,6 +16,20 @@ impl RaftNode {
     /// Returns once [`Self::is_cut_off`] holds.
     pub(crate) async fn cut_off(&self) {
         self.0.leadership.cut_off().await;
+    }
+
+    /// Whether this node leads or the leader's calls reach it. Waits for that until `deadline`, or until it is cut off.
+    pub(crate) async fn is_reached_by_leader(&self, deadline: Instant) -> bool {
+        let timers = self.0.server.read_index.timers;
+        // Heartbeats cause no notification, so they are polled.
+        while self.leader_heard(timers.leader_silence()) == Leader::None {
+            let next = clock::now() + timers.heartbeat / 10;
+            if next >= deadline || self.is_cut_off() {
+                return false;
+            }
+            tokio::time::sleep_until(next).await;
+        }
+        true
     }
 
     /// Completes once the leader at `address` does not respond. For a request that was just forwarded there.

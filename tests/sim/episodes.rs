@@ -44,9 +44,17 @@ pub(crate) enum Episode {
     PromiserRestarts,
     /// The leader transfers its leadership, and learns late that the transfer has succeeded.
     UnnoticedTransfer,
+    /// The follower has a full log and is bound by no promise, while the others suspect the leader and are bound.
+    OnlyOnePromise,
+    /// The leader responds to calls, but its own calls are dropped.
+    LeaderCannotCall,
+    /// The leader's calls arrive, but nothing arrives at the leader.
+    LeaderHearsNothing,
+    /// All links are cut. When they heal, the leader resumes while the others begin an election.
+    AllLinksCut,
 }
 
-const EPISODES: [Episode; 11] = [
+const EPISODES: [Episode; 15] = [
     Episode::SlowAcknowledgement,
     Episode::SlowFollowerDisks,
     Episode::FastFollowerDisk,
@@ -58,6 +66,10 @@ const EPISODES: [Episode; 11] = [
     Episode::LeaderIsSuspended,
     Episode::PromiserRestarts,
     Episode::UnnoticedTransfer,
+    Episode::OnlyOnePromise,
+    Episode::LeaderCannotCall,
+    Episode::LeaderHearsNothing,
+    Episode::AllLinksCut,
 ];
 
 /// The machines of an episode. The first `voters` machines take part.
@@ -94,6 +106,11 @@ pub(crate) fn resets(
 ) -> Schedule {
     let directions = others.into_iter().flat_map(|other| [(one, other), (other, one)]);
     directions.map(|(from, to)| (at, Fault::Reset { from, to, steps })).collect()
+}
+
+/// Each of the first `voters` machines is cut off from all others.
+pub(crate) fn all_links_cut(at: u64, voters: usize, steps: u64) -> Schedule {
+    (0..voters).map(|place| (at, Fault::Partition { side: vec![place], steps })).collect()
 }
 
 impl Episode {
@@ -144,6 +161,22 @@ impl Episode {
                 let unheard = at_followers(10, &|from| Fault::Reset { from, to: leader, steps: 500 });
                 (vec![late, unheard, vec![(10, Fault::Transfer { to: follower })]], 800)
             }
+            Self::OnlyOnePromise => {
+                // A writer at the follower stops first, so that no log grows after the follower's.
+                let unheard = vec![(0, Fault::Reset { from: follower, to: leader, steps: 100 })];
+                let parts =
+                    vec![unheard, resets(100, leader, [follower], 1_600), resets(850, leader, roles.others(), 850)];
+                (parts, 1_700 + RECOVERY_STEPS)
+            }
+            Self::LeaderCannotCall => (
+                vec![at_followers(0, &|to| Fault::BlockCalls { from: leader, to, steps: 1_200 })],
+                1_200 + RECOVERY_STEPS,
+            ),
+            Self::LeaderHearsNothing => (
+                vec![at_followers(0, &|from| Fault::OneWay { from, to: leader, steps: 2_000 })],
+                2_000 + RECOVERY_STEPS,
+            ),
+            Self::AllLinksCut => (vec![all_links_cut(0, roles.voters, 900)], 1_200 + RECOVERY_STEPS),
         };
         (parts.concat(), steps)
     }

@@ -29,6 +29,7 @@ pub(crate) struct ActiveFault {
 enum FaultEffect {
     Cuts(Vec<(MachineIndex, MachineIndex)>),
     Reset(MachineIndex, MachineIndex),
+    BlockCalls(MachineIndex, MachineIndex),
     SlowLink(MachineIndex, MachineIndex, u64),
     Storm(LinkConditions),
     SlowDisk(MachineIndex, DiskBehaviour),
@@ -83,7 +84,10 @@ impl World {
                     self.boot(*place)?;
                 }
             }
+            Fault::ModelTcp { round_trip } => self.wire.model_tcp(*round_trip),
+            Fault::ResetOldConnections => self.wire.reset_old_connections(),
             Fault::Partition { .. }
+            | Fault::BlockCalls { .. }
             | Fault::OneWay { .. }
             | Fault::Reset { .. }
             | Fault::SlowLink { .. }
@@ -153,6 +157,10 @@ impl World {
                 self.wire.begin_reset(*from, *to);
                 (*steps, FaultEffect::Reset(*from, *to))
             }
+            Fault::BlockCalls { from, to, steps } => {
+                self.wire.block_calls(*from, *to, true);
+                (*steps, FaultEffect::BlockCalls(*from, *to))
+            }
             Fault::SlowLink { from, to, delay, steps } => {
                 self.wire.delays[*from][*to] += delay;
                 (*steps, FaultEffect::SlowLink(*from, *to, *delay))
@@ -196,6 +204,7 @@ impl World {
         match what {
             FaultEffect::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| self.wire.cut(from, to, false)),
             FaultEffect::Reset(from, to) => self.wire.end_reset(from, to),
+            FaultEffect::BlockCalls(from, to) => self.wire.block_calls(from, to, false),
             FaultEffect::SlowLink(from, to, delay) => self.wire.delays[from][to] -= delay,
             // Where several overlap, the youngest of those that are left goes on.
             FaultEffect::Storm(_) => {

@@ -4,10 +4,15 @@
 //! its connection is dead. A call to a stopped process is refused if the link is intact. Raft's own requests may be
 //! duplicated and reordered, which a real connection would not do. Forwarded commands and snapshot parts are never
 //! duplicated. Byte streams are not simulated.
+//!
+//! A directed run can turn on a model of TCP: pooled `connections`, and retransmission of the packets that a cut drops.
+
+mod connections;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -20,6 +25,7 @@ use rand::rngs::SmallRng;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
+use self::connections::{Conditions, PooledLine};
 use crate::geography::{Geography, LinkDelays};
 
 /// A call of which a parcel was lost breaks after so many steps, if its machines can reach each other by then: TCP sends
@@ -27,6 +33,9 @@ use crate::geography::{Geography, LinkDelays};
 /// a part of a snapshot is a minute and for its installation a quarter of an hour, as no connection is. The deadlines of
 /// appends, votes and what clients ask come first.
 const LOSS_NOTICED: u64 = 2_000;
+
+/// The steps until TCP first retransmits a packet. Each further pause is twice as long.
+const RETRANSMISSION: u64 = 200;
 
 /// A machine's number; its address follows from it.
 pub(crate) type MachineIndex = usize;
@@ -109,12 +118,13 @@ pub(crate) struct Outbox {
     pipes: Arc<AtomicU64>,
     /// Whom nodes have voted for or followed by their answers.
     given: Arc<Mutex<Vec<(MachineIndex, Vote)>>>,
+    conditions: Arc<Mutex<Conditions>>,
 }
 
 impl Outbox {
     /// The transport of a machine.
     pub(crate) fn transport(&self, from: MachineIndex) -> Arc<dyn Transport> {
-        Arc::new(Line { outbox: self.clone(), from })
+        Arc::new(PooledLine::new(Line { outbox: self.clone(), from }))
     }
 
     /// Sends the answer to a request; `None` closes the connection.
@@ -260,6 +270,12 @@ pub(crate) struct Network {
     cuts: BTreeMap<(MachineIndex, MachineIndex), u32>,
     /// Callers whose connections to a machine are reset, once for each fault.
     resets: Vec<(MachineIndex, MachineIndex)>,
+    /// Callers whose requests to a machine are dropped, once for each fault. Their responses to it pass.
+    blocked: Vec<(MachineIndex, MachineIndex)>,
+    /// By the number of a packet that TCP retransmits, its last pause.
+    pauses: BTreeMap<u64, u64>,
+    /// By pipe and sender, the step of the next retransmission. Later packets wait for it.
+    stalled: BTreeMap<(u64, MachineIndex), u64>,
     pub(crate) delays: LinkDelays,
     under_way: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, (MachineIndex, MachineIndex, Answered)>,
@@ -277,6 +293,9 @@ impl Network {
             weather,
             cuts: BTreeMap::new(),
             resets: Vec::new(),
+            blocked: Vec::new(),
+            pauses: BTreeMap::new(),
+            stalled: BTreeMap::new(),
             delays: Geography::LOCAL.delays,
             under_way: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -306,6 +325,56 @@ impl Network {
         self.resets.swap_remove(position.expect("the reset has begun"));
     }
 
+    /// Turns on the model of TCP, in which a connect takes two of these round trips.
+    pub(crate) fn model_tcp(&mut self, round_trip: u64) {
+        self.outbox.conditions.lock().round_trip = Some(Duration::from_millis(round_trip));
+    }
+
+    fn models_tcp(&self) -> bool {
+        self.outbox.conditions.lock().round_trip.is_some()
+    }
+
+    /// Breaks all open calls, and each idle connection when it is next used. New connections work.
+    pub(crate) fn reset_old_connections(&mut self) {
+        self.outbox.conditions.lock().epoch += 1;
+        for pipe in self.pipes.keys().copied().collect::<Vec<_>>() {
+            self.break_pipe(pipe);
+        }
+        self.waiting.clear();
+    }
+
+    /// Begins or ends to drop the requests of `from` to `to`.
+    pub(crate) fn block_calls(&mut self, from: MachineIndex, to: MachineIndex, on: bool) {
+        match self.blocked.iter().position(|blocked| *blocked == (from, to)) {
+            Some(position) if !on => drop(self.blocked.swap_remove(position)),
+            _ => self.blocked.push((from, to)),
+        }
+        self.share_cuts();
+    }
+
+    fn share_cuts(&self) {
+        let cut =
+            self.cuts.iter().filter(|(_, cuts)| **cuts > 0).flat_map(|((from, to), _)| [(*from, *to), (*to, *from)]);
+        self.outbox.conditions.lock().unconnectable = cut.chain(self.blocked.iter().copied()).collect();
+    }
+
+    fn drops(&self, packet: &Packet) -> bool {
+        let is_blocked = matches!(packet.load, Load::Request(..)) && self.blocked.contains(&(packet.from, packet.to));
+        is_blocked || self.is_cut(packet.from, packet.to)
+    }
+
+    /// The step at which TCP next tries to deliver a packet, if it can't now.
+    fn retransmission(&mut self, now: u64, number: u64, packet: &Packet) -> Option<u64> {
+        let connection = packet.pipe.map(|pipe| (pipe, packet.from));
+        let stalled = connection.and_then(|connection| self.stalled.get(&connection)).filter(|until| **until > now);
+        if stalled.is_some() || !self.drops(packet) {
+            return stalled.copied();
+        }
+        let at = now + *self.pauses.entry(number).and_modify(|pause| *pause *= 2).or_insert(RETRANSMISSION);
+        self.stalled.extend(connection.map(|connection| (connection, at)));
+        Some(at)
+    }
+
     pub(crate) fn set_weather(&mut self, weather: LinkConditions) {
         self.weather = weather;
     }
@@ -314,6 +383,7 @@ impl Network {
     pub(crate) fn cut(&mut self, from: MachineIndex, to: MachineIndex, on: bool) {
         let cuts = self.cuts.entry((from, to)).or_default();
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
+        self.share_cuts();
     }
 
     fn is_cut(&self, from: MachineIndex, to: MachineIndex) -> bool {
@@ -400,7 +470,7 @@ impl Network {
         let is_lost = self.random.random_range(0..1_000) < lost;
         let factor = if self.random.random_range(0..1_000) < late { 10 } else { 1 };
         let mut at = now + self.random.random_range(delay.0..=delay.1) * factor + self.delays[packet.from][packet.to];
-        let goes = !is_lost && !self.is_cut(packet.from, packet.to);
+        let goes = !is_lost && (!self.drops(&packet) || self.models_tcp());
         if let Some(pipe) = packet.pipe {
             let state = self.pipes.entry(pipe).or_default();
             if state.broken || !goes {
@@ -435,9 +505,15 @@ impl Network {
     pub(crate) fn next_due(&mut self, now: u64) -> Option<Packet> {
         loop {
             let first = self.under_way.first_entry().filter(|first| first.key().0 <= now)?;
-            let packet = first.remove();
+            let ((_, number), packet) = first.remove_entry();
+            if self.models_tcp()
+                && let Some(at) = self.retransmission(now, number, &packet)
+            {
+                self.under_way.insert((at, number), packet);
+                continue;
+            }
             let broken = |pipe: u64| self.pipes.get(&pipe).is_some_and(|state| state.broken);
-            let cut = self.is_cut(packet.from, packet.to);
+            let cut = self.drops(&packet);
             let is_reset = matches!(packet.load, Load::Request(..)) && self.resets.contains(&(packet.from, packet.to));
             if is_reset && !cut && packet.pipe.is_none() {
                 self.dispatch(now, Packet { from: packet.to, to: packet.from, load: Load::NoAnswer(true), ..packet });
@@ -476,7 +552,6 @@ impl Network {
 mod tests {
     use std::ops::Range;
     use std::task::Poll;
-    use std::time::Duration;
 
     use rand::SeedableRng;
 

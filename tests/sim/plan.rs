@@ -63,6 +63,12 @@ pub(crate) enum Fault {
     OneWay { from: MachineIndex, to: MachineIndex, steps: u64 },
     /// The connections that one machine has opened to the other are reset, and so is each new one.
     Reset { from: MachineIndex, to: MachineIndex, steps: u64 },
+    /// The requests of one machine to the other are dropped. Calls in the other direction still get their responses.
+    BlockCalls { from: MachineIndex, to: MachineIndex, steps: u64 },
+    /// From now on, connections and retransmissions are modelled (`network`). Only staged plans have it.
+    ModelTcp { round_trip: u64 },
+    /// A firewall forgets all connections, and resets each when it is next used. It needs [`Self::ModelTcp`].
+    ResetOldConnections,
     /// Packets from one machine to the other take `delay` steps longer.
     SlowLink { from: MachineIndex, to: MachineIndex, delay: u64, steps: u64 },
     /// The network is like this.
@@ -119,11 +125,18 @@ impl Fault {
             | Self::Join { place }
             | Self::Remove { place }
             | Self::Vote { place, .. } => vec![place],
-            Self::OneWay { from, to, .. } | Self::Reset { from, to, .. } | Self::SlowLink { from, to, .. } => {
+            Self::OneWay { from, to, .. }
+            | Self::Reset { from, to, .. }
+            | Self::BlockCalls { from, to, .. }
+            | Self::SlowLink { from, to, .. } => {
                 vec![from, to]
             }
             Self::Partition { side, .. } => side.iter_mut().collect(),
-            Self::Blackout { .. } | Self::Storm { .. } | Self::Store { .. } => Vec::new(),
+            Self::Blackout { .. }
+            | Self::ModelTcp { .. }
+            | Self::ResetOldConnections
+            | Self::Storm { .. }
+            | Self::Store { .. } => Vec::new(),
         }
     }
 }
@@ -144,11 +157,12 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Every fourth seed has them: at the newest level, at level 8, and at level 8 with an upgrade.
+    /// Every fourth seed has them: at the newest level, at level 8, and at level 8 or 9 with an upgrade.
     fn of(seed: u64) -> Option<Self> {
         let upgrade_at = Some(random_for(seed, 5).random_range(2_000..7_000));
         match seed % 16 {
-            2 | 10 => Some(Self { level: Level::NEWEST, upgrade_at: None }),
+            2 => Some(Self { level: Level::NEWEST, upgrade_at: None }),
+            10 => Some(Self { level: Level::CHECKED_APPLY, upgrade_at }),
             6 => Some(Self { level: Level::LINKED_VALUES, upgrade_at: None }),
             14 => Some(Self { level: Level::LINKED_VALUES, upgrade_at }),
             _ => None,

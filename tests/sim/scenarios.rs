@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use quorate::raft::Timers;
 
-use crate::episodes::{Episode, Roles, Schedule, resets, slow_disks};
+use crate::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
 use crate::geography::{Geography, RATE_MAX, TRUE_RATE};
 use crate::machine::{DiskBehaviour, Settings};
-use crate::measures::{Measures, latency};
+use crate::measures::{Measures, Sample, latency};
 use crate::network::{LinkConditions, MachineIndex};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::{run_through, staged};
@@ -18,8 +18,14 @@ use crate::{run_through, staged};
 /// The round trip between two zones, in steps.
 const RTT: u64 = 50;
 
+/// The round trip without any delay of the links.
+const LOCAL_RTT: u64 = 4;
+
 /// A request that takes one round trip stays below this, and one that takes two does not.
 const ONE_ROUND_TRIP: u64 = RTT * 3 / 2;
+
+/// By this step the cluster has a leader, and the transfer to machine 0 has not begun.
+const FORMED: u64 = 1_500;
 
 /// By this step the cluster is at the newest format level, machine 0 leads, and the clients have begun.
 const READY: u64 = 2_400;
@@ -46,6 +52,18 @@ impl Scenario {
             read_leases: true,
         };
         Self { settings, writers: writers.to_vec(), readers: readers.to_vec() }
+    }
+
+    /// Three voters with the default timers on a local network, with read leases.
+    fn local(writers: &[MachineIndex], readers: &[MachineIndex]) -> Self {
+        let far = Self::far(3, writers, readers);
+        Self { settings: Settings { timers: Timers::default(), geography: Geography::LOCAL, ..far.settings }, ..far }
+    }
+
+    /// Like [`Self::run`], with the model of TCP once the cluster has formed.
+    fn run_over_tcp(self, steps: u64, faults: Schedule) -> Measures {
+        let round_trip = if self.settings.timers.far() { RTT } else { LOCAL_RTT };
+        self.run(steps, [vec![(FORMED, Fault::ModelTcp { round_trip })], faults].concat())
     }
 
     fn without_leases(self) -> Self {
@@ -165,6 +183,11 @@ fn a_lease_ends_before_the_promises_that_it_rests_on() {
 }
 
 #[test]
+fn a_suspicion_does_not_end_a_promise_to_which_a_candidate_is_not_bound() {
+    check_lease(&[Episode::OnlyOnePromise]);
+}
+
+#[test]
 fn a_lease_runs_out_while_the_leader_is_suspended() {
     check_lease(&[Episode::LeaderIsSuspended]);
 }
@@ -211,4 +234,146 @@ fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
     let measures = Scenario::far(3, &[0], &[]).without_leases().run(end, faults.concat());
     assert_eq!((measures.elections_in(READY..u64::MAX), measures.fast_paths.fast_elections), (0, 0));
     assert!(measures.longest_outage(READY..end) < 3 * RTT);
+}
+
+#[test]
+fn a_firewall_that_resets_old_connections_deposes_no_leader() {
+    for scenario in [Scenario::local(&[], &[]), Scenario::far(3, &[], &[])] {
+        let faults = (1..=3).map(|round| (READY + 530 * round, Fault::ResetOldConnections)).collect();
+        let measures = scenario.without_leases().run_over_tcp(READY + 2_600, faults);
+        assert_eq!(measures.elections_in(READY..u64::MAX), 0);
+    }
+}
+
+/// The steps from `at` until a write is acknowledged at each of these machines.
+fn writes_resume_after(measures: &Measures, at: u64, places: &[MachineIndex]) -> Vec<u64> {
+    let first = |place| measures.writes.iter().find(|write| write.place == place && write.answered > at);
+    places.iter().map(|place| first(*place).map_or(u64::MAX, |write| write.answered - at)).collect()
+}
+
+/// Applies cuts of these lengths one after the other. Every writer must succeed within a second of each.
+fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Schedule) {
+    let (mut faults, mut healed, mut at) = (Schedule::new(), Vec::new(), READY + 200);
+    for steps in lengths {
+        faults.extend(cut(at, *steps));
+        healed.push(at + steps);
+        at += steps + 1_200;
+    }
+    let (writers, measures) = (scenario.writers.clone(), scenario.run_over_tcp(at, faults));
+    let resumed: Vec<_> = healed.iter().map(|at| writes_resume_after(&measures, *at, &writers)).collect();
+    println!("after cuts of {lengths:?} steps, writes resumed within {resumed:?}");
+    assert!(resumed.iter().flatten().all(|steps| *steps < 1_000), "{lengths:?}: {resumed:?}");
+}
+
+/// Each is just longer than the time to a retransmission, so TCP's next one is as late as possible.
+const CUTS: [u64; 4] = [250, 650, 1_450, 3_100];
+
+#[test]
+fn writes_resume_within_a_second_after_all_links_were_cut() {
+    let cut = |at, steps| all_links_cut(at, 3, steps);
+    check_cuts(Scenario::local(&[0, 1, 2], &[]), &[&CUTS[..], &[6_300]].concat(), cut);
+    check_cuts(Scenario::far(3, &[0, 1, 2], &[]).without_leases(), &CUTS, cut);
+}
+
+#[test]
+fn writes_resume_within_a_second_at_a_leader_or_a_follower_that_was_cut_off() {
+    let lengths = [1_450, 4_600];
+    // Machine 0 leads at first, and follows afterwards.
+    let cut = |at, steps| vec![(at, Fault::Partition { side: vec![0], steps })];
+    check_cuts(Scenario::local(&[0, 1, 2], &[]), &lengths, cut);
+    check_cuts(Scenario::far(3, &[0, 1, 2], &[]), &lengths, cut);
+}
+
+/// Machine 2 is unreachable throughout, and machine 1 lacks an entry of the leader.
+#[test]
+fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
+    let cut = |at, steps| {
+        let away = Fault::Partition { side: vec![2], steps: steps + 1_200 };
+        vec![(at, away), (at, Fault::Partition { side: vec![0], steps })]
+    };
+    check_cuts(Scenario::local(&[0, 1], &[]), &[1_450, 3_100], cut);
+}
+
+/// Machine 1 wins the pre-vote of machine 2, which then hears the leader again and refuses its vote.
+#[test]
+fn a_leader_that_a_losing_candidate_deposes_is_elected_again_at_once() {
+    let (cut, healed) = (READY + 200, READY + 1_700);
+    let faults = vec![
+        (cut, Fault::Partition { side: vec![0], steps: healed - cut }),
+        (cut, Fault::BlockCalls { from: 2, to: 1, steps: 3_000 }),
+        (cut, Fault::BlockCalls { from: 1, to: 2, steps: healed - cut - 300 }),
+        // Its vote requests leave only after its own vote is flushed.
+        slow_disks(healed - 300, [1], 450, 250).remove(0),
+    ];
+    let measures = Scenario::local(&[0], &[]).without_leases().run_over_tcp(healed + 1_500, faults);
+    let outage = measures.longest_outage(healed + 150..healed + 1_500);
+    println!("no write for {outage} steps");
+    assert!(measures.fast_paths.fast_elections == 1 && measures.elections_in(healed..u64::MAX) == 1);
+    assert!(measures.leader_at(u64::MAX) == Some(0) && outage < 450, "{outage} steps");
+}
+
+#[test]
+fn a_leader_that_cannot_call_out_is_replaced_as_quickly_as_a_frozen_one() {
+    let at = READY + 200;
+    let elected_after = |faults: Schedule| {
+        // Without the model of TCP, in which a leader that receives nothing soon has no connection left.
+        let measures = Scenario::local(&[1], &[]).run(at + 2_000, faults);
+        measures.elections.iter().find(|(step, _)| *step > at).expect("no election").0 - at
+    };
+    let episode = |episode: Episode| {
+        let mut faults = Schedule::new();
+        episode.add(&mut faults, at, THREE);
+        elected_after(faults)
+    };
+    let frozen = elected_after(vec![(at, Fault::Pause { place: 0, steps: 1_200 })]);
+    let (mute, deaf) = (episode(Episode::LeaderCannotCall), episode(Episode::LeaderHearsNothing));
+    println!("elections after {frozen}, {mute} and {deaf} steps");
+    // Silence is counted in steps of 50 ms.
+    assert!(frozen < 800 && mute <= frozen + 50, "{frozen}, {mute}");
+    // This one's heartbeats arrive until it has noticed.
+    assert!(deaf < 600 + 800, "{deaf}");
+}
+
+/// The median and the longest latency of the reads and of the writes at the leader and at a follower.
+fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
+    // A write that is forwarded on a new connection takes three round trips, and a client waits for 1,500 steps.
+    let writers: &[MachineIndex] = if rtt < 500 { &[0, 1] } else { &[0] };
+    let mut scenario = Scenario::far(3, writers, &[0, 1]);
+    let timers = Timers::for_rtt(Duration::from_millis(rtt));
+    scenario.settings = Settings { timers, read_leases, geography: Geography::zoned(|| 0), ..scenario.settings };
+    // The cluster forms on short links. The connections that long ones need are open after a few round trips.
+    let measured = READY + 5 * rtt..READY + 17 * rtt + 300;
+    let end = measured.end + 3 * rtt;
+    let links = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to);
+    let slow = links.map(|(from, to)| (READY, Fault::SlowLink { from, to, delay: (rtt - LOCAL_RTT) / 2, steps: end }));
+    let tcp = [(FORMED, Fault::ModelTcp { round_trip: LOCAL_RTT }), (READY, Fault::ModelTcp { round_trip: rtt })];
+    let measures = scenario.run(end, slow.chain(tcp).collect());
+    assert_eq!(measures.elections_in(READY..u64::MAX), 0);
+    let of = |samples: &[Sample], place| [50, 100].map(|rank| latency(samples, place, measured.clone(), rank));
+    let reads = [0, 1].map(|place| of(&measures.reads, place));
+    reads.into_iter().chain(writers.iter().map(|place| of(&measures.writes, *place))).collect()
+}
+
+/// The lease holds at the first round trip, has gaps at the second, and never holds at the third.
+#[test]
+fn read_leases_slow_down_no_read_and_no_write() {
+    for rtt in [50, 400, 640] {
+        let (with, without) = (latencies(rtt, true), latencies(rtt, false));
+        println!("at {rtt} steps: {with:?} with leases, {without:?} without");
+        // The two runs differ in how long a request waits for its batch.
+        let slack = rtt / 6;
+        let mut pairs = with.iter().flatten().zip(without.iter().flatten());
+        assert!(pairs.all(|(with, without)| *with <= without + slack), "at {rtt} steps: {with:?}, {without:?}");
+    }
+}
+
+#[test]
+fn a_distant_failover_opens_no_connection_between_the_followers() {
+    let killed = READY + 600;
+    let faults = vec![(killed, Fault::Kill { place: 0, back_after: 1_200 })];
+    let measures = Scenario::far(3, &[], &[]).without_leases().run_over_tcp(killed + 1_200, faults);
+    let elected = measures.elections.iter().find(|(at, _)| *at > killed).expect("no election").0 - killed;
+    println!("elected after {elected} steps");
+    // Three round trips for the call on a new connection, one for the pre-vote, and one for the vote.
+    assert!(elected < 7 * RTT, "{elected} steps");
 }

@@ -1,0 +1,216 @@
+//! A model of the TCP transport's connections, for directed runs. Seeds leave it off.
+//!
+//! Each peer and channel has a pool. A new connection takes two round trips and an intact link, and the next call
+//! continues an attempt that a call has given up. A call that ends without a response closes its connection. A firewall
+//! can make all connections *old*, and each then breaks when it is next used.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate::clock::{self, Instant};
+use quorate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
+use quorate::transport::{BoxFuture, CallError, Channel, Pipe, Transport};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, sleep_until, timeout_at};
+
+use super::{Line, MachineIndex, place_of};
+
+/// The interval at which a connect is repeated.
+const REDIAL: Duration = Duration::from_millis(100);
+
+/// What the network shares with the pools of all machines.
+#[derive(Default)]
+pub(super) struct Conditions {
+    /// The round trip of a connect; `None` while the model is off.
+    pub(super) round_trip: Option<Duration>,
+    /// The callers that can't connect to a machine.
+    pub(super) unconnectable: BTreeSet<(MachineIndex, MachineIndex)>,
+    /// How often a firewall has made all connections old.
+    pub(super) epoch: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Connection {
+    epoch: u64,
+    established_at: Instant,
+}
+
+struct Pool {
+    slots: Arc<Semaphore>,
+    /// The one that is used next is at the end.
+    idle: Mutex<Vec<Connection>>,
+    epoch: Mutex<u64>,
+}
+
+/// A connection that a call or a pipe has taken. It returns to its pool unless a response is outstanding.
+struct Taken {
+    pool: Arc<Pool>,
+    connection: Connection,
+    outstanding: usize,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        if self.outstanding == 0 {
+            let (mut idle, now) = (self.pool.idle.lock(), clock::now());
+            idle.push(self.connection);
+            idle.sort_by_key(|connection| connection.established_at <= now);
+        }
+    }
+}
+
+/// The transport of one process.
+pub(super) struct PooledLine {
+    line: Line,
+    pools: Mutex<BTreeMap<(String, Channel), Arc<Pool>>>,
+}
+
+impl PooledLine {
+    pub(super) fn new(line: Line) -> Self {
+        Self { line, pools: Mutex::default() }
+    }
+
+    fn pool(&self, peer: &str, channel: Channel) -> Arc<Pool> {
+        let new = || {
+            let slots = Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX));
+            Arc::new(Pool {
+                slots,
+                idle: Mutex::default(),
+                epoch: Mutex::new(self.line.outbox.conditions.lock().epoch),
+            })
+        };
+        self.pools.lock().entry((peer.to_owned(), channel)).or_insert_with(new).clone()
+    }
+
+    /// A connection, or `None` while the model is off.
+    async fn take(
+        &self,
+        peer: &str,
+        channel: Channel,
+        is_fresh: bool,
+        by: Instant,
+    ) -> Result<Option<Taken>, CallError> {
+        let conditions = &self.line.outbox.conditions;
+        let (Some(round_trip), Some(to)) = (conditions.lock().round_trip, place_of(peer)) else { return Ok(None) };
+        let pool = self.pool(peer, channel);
+        let connected = async {
+            let _slot = pool.slots.clone().acquire_owned().await.expect("it is never closed");
+            let epoch = conditions.lock().epoch;
+            if std::mem::replace(&mut *pool.epoch.lock(), epoch) < epoch {
+                // The worst case: the pool had one more connection than it needed.
+                pool.idle.lock().push(Connection { epoch: 0, established_at: clock::now() });
+            }
+            let idle = if is_fresh { None } else { pool.idle.lock().pop() };
+            while idle.is_none() && conditions.lock().unconnectable.contains(&(self.line.from, to)) {
+                sleep(REDIAL.max(round_trip * 2)).await;
+            }
+            let new = Connection { epoch, established_at: clock::now() + round_trip * 2 };
+            let taken = Taken { pool: pool.clone(), connection: idle.unwrap_or(new), outstanding: 0, _slot };
+            if taken.connection.established_at > clock::now() {
+                sleep_until(taken.connection.established_at).await;
+            }
+            taken
+        };
+        let late = |_| CallError::Unreachable { peer: peer.to_owned(), reason: "no connection by the deadline".into() };
+        let mut taken = timeout_at(by, connected).await.map_err(late)?;
+        if taken.connection.epoch < conditions.lock().epoch {
+            taken.outstanding = 1;
+            return Err(CallError::NoAnswer { peer: peer.to_owned(), reason: "a firewall reset it".into() });
+        }
+        Ok(Some(taken))
+    }
+
+    async fn exchange(
+        &self,
+        peer: &str,
+        channel: Channel,
+        is_fresh: bool,
+        request: Bytes,
+        by: Instant,
+    ) -> Result<Bytes, CallError> {
+        let mut taken = self.take(peer, channel, is_fresh, by).await?;
+        taken.iter_mut().for_each(|taken| taken.outstanding = 1);
+        let response = self.line.call(peer, channel, request, by).await?;
+        taken.iter_mut().for_each(|taken| taken.outstanding = 0);
+        Ok(response)
+    }
+
+    async fn open(
+        &self,
+        peer: &str,
+        channel: Channel,
+        is_fresh: bool,
+        by: Instant,
+    ) -> Result<Box<dyn Pipe>, CallError> {
+        let taken = self.take(peer, channel, is_fresh, by).await?;
+        let pipe = self.line.pipe(peer, channel, by).await?;
+        Ok(match taken {
+            Some(taken) => Box::new(PooledPipe { pipe, taken }),
+            None => pipe,
+        })
+    }
+}
+
+impl Transport for PooledLine {
+    fn call<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        by: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(self.exchange(peer, channel, false, request, by))
+    }
+
+    fn call_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        request: Bytes,
+        by: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(self.exchange(peer, channel, true, request, by))
+    }
+
+    fn has_pipes(&self) -> bool {
+        true
+    }
+
+    fn pipe<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        by: Instant,
+    ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
+        Box::pin(self.open(peer, channel, false, by))
+    }
+
+    fn pipe_fresh<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        by: Instant,
+    ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
+        Box::pin(self.open(peer, channel, true, by))
+    }
+}
+
+struct PooledPipe {
+    pipe: Box<dyn Pipe>,
+    taken: Taken,
+}
+
+impl Pipe for PooledPipe {
+    fn send<'a>(&'a mut self, request: Bytes, deadline: Instant) -> BoxFuture<'a, Result<(), CallError>> {
+        self.taken.outstanding += 1;
+        self.pipe.send(request, deadline)
+    }
+
+    fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move { self.pipe.answer(deadline).await.inspect(|_| self.taken.outstanding -= 1) })
+    }
+}

@@ -20,6 +20,7 @@ mod cost;
 mod counts;
 mod gaps;
 mod history;
+mod history_hold;
 mod internal;
 mod interval;
 mod key_history;
@@ -31,6 +32,7 @@ mod long_values;
 mod machine;
 mod mirrors;
 mod overlay;
+mod past_reads;
 mod permissions;
 mod pinned;
 mod query;
@@ -39,6 +41,7 @@ mod read_only;
 mod reader;
 mod record;
 mod rejection;
+mod reply_size;
 mod responses;
 mod rows;
 mod scan;
@@ -72,6 +75,7 @@ pub use command::{
 };
 pub use compaction::{CompactionReport, RemovedRecords};
 pub(crate) use cost::INLINE_COST_MAX;
+pub(crate) use history_hold::HistoryHold;
 pub use internal::{InternalKey, InternalMark};
 pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};
 pub use leases::Lease;
@@ -84,12 +88,14 @@ pub use mirrors::{
     ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress,
     MirrorRejection, MirrorStep, Mirrors, SourceLease,
 };
+pub(crate) use past_reads::PastReads;
 pub use permissions::{Grant, KeySpan, Permission};
 pub use pinned::PinnedState;
 pub use quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};
 pub use reader::StateReader;
 pub use record::{Change, VersionedRecord};
 pub use rejection::Rejection;
+pub(crate) use reply_size::{SizeLimits, put_replies_bytes};
 pub(crate) use responses::ResponseUsage;
 pub use schema::Applied;
 pub use scopes::{KeyScope, ScopedGrant};

@@ -11,7 +11,7 @@ use super::scan::LiveScan;
 use super::store::LiveValue;
 use super::txn::{TxnAbort, TxnContext};
 use crate::storage::Order;
-use crate::types::{Revision, Selector};
+use crate::types::{KeyRange, Revision, Selector};
 
 /// The sort key of a record. All records of one query have the same variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +43,13 @@ impl Rank {
             Self::Bytes(bytes) => bytes.len(),
         }
     }
+}
+
+/// A range that a transaction has read at a past revision. To read it again would pass its deleted keys again.
+pub(super) struct PastRange {
+    range: KeyRange,
+    at: Revision,
+    found: Vec<(Bytes, LiveValue)>,
 }
 
 impl TxnContext<'_> {
@@ -83,12 +90,17 @@ impl TxnContext<'_> {
             Selector::Range(range) => {
                 // Keys that came later take their time, too.
                 self.select(selector)?;
+                if let Some(known) = self.past_ranges.iter().find(|known| known.at == at && known.range == *range) {
+                    let found = known.found.clone();
+                    return found.iter().try_for_each(|_| self.count_key()).map(|()| found);
+                }
                 let mut found = Vec::new();
                 let mut scan = LiveScan::new(self.store, range, at, Order::Ascending, usize::MAX);
                 while let Some(next) = scan.next()? {
                     self.count_key()?;
                     found.push(next);
                 }
+                self.past_ranges.push(PastRange { range: range.clone(), at, found: found.clone() });
                 Ok(found)
             }
         }

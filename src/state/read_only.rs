@@ -25,6 +25,11 @@ impl Txn {
         !self.has(&|operation| !matches!(operation, TxnOp::Get { .. } | TxnOp::Query(_)))
     }
 
+    /// Whether it reads a range at a given revision, in any branch.
+    pub(crate) fn reads_past_ranges(&self) -> bool {
+        !self.history_reads().is_empty()
+    }
+
     /// Whether [`StateReader::check_history_reads`] has anything to check.
     pub(crate) fn repeats_history_reads(&self) -> bool {
         self.history_reads().len() > 1
@@ -70,7 +75,7 @@ impl StateReader {
     }
 
     /// The newest published state, if the caller is authorized to run the transaction on it.
-    fn authorize(
+    pub(super) fn authorize(
         &self,
         txn: &Txn,
         principal: &Principal,
@@ -88,7 +93,8 @@ impl StateReader {
     /// Refuses a transaction that would read the rows of very many deleted keys again and again. Blocks on the disk.
     ///
     /// The gap index does not reach far into the past, and `apply` can't count deleted keys, because replicas compact at different
-    /// times. So this is checked before a transaction is proposed. One range alone is never refused.
+    /// times. So this is checked before a transaction is proposed, for the ranges that `past_reads` has left in it. One range
+    /// alone is never refused.
     ///
     /// # Errors
     /// [`Rejection::Malformed`] with the reason, or that the caller is not authorized; or the local disk failed.

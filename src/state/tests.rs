@@ -16,6 +16,7 @@ mod long_values;
 mod mirrors;
 mod model;
 mod naive;
+mod past_reads;
 mod quotas;
 mod scrub;
 mod totality;

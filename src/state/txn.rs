@@ -21,6 +21,7 @@ use super::internal::InternalChanges;
 use super::leases::LeaseChanges;
 use super::level::Level;
 use super::overlay::as_slices;
+use super::query::PastRange;
 use super::quotas::{UsageDelta, UsageTracker};
 use super::record::{Change, VersionedRecord};
 use super::rejection::Rejection;
@@ -126,6 +127,7 @@ pub(super) struct TxnContext<'a> {
     read_bytes: usize,
     /// The keys that its ranges have scanned so far; see [`LiveKeys`].
     keys_passed: usize,
+    pub(super) past_ranges: Vec<PastRange>,
 }
 
 impl<'a> TxnContext<'a> {
@@ -142,6 +144,7 @@ impl<'a> TxnContext<'a> {
             reply_bytes: 0,
             read_bytes: 0,
             keys_passed: 0,
+            past_ranges: Vec::new(),
         }
     }
 

@@ -16,7 +16,7 @@ use crate::storage::{Error, Order};
 use crate::types::{Revision, Selector};
 
 /// The memory that a record takes beside its key and value, in bytes by estimate.
-const RECORD_OVERHEAD_BYTES: usize = 160;
+pub(super) const RECORD_OVERHEAD_BYTES: usize = 160;
 
 /// Called before each range and for each key that is read, with the bytes that the results take so far. Returns whether to continue.
 pub(crate) type QueryBudget<'a> = &'a mut dyn FnMut(usize) -> bool;
@@ -35,7 +35,7 @@ pub(crate) enum QueryError {
 }
 
 /// The result of a query.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct QueryResult {
     pub(crate) records: Vec<Record>,
     /// How many keys the selector matches, before filters.
@@ -79,6 +79,19 @@ impl StateView {
     /// Blocks on the disk.
     pub(crate) fn query_txn(&self, txn: &Txn, budget: QueryBudget<'_>) -> Result<(bool, Vec<OpReply>), QueryError> {
         ViewReader { view: self, budget, held_bytes: 0 }.txn(txn)
+    }
+
+    /// The view's read epoch keeps every version from the compacted revision on, so the view can read earlier revisions.
+    pub(super) fn revision_of(&self, query: &Query) -> Result<Revision, ViewError> {
+        let (requested, newest) = (query.revision, self.revision());
+        if requested == Revision::ZERO {
+            return Ok(newest);
+        }
+        if requested > newest {
+            return Err(ViewError::Future { requested, newest });
+        }
+        let oldest = self.store.published.load().compacted;
+        if requested < oldest { Err(ViewError::Compacted { requested, oldest }) } else { Ok(requested) }
     }
 }
 
@@ -151,7 +164,7 @@ impl ViewReader<'_, '_> {
     }
 
     fn query(&mut self, query: &Query) -> Result<QueryResult, QueryError> {
-        let (space, at) = (&self.view.store.users, self.revision_of(query)?);
+        let (space, at) = (&self.view.store.users, self.view.revision_of(query)?);
         let interval = match &query.selector {
             Selector::Range(range) => Interval::from(range),
             Selector::Key(key) => {
@@ -171,19 +184,6 @@ impl ViewReader<'_, '_> {
                 self.sorted(query, interval, at)
             }
         }
-    }
-
-    /// The view's read epoch keeps every version from the compacted revision on, so the view can read earlier revisions.
-    fn revision_of(&self, query: &Query) -> Result<Revision, ViewError> {
-        let (requested, newest) = (query.revision, self.view.revision());
-        if requested == Revision::ZERO {
-            return Ok(newest);
-        }
-        if requested > newest {
-            return Err(ViewError::Future { requested, newest });
-        }
-        let oldest = self.view.store.published.load().compacted;
-        if requested < oldest { Err(ViewError::Compacted { requested, oldest }) } else { Ok(requested) }
     }
 
     /// Reads in key order, and stops at the limit.

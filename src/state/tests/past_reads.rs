@@ -1,0 +1,127 @@
+//! Reads that happen before a write is proposed: its ranges at past revisions, and the size of its response.
+
+use super::super::txn::KEYS_MAX;
+use super::super::*;
+use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
+use crate::types::{KeyRange, Revision, Selector, WallTime};
+
+const DELETED: u64 = 400;
+
+/// `q/` had three keys at the returned revision. Many others came and went since, and one is left.
+fn churned() -> (Harness, Revision) {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    let name = |number: u64| format!("q/{number:04}");
+    harness.enter(Entry::Commands([(0, "b"), (200, "ccc"), (399, "a")].map(|(at, value)| put(name(at), value)).into()));
+    let revision = harness.machine.reader().applied().revision;
+    harness.enter(Entry::Commands((0..DELETED).map(|number| put(name(number), "v")).collect()));
+    harness.enter(Entry::Commands((1..DELETED).map(|number| delete(name(number))).collect()));
+    harness.checkpoint().unwrap();
+    harness.sweep();
+    (harness, revision)
+}
+
+fn query(revision: Revision, limit: u32) -> Query {
+    Query { revision, ..Query::plain(Selector::Range(KeyRange::prefix("q/").unwrap()), limit, false) }
+}
+
+fn read(query: Query) -> TxnOp {
+    TxnOp::Query(Box::new(query))
+}
+
+/// One of the branches runs, and the other is `unused`.
+fn choose(succeeds: bool, used: Vec<TxnOp>, unused: Vec<TxnOp>) -> Txn {
+    let target = CompareTarget::Version(u64::from(!succeeds));
+    let compares = vec![Compare { key: key("absent"), target, operator: CompareOperator::Equal }];
+    let (success, failure) = if succeeds { (used, unused) } else { (unused, used) };
+    Txn { compares, success, failure }
+}
+
+/// Runs a write as the service does. Also returns the rows that `apply` has read.
+fn run_with_past_reads(harness: &mut Harness, mut txn: Txn) -> (Outcome, u64) {
+    let caller = (&Principal::Anonymous, WallTime::ZERO);
+    let reads = harness.machine.reader().read_past_ranges(&mut txn, caller, &mut || true).unwrap().unwrap();
+    let before = harness.engine.rows_read();
+    let outcome = harness.run(command(txn)).map_err(PastReads::explain).map(|reply| match reply {
+        Reply::Txn(reply) => Reply::Txn(reads.complete(reply)),
+        Reply::Target => reply,
+    });
+    (outcome, harness.engine.rows_read() - before)
+}
+
+#[test]
+fn apply_passes_no_deleted_key_for_past_ranges_and_the_outcome_is_the_same() {
+    let ((mut plain, past), (mut split, _)) = (churned(), churned());
+    let counts: Vec<_> = (1..=3).map(|at| read(query(Revision::new(at), 0))).collect();
+    let sorted = read(Query { sort: SortBy::Value, descending: true, ..query(past, 2) });
+    let filtered = read(Query { modified: Span { min: past, max: Revision::ZERO }, keys_only: true, ..query(past, 9) });
+    let too_many = read(query(Revision::new(3 + 2 * KEYS_MAX as u64), 0));
+    let future = read(query(Revision::new(1_000_000), 1));
+    let nested = TxnOp::Txn(Box::new(choose(false, vec![sorted.clone()], vec![too_many.clone()])));
+    let cases = [
+        (counts, Vec::new()),
+        (vec![sorted.clone(), sorted.clone(), filtered, read(query(Revision::ZERO, 9))], vec![future.clone()]),
+        (vec![nested, read(query(past, 1))], vec![too_many.clone()]),
+        (vec![too_many, sorted.clone()], Vec::new()),
+        (vec![sorted; KEYS_MAX / 3 + 1], Vec::new()),
+        (vec![future], Vec::new()),
+    ];
+    for (number, (used, unused)) in cases.into_iter().enumerate() {
+        let txn = choose(number % 2 == 0, [vec![put_op("q/new", "v")], used].concat(), unused);
+        let (outcome, rows) = run_with_past_reads(&mut split, txn.clone());
+        assert_eq!(outcome, plain.run(command(txn)), "case {number}");
+        assert_eq!(outcome.is_ok(), number < 3, "case {number}: {outcome:?}");
+        assert!(rows < DELETED / 4, "case {number}: {rows} rows");
+    }
+}
+
+#[test]
+fn a_past_range_with_too_large_a_response_rejects_the_write() {
+    let (mut harness, _) = churned();
+    harness.done(put("q/large", vec![0; TXN_REPLY_BYTES_MAX / 2]));
+    let large = read(query(harness.machine.reader().applied().revision, 9));
+    let txn = Txn { success: vec![large.clone(), large, put_op("k", "v")], ..Txn::default() };
+    let limit_bytes = TXN_REPLY_BYTES_MAX as u64;
+    assert_eq!(run_with_past_reads(&mut harness, txn).0, Err(Rejection::ReplyTooLarge { limit_bytes }));
+}
+
+#[test]
+fn apply_reads_a_repeated_past_range_once() {
+    let (mut harness, _) = churned();
+    let mut rows = |times| {
+        let success = [vec![read(query(Revision::new(1), 0)); times], vec![put_op("k", "v")]].concat();
+        let before = harness.engine.rows_read();
+        harness.done(command(Txn { success, ..Txn::default() }));
+        harness.engine.rows_read() - before
+    };
+    let (once, ten_times) = (rows(1), rows(10));
+    assert!(once >= DELETED && ten_times < 2 * once, "{once} rows, then {ten_times}");
+}
+
+#[test]
+fn the_size_of_a_response_is_known_beforehand_and_only_for_keys_that_the_caller_may_read() {
+    let (mut harness, past) = churned();
+    harness.done(put("q/large", vec![0; 10_000]));
+    let estimate = |harness: &Harness, txn: &Txn, rows_max, may_read: bool| {
+        let limits = SizeLimits { bytes_max: 1_000_000, rows_max, has_time: &mut || true, may_read: &|_| may_read };
+        harness.machine.reader().view().txn_bytes(txn, limits).unwrap()
+    };
+    let large = || Selector::Key(key("q/large"));
+    let cases = [
+        vec![TxnOp::Get { selector: large(), limit: 1, keys_only: false }],
+        vec![read(query(past, 2))],
+        vec![read(Query { sort: SortBy::Value, ..query(Revision::ZERO, 1) })],
+        vec![TxnOp::Update { key: key("q/large"), value: None, lease: None, previous: true }],
+        vec![put_op("q/new", vec![0; 20_000]), read(query(Revision::ZERO, 9))],
+        vec![TxnOp::Take { selector: query(past, 0).selector }],
+    ];
+    let all = choose(false, vec![read(query(past, 9))], Vec::new());
+    assert_eq!((estimate(&harness, &all, 10, true), estimate(&harness, &all, 10, false)), (1_000_000, 0));
+    for (number, used) in cases.into_iter().enumerate() {
+        let txn = choose(number % 2 == 0, used, Vec::new());
+        let expected = estimate(&harness, &txn, usize::MAX, true);
+        let Ok(Reply::Txn(reply)) = harness.run(command(txn)) else { panic!("case {number}") };
+        let real: usize = reply.responses.iter().map(OpReply::memory_bytes).sum();
+        assert!(real <= expected && expected <= real + 500, "case {number}: {real} bytes, {expected} expected");
+    }
+}

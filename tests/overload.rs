@@ -207,10 +207,15 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
     tokio::time::timeout(PATIENCE, stuck).await.expect("the reader that does not read is waited for");
     assert_eq!(series(&http, answers).await, 4.0 * MIB as f64, "one alone may be larger than the limit");
 
-    assert!(refused(&http, "GET", "/v1/kv/large", &[], "").await.detail.contains("unsent responses"));
-    refused(&http, "GET", "/v1/kv?prefix=l", &[], "").await;
+    // A request waits for memory until its deadline is near.
+    let soon = &[("quorate-timeout", "1s")];
+    assert!(refused(&http, "GET", "/v1/kv/large", soon, "").await.detail.contains("unsent responses"));
+    refused(&http, "GET", "/v1/kv?prefix=l", soon, "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
-    refused(&http, "POST", "/v1/txn", &[], txn).await;
+    refused(&http, "POST", "/v1/txn", soon, txn).await;
+    // The response repeats the keys, and does not fit into the small share of writes here.
+    let puts = vec![r#"{"put":{"key":"new","value":"v"}}"#; 1_000].join(",");
+    refused(&http, "POST", "/v1/txn", soon, format!(r#"{{"success":[{puts}]}}"#)).await;
     assert_eq!(http.get("/v1/kv/new").await.status(), 404, "nothing was changed by what was refused");
     assert_eq!(http.get("/v1/kv/small").await.status(), 200);
     assert_eq!(http.send("HEAD", "/v1/kv/large", &[], "").await.status(), 200);

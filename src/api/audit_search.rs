@@ -1,15 +1,16 @@
 //! `GET /v1/audit/search`: searches the audit logs of all members, newest record first.
 
 use axum::response::Response;
-use http::StatusCode;
+use bytes::Bytes;
 
-use super::call::{Call, json_bytes};
+use super::call::Call;
 use super::context::Api;
+use super::counted::{encode, scanned_json};
 use super::cursor;
 use super::problem::{Failure, HttpError};
 use super::query::Query;
 use crate::audit::{AuditFilter, TIME_MS_MAX};
-use crate::service::{AuditPage, AuditSearch};
+use crate::service::{AuditPage, AuditSearch, ResponseBudget};
 use crate::wire::{AuditSearchPage, Invalid, Problem};
 
 const CURSOR_MAGIC: [u8; 4] = *b"qaud";
@@ -37,10 +38,11 @@ fn parse(query: &Query<'_>) -> Result<AuditSearch, Invalid> {
     Ok(AuditSearch { filter, limit, from })
 }
 
-fn page_body(AuditPage { lines, rest, silent }: AuditPage) -> serde_json::Result<Vec<u8>> {
-    let records = lines.iter().map(|line| serde_json::from_str(line)).collect::<Result<_, _>>()?;
+fn page_body(AuditPage { lines, rest, silent }: AuditPage, budget: &ResponseBudget) -> Result<Bytes, Failure> {
+    let records = lines.iter().map(|line| serde_json::from_str(line)).collect::<Result<_, _>>();
+    let records = records.map_err(|error| HttpError::Internal(error.to_string()))?;
     let next_cursor = (!rest.positions.is_empty()).then(|| cursor::seal(CURSOR_MAGIC, &rest));
-    serde_json::to_vec(&AuditSearchPage { records, next_cursor, silent })
+    encode(budget, &AuditSearchPage { records, next_cursor, silent })
 }
 
 /// Search the audit logs of all members
@@ -67,7 +69,5 @@ fn page_body(AuditPage { lines, rest, silent }: AuditPage) -> serde_json::Result
 pub(super) async fn search_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let search = parse(&call.query(PARAMETERS)?)?;
     let page = api.service().search_audit(call.request(api, search)?).await?;
-    let encode = move || page_body(page).map_err(|error| Failure::from(HttpError::Internal(error.to_string())));
-    let body = api.service().scan(Some(call.deadline(api)?), encode).await?;
-    Ok(json_bytes(StatusCode::OK, api.admission().answer(body)?))
+    scanned_json(api, call, move |budget| page_body(page, budget)).await
 }

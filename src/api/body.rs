@@ -16,7 +16,7 @@ use super::call::Call;
 use super::context::Api;
 use super::problem::{Failure, HttpError};
 use crate::codec::text;
-use crate::service::{Admission, Permit};
+use crate::service::{Admission, OverloadReason, Permit};
 use crate::wire::{Invalid, spelling};
 
 /// What is set aside of the byte budget before a body has shown more. Not what it declares: a few clients that declare
@@ -124,7 +124,7 @@ async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) 
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|_| HttpError::BodyBroken)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(body_error)?.into_data() else { continue };
         let sum = first.len().max(all.len()) + data.len();
         if sum > limit {
             return Err(HttpError::BodyTooLarge { limit }.into());
@@ -145,6 +145,10 @@ async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) 
         all.extend_from_slice(&data);
     }
     Ok(if all.is_empty() { first } else { all.freeze() })
+}
+
+fn body_error(error: axum::Error) -> Failure {
+    error.into_inner().downcast::<OverloadReason>().map_or(HttpError::BodyBroken.into(), |reason| (*reason).into())
 }
 
 #[cfg(test)]

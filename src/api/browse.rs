@@ -4,18 +4,19 @@
 
 use axum::response::Response;
 use bytes::Bytes;
-use http::{StatusCode, header};
+use http::header;
 use serde::{Deserialize, Serialize};
 
 use super::accept::VARY;
-use super::call::{Call, json_bytes};
+use super::call::Call;
 use super::context::Api;
+use super::counted::{encode, scanned_json};
 use super::cursor;
 use super::list;
-use super::problem::{Failure, HttpError};
+use super::problem::Failure;
 use super::query::Query;
 use crate::node::{Consistency, ReadError};
-use crate::service::Freshness;
+use crate::service::{Freshness, ResponseBudget};
 use crate::state::{self, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX};
@@ -176,7 +177,7 @@ impl Browse {
 
     /// Reads the page.
     pub(super) async fn respond(self, api: &Api, call: &mut Call) -> Result<Response, Failure> {
-        let (deadline, asked) = (call.deadline(api)?, self.freshness);
+        let asked = self.freshness;
         // The data of a revision is the same on every node, so a later page needs no barrier.
         let freshness = self.pinned.map_or(asked, |revision| Freshness {
             consistency: Consistency::Stale,
@@ -187,13 +188,12 @@ impl Browse {
         let view = call.read(api, freshness, Some((&self.listing.range).into())).await?;
         let staleness = call.staleness.take().flatten();
         call.note_read(asked, view.revision(), staleness);
-        let body = api.service().scan(Some(deadline), move || self.page_body(&view)).await?;
-        let mut response = json_bytes(StatusCode::OK, api.admission().answer(body)?);
+        let mut response = scanned_json(api, call, move |budget| self.page_body(&view, budget)).await?;
         response.headers_mut().insert(header::VARY, VARY);
         Ok(response)
     }
 
-    fn page_body(self, view: &StateView) -> Result<Vec<u8>, Failure> {
+    fn page_body(self, view: &StateView, budget: &ResponseBudget) -> Result<Bytes, Failure> {
         let Self { listing, rest, limit, .. } = self;
         let (revision, keys_only) = (view.revision(), listing.keys_only);
         let order = if listing.descending { Order::Descending } else { Order::Ascending };
@@ -213,16 +213,12 @@ impl Browse {
         let next_cursor =
             edge.map(|edge| cursor::seal(CURSOR_MAGIC, &BrowseCursor { listing: listing.clone(), revision, edge }));
         let items = page.records.into_iter().map(|record| Record::from_state(record, keys_only)).collect();
-        let body = match listing.mode {
-            Mode::Delimiter(_) => serde_json::to_vec(&TreePage::new(revision, items, &page.prefixes, next_cursor)),
-            Mode::Contains(_) => serde_json::to_vec(&SearchPage {
-                revision: revision.get(),
-                items,
-                examined: page.examined,
-                next_cursor,
-            }),
-        };
-        body.map_err(|error| HttpError::Internal(error.to_string()).into())
+        match listing.mode {
+            Mode::Delimiter(_) => encode(budget, &TreePage::new(revision, items, &page.prefixes, next_cursor)),
+            Mode::Contains(_) => {
+                encode(budget, &SearchPage { revision: revision.get(), items, examined: page.examined, next_cursor })
+            }
+        }
     }
 }
 

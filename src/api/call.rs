@@ -21,7 +21,7 @@ use super::problem::{Failure, HttpError};
 use super::query::{Query, shown};
 use crate::clock::Instant;
 use crate::node::{Consistency, WriteError};
-use crate::service::{Caller, Freshness, Permit, Request, ServiceError, TIMEOUT_MAX, Write};
+use crate::service::{Caller, Freshness, Permit, Request, ResponseBudget, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{KeySpan, OpReply, Permission, RequestId, StateView, Txn, TxnReply};
 use crate::types::Revision;
 use crate::wire::{Invalid, LeaderHint, Problem, ProblemBody};
@@ -73,6 +73,8 @@ pub(super) struct Call {
     pub(super) permit: Option<Permit>,
     /// The body of an order to the cluster.
     pub(super) order: OnceLock<Bytes>,
+    /// See [`Self::budget`].
+    pub(super) budget: OnceLock<ResponseBudget>,
 }
 
 impl Call {
@@ -92,6 +94,7 @@ impl Call {
             name: None,
             permit: None,
             order: OnceLock::new(),
+            budget: OnceLock::new(),
         }
     }
 
@@ -319,12 +322,6 @@ impl CompletedRequest {
     pub(super) fn method(&self) -> &Method {
         &self.call.head.method
     }
-}
-
-/// An answer in JSON whose size depends on what is stored.
-pub(super) fn counted_json(api: &Api, value: &impl serde::Serialize) -> Result<Response, Failure> {
-    let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
-    Ok(json_bytes(StatusCode::OK, api.admission().answer(body)?))
 }
 
 /// An answer that is JSON already.

@@ -170,6 +170,15 @@ impl Api {
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
         call.permit = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
-        route.handle(self, call, body).await
+        let mut result = route.handle(self, call, body).await;
+        // A read that lacked memory for its response runs again once it has that memory.
+        while result.is_err()
+            && matches!(call.head.method, Method::GET | Method::HEAD)
+            && let Some(budget) = call.budget.get()
+            && budget.wait_to_retry(deadline).await
+        {
+            result = route.handle(self, call, Body::empty()).await;
+        }
+        result
     }
 }

@@ -3,14 +3,14 @@
 //! The key can also be a query parameter, because browsers remove the segments `.` and `..` from a path.
 
 use axum::response::Response;
-use http::StatusCode;
 
 use super::browse::json_size;
-use super::call::{Call, json_bytes};
+use super::call::Call;
 use super::context::Api;
+use super::counted::{encode, scanned_json};
 use super::freshness;
 use super::path::key_in;
-use super::problem::{Failure, HttpError};
+use super::problem::Failure;
 use crate::node::ReadError;
 use crate::state::{HistoryRead, KeySpan};
 use crate::types::Key;
@@ -88,13 +88,10 @@ async fn respond(api: &Api, call: &mut Call, key: Key, allowed: &'static [&'stat
     let freshness = freshness::parse(&query, call.prefers("local"))?;
     let limit = query.number("limit", 1..=VERSIONS_MAX)?.unwrap_or(VERSIONS_DEFAULT) as usize;
     let read = HistoryRead { limit, bytes_max: PAGE_BYTES_MAX, keys_only: query.flag("keys_only")?.unwrap_or(false) };
-    let deadline = call.deadline(api)?;
     let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
-    let page_body = move || -> Result<Vec<u8>, Failure> {
+    scanned_json(api, call, move |budget| {
         let history = view.key_history(&key, read, json_size).map_err(ReadError::from)?;
-        let page = HistoryPage::new(key, view.revision(), history);
-        serde_json::to_vec(&page).map_err(|error| HttpError::Internal(error.to_string()).into())
-    };
-    let body = api.service().scan(Some(deadline), page_body).await?;
-    Ok(json_bytes(StatusCode::OK, api.admission().answer(body)?))
+        encode(budget, &HistoryPage::new(key, view.revision(), history))
+    })
+    .await
 }

@@ -14,8 +14,9 @@ use http::{HeaderMap, Method, StatusCode};
 use self::dataref::Dataref;
 use super::accept::{VARY, preference};
 use super::body;
-use super::call::{Call, DURABILITY, counted_json, json, json_bytes, only};
+use super::call::{Call, DURABILITY, json, only};
 use super::context::Api;
+use super::counted::{counted_json, encode, scanned_json};
 use super::etag::{Form, etag};
 use super::freshness;
 use super::leases;
@@ -23,6 +24,7 @@ use super::path::key_of;
 use super::precondition::{GuardedWrite, Precondition, ReadVerdict};
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use super::query::Query;
+use crate::service::is_counted;
 use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
 use crate::wire::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
@@ -103,14 +105,11 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let (meta, form) = (record.meta, form_of(call.headers()));
     let mut response = match precondition.evaluate_read(meta.mod_revision, form) {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
-            let encode = move || {
-                let body = serde_json::to_vec(&Record::from_state(record, false));
-                body.map_err(|error| Failure::from(HttpError::Internal(error.to_string())))
-            };
-            let body = Box::pin(api.service().scan(Some(call.deadline(api)?), encode)).await?;
-            json_bytes(StatusCode::OK, api.admission().answer(body)?)
+            // The value is held while the request waits for a thread.
+            call.budget(api).require(2 * record.value.len())?;
+            Box::pin(scanned_json(api, call, move |budget| encode(budget, &Record::from_state(record, false)))).await?
         }
-        ReadVerdict::Answer => record_response(api, record, form, call.head.method == Method::HEAD)?,
+        ReadVerdict::Answer => record_response(api, call, record, form)?,
         ReadVerdict::NotModified => {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -142,12 +141,16 @@ fn form_of(headers: &HeaderMap) -> Form {
     if wants_record { Form::Record } else { Form::Value }
 }
 
-fn record_response(api: &Api, record: state::Record, form: Form, head: bool) -> Result<Response, Failure> {
+fn record_response(api: &Api, call: &Call, record: state::Record, form: Form) -> Result<Response, Failure> {
     if form == Form::Record {
-        return counted_json(api, &Record::from_state(record, false));
+        return counted_json(api, call, &Record::from_state(record, false));
     }
     // A head is answered with the length alone.
-    let value = if head { record.value } else { api.admission().answer(record.value)? };
+    let mut value = record.value;
+    if is_counted(value.len()) && call.head.method != Method::HEAD {
+        call.budget(api).require(value.len())?;
+        value = call.budget(api).answer(value);
+    }
     let mut response = Response::new(Body::from(value));
     response.headers_mut().reserve(VALUE_HEADERS);
     response.headers_mut().insert(header::CONTENT_TYPE, OCTETS);

@@ -9,6 +9,7 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json, only};
 use super::context::Api;
+use super::counted::counted_json;
 use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::node::WriteError;
@@ -86,18 +87,19 @@ fn details(ListedLease { id, lease, left, keys, key_count, more_keys }: ListedLe
 pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["after", "limit", "details"])?;
     let after = query.lease_id("after")?.unwrap_or_default();
+    let _listing = api.admission().listing(call.deadline(api)?).await?;
     if query.flag("details")? == Some(true) {
         let limit = query.number("limit", 1..=DETAILS_MAX)?.unwrap_or(DETAILS_DEFAULT) as usize;
         let (leases, revision, more) = api.service().lease_details(call.request(api, (after, limit))?).await?;
         call.revision = Some(revision);
         let leases = leases.into_iter().map(details).collect();
-        return super::call::counted_json(api, &LeaseDetailsPage { leases, more });
+        return counted_json(api, call, &LeaseDetailsPage { leases, more });
     }
     let limit = query.number("limit", 1..=PAGE_MAX as u64)?.unwrap_or(PAGE_DEFAULT) as usize;
     let page = api.service().leases(call.request(api, (after, limit))?).await?;
     call.revision = Some(page.revision);
     let reply = |(id, lease): (LeaseId, Lease)| LeaseReply { id: id.get(), ttl_seconds: lease.ttl_ms / 1_000 };
-    json(StatusCode::OK, &LeasesReply { leases: page.leases.into_iter().map(reply).collect(), more: page.more })
+    counted_json(api, call, &LeasesReply { leases: page.leases.into_iter().map(reply).collect(), more: page.more })
 }
 
 /// Grant a lease
@@ -161,7 +163,7 @@ pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Fa
     call.revision = Some(status.revision);
     let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
     let info = LeaseInfo::new(lease, seconds(status.left), status.keys, status.more);
-    super::call::counted_json(api, &info)
+    counted_json(api, call, &info)
 }
 
 /// Revoke a lease
@@ -242,7 +244,7 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
     call.revision = Some(revision);
     let (done, reply) = stored.ok_or(HttpError::OutcomeNotFound)?;
     let reply = OutcomeReply { key, done_unix_ms: done.get(), reply: TxnReply::from(reply) };
-    super::call::counted_json(api, &reply)
+    counted_json(api, call, &reply)
 }
 
 /// The id in the path, with what is to stand behind it.

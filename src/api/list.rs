@@ -7,20 +7,21 @@ use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::stream;
+use http::HeaderMap;
 use http::header::{self, HeaderValue};
-use http::{HeaderMap, StatusCode};
 
 use super::accept::{VARY, preference};
 use super::browse::Browse;
-use super::call::{Call, json_bytes};
+use super::call::Call;
 use super::context::Api;
+use super::counted::{encode, scanned_json};
 use super::cursor::Cursor;
 use super::freshness;
 use super::kv::selector_of;
 use super::problem::{Failure, HttpError};
 use super::query::Query;
 use crate::node::{Consistency, ReadError};
-use crate::service::{Caller, Freshness, Permit};
+use crate::service::{Caller, Freshness, Permit, ResponseBudget};
 use crate::state::{self, Page, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
@@ -225,13 +226,11 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
         let (api, caller, rest) = (api.clone(), call.caller.clone(), Some(plan.range.clone()));
         return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _pass: pass }));
     }
-    let deadline = call.deadline(api)?;
     let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
     let told = plan.freshness;
     let staleness = call.staleness.take().flatten();
     call.note_read(told, view.revision(), staleness);
-    let body = api.service().scan(Some(deadline), move || page_body(&plan, &view)).await?;
-    let mut response = json_bytes(StatusCode::OK, api.admission().answer(body)?);
+    let mut response = scanned_json(api, call, move |budget| page_body(&plan, &view, budget)).await?;
     response.headers_mut().insert(header::VARY, VARY);
     Ok(response)
 }
@@ -243,7 +242,7 @@ fn wants_stream(headers: &HeaderMap) -> bool {
 }
 
 /// Reads and writes out one page.
-fn page_body(plan: &Plan, view: &StateView) -> Result<Vec<u8>, Failure> {
+fn page_body(plan: &Plan, view: &StateView, budget: &ResponseBudget) -> Result<Bytes, Failure> {
     let revision = view.revision();
     let listing = if plan.count_only {
         let count = view.count(&plan.range).map_err(ReadError::from)?;
@@ -262,7 +261,7 @@ fn page_body(plan: &Plan, view: &StateView) -> Result<Vec<u8>, Failure> {
         };
         plan.listing(page, revision, count)
     };
-    serde_json::to_vec(&listing).map_err(|error| HttpError::Internal(error.to_string()).into())
+    encode(budget, &listing)
 }
 
 /// The most bytes that a record takes in JSON.

@@ -3,8 +3,9 @@
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::call::{Call, counted_json};
+use super::call::Call;
 use super::context::Api;
+use super::counted::counted_json;
 use super::cursor;
 use super::problem::Failure;
 use crate::service::{ListLocks, ListedClaim, ListedLock};
@@ -64,9 +65,10 @@ pub(super) async fn list_locks(api: &Api, call: &mut Call) -> Result<Response, F
             })?
         }
     };
+    let _listing = api.admission().listing(call.deadline(api)?).await?;
     let page = api.service().locks(call.request(api, ListLocks { prefix, rest, limit })?).await?;
     call.revision = Some(page.revision);
     let next_cursor = page.next.map(|next| cursor::seal(CURSOR_MAGIC, &next));
     let locks = page.locks.into_iter().map(lock).collect();
-    counted_json(api, &LocksPage { revision: page.revision.get(), locks, next_cursor })
+    counted_json(api, call, &LocksPage { revision: page.revision.get(), locks, next_cursor })
 }

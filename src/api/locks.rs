@@ -12,6 +12,7 @@ use http::StatusCode;
 use super::body;
 use super::call::{Call, json};
 use super::context::Api;
+use super::counted::counted_json;
 use super::leases;
 use super::path::key_in;
 use super::problem::{BodyErrorResponses, Failure, HttpError};
@@ -20,6 +21,7 @@ use crate::node::{ChangeBatch, Consistency};
 use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher, new_lease_id};
 use crate::state::Permission;
 use crate::types::{KeyRange, LeaseId, Selector};
+use crate::wire::size::Encoding;
 use crate::wire::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
 
 const LOCKS: &str = "/v1/locks/";
@@ -148,8 +150,11 @@ struct ElectionWatch {
 impl MessageSource for ElectionWatch {
     async fn next(&mut self) -> Result<(Bytes, bool), String> {
         let (message, mut out) = (self.message().await.map_err(|error| error.to_string())?, Vec::new());
+        let value = self.last_sent.iter().flatten().filter(|_| matches!(message, WatchMessage::Leader { .. }));
+        let bytes = value.map(|leader| Encoding::Text.record_len(leader.key.as_bytes(), leader.value.as_bytes())).sum();
+        let memory = self.api.admission().reserve_stream_part(bytes).await;
         let is_last = self.form.write(&message, &mut out)?;
-        Ok((out.into(), is_last))
+        Ok((memory.answer(out), is_last))
     }
 }
 
@@ -233,7 +238,7 @@ fn name(call: &Call, route: &str) -> Result<Bytes, Invalid> {
 async fn holder(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
     let (name, deadline) = (name(call, route)?, call.deadline(api)?);
     let (held, _) = api.service().holder(&call.caller, &name, Freshness::default(), deadline).await?;
-    json(StatusCode::OK, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
+    counted_json(api, call, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }
 
 async fn take(

@@ -62,6 +62,7 @@ pub struct ApiMetrics {
     write_bytes: Gauge,
     write_bytes_limit: Gauge,
     watches: Gauge,
+    waiting_for_memory: Gauge,
     pub(crate) in_flight: Gauge,
     pub(crate) connections: Gauge,
     pub(crate) rejected_total: Counter,
@@ -101,6 +102,9 @@ impl ApiMetrics {
         registry.register("write_bytes_limit", help, write_bytes_limit.clone());
         let watches = Gauge::default();
         registry.register("watches", "watches that are open", watches.clone());
+        let waiting_for_memory = Gauge::default();
+        let help = "requests that wait for memory for their response";
+        registry.register("requests_waiting_for_memory", help, waiting_for_memory.clone());
         let reason = |reason| rejected.get_or_create_owned(&RejectedLabels { reason });
         let labels = |index: usize| RouteLabels { route: label(routes, index) };
         Self {
@@ -115,6 +119,7 @@ impl ApiMetrics {
             write_bytes: of_kind("writes"),
             write_bytes_limit,
             watches,
+            waiting_for_memory,
             in_flight,
             connections,
             rejected_total: reason("connections_max"),
@@ -140,6 +145,7 @@ impl ApiMetrics {
         let set = |gauge: &Gauge, bytes: usize| gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         set(&self.body_bytes, admission.bytes.taken());
         set(&self.answer_bytes, admission.answer_bytes());
+        set(&self.waiting_for_memory, admission.waiting_requests());
         set(&self.write_bytes, admission.writes.taken());
         set(&self.write_bytes_limit, admission.writes.limit());
         set(&self.watches, admission.watches.taken());

@@ -15,6 +15,7 @@ mod compaction;
 mod compat;
 mod config;
 mod context;
+mod counted;
 mod credentials;
 mod cursor;
 mod digest;
@@ -66,6 +67,7 @@ pub(crate) use raw_response::{replace_bare_response, too_many_connections};
 
 #[doc(hidden)]
 pub use crate::listener::{serve, serve_with};
+pub(crate) use crate::service::OverloadReason;
 pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};
 #[doc(hidden)]
 pub use crate::wire as model;

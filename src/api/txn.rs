@@ -6,23 +6,17 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::body;
-use super::call::{Call, DURABILITY, json, json_bytes};
+use super::call::{Call, DURABILITY, json_bytes};
 use super::config::TXN_BODY_BYTES_MAX;
 use super::context::Api;
 use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
 use super::problem::{BodyErrorResponses, Failure, HttpError};
-use crate::state::{OpReply, REPLY_OVERHEAD_BYTES, Record, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
-use crate::types::Selector;
+use crate::service::{OverloadReason, ServiceError};
+use crate::state::{OpReply, Txn};
 use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};
 
 /// A body up to this size is parsed where it was read; a larger one would hold up other requests for too long.
 const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
-
-/// What is set aside for the answer of one get in a transaction, in bytes; what it really comes to counts once it is there.
-const GET_ANSWER_BYTES: usize = 256 * 1024;
-
-/// The same for a get of a range, in bytes.
-const RANGE_ANSWER_BYTES: usize = 2 * 1024 * 1024;
 
 /// Run a transaction
 ///
@@ -74,61 +68,31 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
         let parsing = crate::host::spawn_blocking(move || parse(&bytes, value_bytes_max));
         parsing.await.map_err(|error| HttpError::Internal(error.to_string()))??
     };
-    let expected = match expected_answer_bytes(&txn) {
-        0 => None,
-        // Once it is done it can't be refused any more.
-        bytes => Some(api.admission().reserve_response(bytes)?),
-    };
     call.note_idempotency_key(&held.bytes)?;
+    let (budget, deadline) = (call.budget(api).clone(), call.deadline(api)?);
+    while let Err(error) = api.service().reserve_reply(call.request(api, &txn)?, &budget).await {
+        if !budget.wait_to_retry(deadline).await {
+            return Err(error.into());
+        }
+    }
+    let (deadline, is_read) = (call.deadline(api)?, txn.is_read_only() && call.name.is_none());
     let reply = call.write(api, txn, held.bytes.len()).await?;
-    let Some(expected) = expected else { return json(StatusCode::OK, &TxnReply::from(reply)) };
-    let is_large = records_bytes(&reply.responses) > ENCODE_INLINE_BYTES_MAX;
-    let encode = move || serde_json::to_vec(&TxnReply::from(reply)).map_err(|error| error.to_string());
+    let bytes = reply.responses.iter().map(OpReply::memory_bytes).sum();
+    let held = budget.hold_after_write(budget.with_encoding(bytes), deadline).await;
+    held.map_err(|unknown| if is_read { OverloadReason::AnswerBytes.into() } else { ServiceError::Write(unknown) })?;
+    let is_large = bytes > ENCODE_INLINE_BYTES_MAX;
+    let encode = move || {
+        let mut json = serde_json::to_vec(&TxnReply::from(reply)).map_err(|error| error.to_string())?;
+        json.shrink_to_fit();
+        Ok(budget.answer(json))
+    };
     // Not as a scan, which can be refused: the transaction is done.
     let body = if is_large {
         crate::host::blocking(encode).await.unwrap_or_else(|error| Err(error.to_string()))
     } else {
         encode()
     };
-    Ok(json_bytes(StatusCode::OK, expected.answer(body.map_err(HttpError::InternalInWrite)?)))
-}
-
-/// The size of the records in a response.
-fn records_bytes(responses: &[OpReply]) -> usize {
-    let of_record = |record: &Record| record.key.as_bytes().len() + record.value.len() + REPLY_OVERHEAD_BYTES;
-    let of_response = |response: &OpReply| match response {
-        OpReply::Get { records, .. } | OpReply::Found { records, .. } | OpReply::Taken { records } => {
-            records.iter().map(of_record).sum()
-        }
-        OpReply::Updated { previous, .. } => of_record(previous),
-        OpReply::Txn { responses, .. } => records_bytes(responses),
-        OpReply::Put { .. } | OpReply::Delete { .. } | OpReply::Granted { .. } | OpReply::Revoked { .. } => 0,
-    };
-    responses.iter().map(of_response).sum()
-}
-
-/// What the answer of a transaction is expected to take, in bytes, of which branch ever; 0 if it is small for sure.
-fn expected_answer_bytes(txn: &Txn) -> usize {
-    let of_records = |selector: &Selector| match selector {
-        Selector::Range(_) => RANGE_ANSWER_BYTES,
-        Selector::Key(_) => GET_ANSWER_BYTES,
-    };
-    let op = |op: &TxnOp| match op {
-        TxnOp::Get { selector: Selector::Range(_), .. } => RANGE_ANSWER_BYTES,
-        TxnOp::Get { keys_only: false, .. } | TxnOp::Update { previous: true, .. } => GET_ANSWER_BYTES,
-        TxnOp::Get { .. }
-        | TxnOp::Put { .. }
-        | TxnOp::PutFor { .. }
-        | TxnOp::Update { .. }
-        | TxnOp::Delete { .. }
-        | TxnOp::Grant { .. }
-        | TxnOp::Revoke { .. } => 0,
-        TxnOp::Query(query) => of_records(&query.selector),
-        TxnOp::Take { selector } => of_records(selector),
-        TxnOp::Txn(txn) => expected_answer_bytes(txn),
-    };
-    let branch = |ops: &[TxnOp]| ops.iter().map(op).sum::<usize>();
-    branch(&txn.success).max(branch(&txn.failure)).min(TXN_REPLY_BYTES_MAX)
+    Ok(json_bytes(StatusCode::OK, body.map_err(HttpError::InternalInWrite)?))
 }
 
 fn parse(body: &Bytes, value_bytes_max: usize) -> Result<Txn, Invalid> {

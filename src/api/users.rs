@@ -8,8 +8,9 @@ use axum::response::Response;
 use http::{HeaderValue, StatusCode, header};
 
 use super::body;
-use super::call::{Call, counted_json, json};
+use super::call::{Call, json};
 use super::context::Api;
+use super::counted::counted_json;
 use super::path;
 use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
@@ -83,7 +84,7 @@ pub(super) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, 
         mirrored: mirrored.into_iter().map(|prefix| MirroredPrefix { prefix }).collect(),
         value_bytes_max: api.config().value_bytes_max as u64,
     };
-    counted_json(api, &reply)
+    counted_json(api, call, &reply)
 }
 
 /// Enable authentication

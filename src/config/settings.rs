@@ -300,7 +300,7 @@ pub struct Settings {
         help_heading = "Tuning"
     )]
     pub client_rate_max: Option<u32>,
-    /// Memory limit for in-flight request bodies; responses have a second limit of the same size [default: 128MiB]
+    /// Memory limit for in-flight request bodies; responses have a second limit of twice this size [default: 128MiB]
     #[arg(
         long,
         env = "QUORATE_IN_FLIGHT_BYTES_MAX",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::methods::Method;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
-use crate::service::{Caller, Request, Service};
+use crate::service::{Caller, Request, ResponseBudget, Service};
 use crate::types::Revision;
 
 /// One call of a method. A stream keeps it while it is open.
@@ -17,6 +17,8 @@ pub(super) struct Call {
     pub(super) method: &'static Method,
     /// The largest value that this node accepts, in bytes.
     pub(super) value_bytes_max: usize,
+    /// The memory for the response of a unary method.
+    pub(super) budget: ResponseBudget,
 }
 
 impl Call {

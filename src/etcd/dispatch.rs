@@ -23,7 +23,7 @@ use tonic::Code;
 
 use super::call::Call;
 use super::error::Error;
-use super::methods::{Handler, Messages, Method};
+use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE};
 use super::metrics::{Metrics, code_name};
 use super::outcome::{CallRecord, OpenStream, PANICKED};
 use super::reader::{MessageReader, Protocol};
@@ -32,15 +32,15 @@ use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::node;
 use crate::service::{
-    Caller, Credentials, EventThrottle, OverloadReason, RequestKind, RequestTimer, Service, TimedRequest,
+    Caller, Credentials, EventThrottle, OverloadReason, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest,
 };
 use crate::telemetry::stages::{self, Stage};
 
 /// etcd's default for `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 1536 * 1024;
 
-/// The one method whose response can be large although it changes nothing. etcd does not limit its request.
-const RANGE: &str = "/etcdserverpb.KV/Range";
+/// The records of a response and their encoding take at most this many times the records.
+const ENCODING_FACTOR: usize = 2;
 
 /// What this front end shares with the HTTP front end.
 pub(crate) struct Settings {
@@ -117,6 +117,12 @@ impl FrontEnd {
         let path = request.uri().path();
         let method = Method::find(path).or_else(|| gateway::find_method(path));
         gateway::is_probe(path) || method.is_some_and(|method| !method.kind.is_limited() && !method.can_stay_open())
+    }
+
+    /// Whether a request is a call that anybody may make, without credentials.
+    pub(crate) fn needs_no_credentials(path: &str) -> bool {
+        let method = Method::find(path).or_else(|| gateway::find_method(path));
+        method.is_some_and(|method| matches!(method.kind, RequestKind::Probe | RequestKind::SignIn))
     }
 
     /// Serves a gRPC call from `ip`.
@@ -267,9 +273,12 @@ impl FrontEnd {
         if requires_leader && !service.has_leader() {
             return Err(Error::NO_LEADER);
         }
-        let value_bytes_max = settings.value_bytes_max;
-        let call =
-            |deadline| Arc::new(Call { service: Arc::clone(service), caller, deadline, method, value_bytes_max });
+        let (value_bytes_max, budget) =
+            (settings.value_bytes_max, service.admission().response_budget(ENCODING_FACTOR));
+        let call = |deadline| {
+            let (service, caller, budget) = (Arc::clone(service), caller.clone(), budget.clone());
+            Arc::new(Call { service, caller, deadline, method, value_bytes_max, budget })
+        };
         let handler = match &method.handler {
             Handler::Unary(handler) => handler,
             Handler::Stream(handler) => {
@@ -284,39 +293,39 @@ impl FrontEnd {
             }
         };
         let request = decode(method, protocol, reader.only().await?)?;
-        let is_range = method.path == RANGE;
-        if request.len() > REQUEST_BYTES_MAX && !is_range {
+        // etcd does not limit the request of a range.
+        if request.len() > REQUEST_BYTES_MAX && method.path != RANGE {
             return Err(Error::REQUEST_TOO_LARGE);
         }
         record.note_request(&request);
-        // The default timeout does not include the time that the request took to arrive.
-        let deadline = if asked.is_some() { deadline } else { service.deadline(None) };
+        // The default timeout does not include the time that the request took to arrive, or waited for memory.
+        let deadline = || if asked.is_some() { deadline } else { service.deadline(None) };
         if asked.is_some_and(|asked| asked <= clock::now()) {
             return Err(Error::DEADLINE_EXCEEDED);
         }
-        // The response of a method that may change something can't be rejected, so its memory is reserved first.
-        let reservation = match method.kind {
-            RequestKind::Data if !is_range => Some(service.reserve_response_by(deadline).await?),
-            _ => None,
-        };
-        let response = if method.is_waiting {
+        if method.is_waiting {
             drop((permit, in_flight));
             reader.release();
-            tokio::select! {
+            return tokio::select! {
                 biased;
-                response = handler(call(deadline), request) => response?,
+                response = handler(call(deadline()), request) => response.map(HandlerReply::Unary),
                 // Not for lack of a leader: that error would say that nothing was written.
-                error = self.interruption(method, asked, false) => return Err(error),
+                error = self.interruption(method, asked, false) => Err(error),
+            };
+        }
+        // etcd would serve the call at once, so one without a deadline waits for memory as long as any request may.
+        let wait_until = if asked.is_some() { deadline() } else { record.started + TIMEOUT_MAX };
+        loop {
+            let listing = match method.path {
+                LEASE_LIST => Some(Box::pin(service.admission().listing(deadline())).await?),
+                _ => None,
+            };
+            let response = handler(call(deadline()), request.clone()).await;
+            drop(listing);
+            if response.is_ok() || !budget.wait_to_retry(wait_until).await {
+                return response.map(HandlerReply::Unary);
             }
-        } else {
-            handler(call(deadline), request).await?
-        };
-        Ok(HandlerReply::Unary(match reservation {
-            Some(reservation) => reservation.answer(response),
-            None if is_range => service.admission().answer_or_oversized(response)?,
-            None if method.kind == RequestKind::AdminRead => service.admission().answer(response)?,
-            None => response,
-        }))
+        }
     }
 
     /// Completes when a call that is still open must end.

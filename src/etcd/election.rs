@@ -108,7 +108,9 @@ async fn observe(call: Arc<Call>, mut requests: Messages<LeaderRequest>) -> Resu
     let observer = Observer::new(call.caller.clone(), request.name);
     let responses = stream::try_unfold((call, observer), async |(call, mut observer)| {
         let (held, revision) = call.service.next_leader(&mut observer).await?;
-        Ok(Some((encode(&leader_response(&call, held, revision)), (call, observer))))
+        let response = leader_response(&call, held, revision);
+        let memory = call.service.admission().reserve_stream_part(prost::Message::encoded_len(&response)).await;
+        Ok(Some((memory.answer(encode(&response)), (call, observer))))
     });
     Ok(responses.boxed())
 }

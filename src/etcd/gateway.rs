@@ -1,7 +1,8 @@
 //! etcd's JSON gateway under `/v3/`, with `/version` and `/health`.
 //!
 //! It calls the same handlers as gRPC. A stream is sent as one line of JSON for each message. Each line is one HTTP
-//! chunk, because some clients parse chunks and not lines.
+//! chunk, because some clients parse chunks and not lines. Its memory is reserved first. A unary response is converted
+//! part by part as the client reads it, so it takes no memory beside its message.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -19,16 +20,22 @@ use tonic::Code;
 
 use super::dispatch::{FrontEnd, Reply};
 use super::error::Error;
+use super::json_writer::JsonWriter;
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
 use super::{VERSION, json};
-use crate::host;
 
 const VERSION_PATH: &str = "/version";
 const HEALTH_PATH: &str = "/health";
 
-/// A larger response is converted on a blocking thread.
-const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// JSON is written in parts of this size. Other tasks run between two parts.
+const PART_BYTES: usize = 32 * 1024;
+
+/// What a part may have beyond that.
+const PART_EXCESS_BYTES: usize = 8 * 1024;
+
+const LINE_START: &[u8] = b"{\"result\":";
+const LINE_END: &[u8] = b"}\n";
 
 /// The path after `/v3/`. Older clients use `/v3beta/`.
 fn strip_version(path: &str) -> Option<&str> {
@@ -72,52 +79,61 @@ pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) ->
 async fn call(front_end: &FrontEnd, method: &'static Method, request: Request, ip: IpAddr) -> Result<Response, Error> {
     let output = json::descriptor(method.path)?.output();
     let body = match front_end.call(method, Protocol::Gateway, request, ip).await? {
-        Reply::Unary(message) => convert(output, message, ["", ""]).await?.into(),
-        Reply::Stream(messages) => lines(output, messages),
+        Reply::Unary(message) => parts(JsonWriter::new(&output, message)?)?,
+        Reply::Stream(messages) => lines(front_end.clone(), output, messages),
     };
     Ok(response(StatusCode::OK, body))
 }
 
-/// JSON that keeps its message, and with it the message's share of the memory for responses, until it is sent.
-struct Converted {
-    text: Vec<u8>,
-    _message: Bytes,
-}
-
-impl AsRef<[u8]> for Converted {
-    fn as_ref(&self) -> &[u8] {
-        &self.text
+/// The body of a unary response. It keeps the message, and so its memory stays counted, until the last part is written.
+fn parts(mut writer: JsonWriter) -> Result<Body, Error> {
+    let mut first = Vec::new();
+    writer.write(&mut first, PART_BYTES)?;
+    if writer.is_done() {
+        return Ok(first.into());
     }
+    let rest = stream::try_unfold(Some(writer), |writer| async move {
+        let Some(mut writer) = writer else { return Ok(None) };
+        tokio::task::yield_now().await;
+        let mut part = Vec::with_capacity(PART_BYTES + PART_EXCESS_BYTES);
+        writer.write(&mut part, PART_BYTES).map_err(|error| std::io::Error::other(error.message))?;
+        Ok::<_, std::io::Error>(Some((part, (!writer.is_done()).then_some(writer))))
+    });
+    Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
 }
 
-/// A message as JSON between two texts.
-async fn convert(
-    output: MessageDescriptor,
-    message: Bytes,
-    [before, after]: [&'static str; 2],
-) -> Result<Bytes, Error> {
-    let is_small = message.len() <= INLINE_BYTES_MAX;
-    let write = move || {
-        let mut text = Vec::with_capacity(message.len() * 3 / 2 + 128);
-        text.extend_from_slice(before.as_bytes());
-        json::write(&output, message.clone(), &mut text)?;
-        text.extend_from_slice(after.as_bytes());
-        Ok(Bytes::from_owner(Converted { text, _message: message }))
-    };
-    let failed = |error| Error::new(Code::Internal, format!("quorate: can't encode the response: {error}"));
-    if is_small { write() } else { host::spawn_blocking(write).await.map_err(failed)? }
+/// A message of a stream as a line. A large one is converted twice: to learn its size, and into the memory reserved for it.
+async fn line(front_end: &FrontEnd, mut writer: JsonWriter) -> Result<Bytes, Error> {
+    let mut line = LINE_START.to_vec();
+    writer.write(&mut line, PART_BYTES)?;
+    let (mut size, mut measuring, mut part) = (line.len() + LINE_END.len(), writer.clone(), Vec::new());
+    while !measuring.is_done() {
+        tokio::task::yield_now().await;
+        part.clear();
+        measuring.write(&mut part, PART_BYTES)?;
+        size += part.len();
+    }
+    drop(part);
+    let memory = front_end.service().admission().reserve_gateway_line(size).await;
+    line.reserve_exact(size - line.len());
+    while !writer.is_done() {
+        tokio::task::yield_now().await;
+        writer.write(&mut line, PART_BYTES)?;
+    }
+    line.extend_from_slice(LINE_END);
+    Ok(memory.answer(line))
 }
 
 /// The body of a streamed response. An error is its last line.
-fn lines(output: MessageDescriptor, messages: Messages<Bytes>) -> Body {
-    Body::from_stream(stream::unfold(Some((output, messages)), |state| async move {
-        let (output, mut messages) = state?;
-        let line = match messages.next().await? {
-            Ok(message) => convert(output.clone(), message, ["{\"result\":", "}\n"]).await,
+fn lines(front_end: FrontEnd, output: MessageDescriptor, messages: Messages<Bytes>) -> Body {
+    Body::from_stream(stream::unfold(Some((front_end, output, messages)), |state| async move {
+        let (front_end, output, mut messages) = state?;
+        let line = match messages.next().await?.and_then(|message| JsonWriter::new(&output, message)) {
+            Ok(writer) => line(&front_end, writer).await,
             Err(error) => Err(error),
         };
         Some(match line {
-            Ok(line) => (Ok::<_, Infallible>(line), Some((output, messages))),
+            Ok(line) => (Ok::<_, Infallible>(line), Some((front_end, output, messages))),
             Err(error) => (Ok(format!("{}\n", stream_error(&error)).into()), None),
         })
     }))

@@ -1,7 +1,7 @@
 //! gRPC over HTTP/2: the frames and the status of a response.
 //!
-//! Small messages that are ready together share one data frame. A large message is sent without a copy, so it stays
-//! counted against the memory for responses until the socket has taken it.
+//! Small messages that are ready together share one data frame. Only the start of a large message is copied, so it
+//! stays counted against the memory for responses until the socket has taken it.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -23,6 +23,7 @@ use super::dispatch::{FrontEnd, Reply};
 use super::error::Error;
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
+use crate::service::polling_ahead;
 
 pub(super) const CONTENT: &str = "application/grpc";
 
@@ -91,7 +92,7 @@ fn set_status(headers: &mut HeaderMap, error: Option<&Error>) {
 /// Messages, then trailers with the status.
 #[derive(Default)]
 struct ResponseBody {
-    /// A large message whose prefix was sent.
+    /// The rest of a large message.
     payload: Option<Bytes>,
     /// The message after that.
     next: Option<Bytes>,
@@ -123,20 +124,25 @@ impl ResponseBody {
             return self.payload.take();
         }
         let mut batch = Vec::new();
-        while let Some(message) = self.next_message(cx) {
+        // Once there is a frame to send, a client that does not read keeps this body from being polled again.
+        while let Some(message) =
+            if batch.is_empty() { self.next_message(cx) } else { polling_ahead(|| self.next_message(cx)) }
+        {
             let fits = batch.len() + PREFIX_BYTES + message.len() <= BATCH_BYTES_MAX;
             if !fits && !batch.is_empty() {
                 self.next = Some(message);
                 break;
             }
-            batch.reserve(PREFIX_BYTES + if fits { message.len() } else { 0 });
+            let copied = message.len().min(BATCH_BYTES_MAX);
+            batch.reserve(PREFIX_BYTES + copied);
             batch.push(0);
             batch.extend_from_slice(&(message.len() as u32).to_be_bytes());
+            batch.extend_from_slice(&message[..copied]);
             if !fits {
-                self.payload = Some(message);
+                // With the start of the message the frame is large, so the listener notices if the client does not read it.
+                self.payload = (copied < message.len()).then(|| message.slice(copied..));
                 break;
             }
-            batch.extend_from_slice(&message);
         }
         (!batch.is_empty()).then(|| batch.into())
     }

@@ -1,4 +1,4 @@
-//! Converts messages between protocol buffers and JSON, as etcd's gateway does.
+//! Converts requests between JSON and protocol buffers, as etcd's gateway does. Responses are in `json_writer`.
 //!
 //! Fields have their names from the `.proto` files, 64-bit integers are strings, bytes are base64, and default values
 //! are left out. Unknown fields of a request are ignored. Unknown enum values are rejected.
@@ -15,7 +15,7 @@ use super::error::Error;
 use super::reader::{MESSAGE_BYTES_MAX, too_large};
 use crate::etcd_proto::DESCRIPTORS;
 
-const OUTPUT: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
+pub(super) const OUTPUT: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
 /// The most objects, arrays and list items of a request. Parsed, each takes far more memory than its text.
 const VALUES_MAX: usize = 100_000;
@@ -76,14 +76,6 @@ fn normalize(descriptor: &MessageDescriptor, value: &mut Value) {
         }),
         _ => {}
     }
-}
-
-/// Appends a response as JSON.
-pub(super) fn write(descriptor: &MessageDescriptor, message: Bytes, json: &mut Vec<u8>) -> Result<(), Error> {
-    let failed = |error: String| Error::new(Code::Internal, format!("quorate: can't encode the response: {error}"));
-    let message = DynamicMessage::decode(descriptor.clone(), message).map_err(|error| failed(error.to_string()))?;
-    let written = message.serialize_with_options(&mut serde_json::Serializer::new(json), &OUTPUT);
-    written.map_err(|error| failed(error.to_string()))
 }
 
 /// The request of a method for the audit log, without passwords.

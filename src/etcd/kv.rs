@@ -51,6 +51,7 @@ impl Call {
 
     pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         self.ensure_ready_for(Access::Txn(&txn)).await?;
+        self.service.reserve_reply(self.request(&txn), &self.budget).await?;
         let bytes = txn.size().bytes;
         let write = Write { txn, bytes, offsite: false, name: None, keeps_level: false };
         Ok(self.service.write(self.request(write)).await?)
@@ -71,7 +72,7 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
     let consistency = consistency(range.serializable);
     let query = request::query(range)?;
     call.ensure_ready(Some((&[Permission::Read], (&query.selector).into()))).await?;
-    let (result, newest) = call.service.query(call.request((query, consistency))).await?;
+    let (result, newest) = call.service.query(call.request((query, consistency)), &call.budget).await?;
     Ok(response::range(call.header(newest), result))
 }
 
@@ -102,7 +103,7 @@ async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
     let txn = request::txn(txn)?;
     let reply = if txn.is_read_only() {
         call.ensure_ready_for(Access::Txn(&txn)).await?;
-        call.service.query_txn(call.request((txn, consistency))).await?
+        call.service.query_txn(call.request((txn, consistency)), &call.budget).await?
     } else {
         call.write_txn(txn).await?
     };

@@ -13,7 +13,10 @@ use super::error::Error;
 use super::when_woken::WhenWoken;
 use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, watch};
 use crate::host;
-use crate::service::RequestKind;
+use crate::service::{RequestKind, ServiceError};
+
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(super) const LEASE_LIST: &str = "/etcdserverpb.Lease/LeaseLeases";
 
 /// A larger response is encoded on a blocking thread. Hundreds of megabytes would delay Raft's heartbeats.
 const INLINE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -58,7 +61,9 @@ impl Method {
         F: Future<Output = Result<R, Error>> + Send + 'static,
     {
         let handler = Handler::Unary(Box::new(move |call, request| match decode(request) {
-            Ok(request) => handler(call, request).and_then(encode_response).boxed(),
+            Ok(request) => {
+                handler(Arc::clone(&call), request).and_then(|response| encode_response(call, response)).boxed()
+            }
             Err(error) => future::err(error).boxed(),
         }));
         Self { path, gateway, kind, handler, is_waiting: false, index: 0 }
@@ -135,12 +140,25 @@ static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
     services.into_iter().flatten().enumerate().map(|(index, method)| Method { index, ..method }).collect()
 });
 
-async fn encode_response<R: Message + 'static>(response: R) -> Result<Bytes, Error> {
-    let size = response.encoded_len();
+/// The data methods whose handlers change nothing, so that they can run again when their response lacked memory.
+const READS: [&str; 4] = [RANGE, LEASE_LIST, "/etcdserverpb.Lease/LeaseTimeToLive", "/v3electionpb.Election/Leader"];
+
+/// Encodes a response once its memory is reserved. Probes and operators do not wait for memory.
+async fn encode_response<R: Message + 'static>(call: Arc<Call>, response: R) -> Result<Bytes, Error> {
+    let (size, budget) = (response.encoded_len(), call.budget.clone());
+    let needed = budget.with_encoding(size);
+    match call.method.kind {
+        _ if needed == 0 => {}
+        RequestKind::AdminRead | RequestKind::AccountRead => budget.require(needed)?,
+        RequestKind::Data if READS.contains(&call.method.path) => budget.require(needed)?,
+        RequestKind::Data => budget.hold_after_write(needed, call.deadline).await.map_err(ServiceError::Write)?,
+        _ => {}
+    }
     let encode = move || {
         let mut bytes = Vec::with_capacity(size);
         response.encode_raw(&mut bytes);
-        Bytes::from(bytes)
+        drop(response);
+        budget.answer(bytes)
     };
     if size <= INLINE_BYTES_MAX {
         return Ok(encode());

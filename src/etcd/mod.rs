@@ -12,6 +12,7 @@ mod gateway;
 mod grpc;
 mod health;
 mod json;
+mod json_writer;
 mod kv;
 mod lease;
 mod lock;

@@ -14,7 +14,7 @@ use super::error::Error;
 use super::grpc::PREFIX_BYTES;
 use super::json::JsonScanner;
 use crate::clock::{self, Instant};
-use crate::service::{Permit, RequestKind, Service};
+use crate::service::{OverloadReason, Permit, RequestKind, Service};
 
 /// etcd's limit for a message on the wire: its limit for a request, and 512 KiB.
 pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -131,7 +131,7 @@ impl MessageReader {
                 (_, None) => self.body.frame().await,
             };
             match frame {
-                Some(frame) => self.unread = frame.map_err(|_| INTERRUPTED)?.into_data().unwrap_or_default(),
+                Some(frame) => self.unread = frame.map_err(body_error)?.into_data().unwrap_or_default(),
                 None if has_begun => return Err(self.malformed("unexpected EOF")),
                 None => return Ok(None),
             }
@@ -190,6 +190,10 @@ impl MessageReader {
             Protocol::Gateway => Error::fixed(Code::InvalidArgument, message),
         }
     }
+}
+
+fn body_error(error: axum::Error) -> Error {
+    error.into_inner().downcast::<OverloadReason>().map_or(INTERRUPTED, |reason| (*reason).into())
 }
 
 fn declared_size([is_compressed, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {

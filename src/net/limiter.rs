@@ -76,11 +76,17 @@ impl<W: Copy> Limiter<W> {
         self.0.take_if(share, |taken, sum| taken == 0 || sum <= signed(self.0.limit)).map(|()| self.permit(share))
     }
 
-    /// Takes a share once there is one, behind those that wait already.
+    /// Takes a share whatever is taken already.
+    pub(crate) fn enter_over_limit(&self, share: usize) -> Permit<W> {
+        self.0.taken.inc_by(signed(share));
+        self.permit(share)
+    }
+
+    /// Waits in arrival order until [`Self::enter_or_alone`] succeeds.
     pub(crate) async fn wait(&self, share: usize) -> Permit<W> {
         let _turn = self.0.turn.lock().await;
         loop {
-            if let Ok(permit) = self.enter(share) {
+            if let Ok(permit) = self.enter_or_alone(share) {
                 return permit;
             }
             // Remembers what was given back since the last look.
@@ -123,7 +129,9 @@ impl<W: Copy> Permit<W> {
     /// Holds exactly this much from now on, even beyond the limit: for what is there already and can't be refused any more.
     pub(crate) fn settle(&mut self, share: usize) {
         self.count.taken.inc_by(signed(share) - signed(self.share));
-        self.share = share;
+        if std::mem::replace(&mut self.share, share) > share {
+            self.count.released.notify_one();
+        }
     }
 }
 

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::admission::ResponseReservation;
 use super::{Caller, Credentials, Freshness, OverloadReason, Permit, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
@@ -15,7 +14,7 @@ use crate::state::{Level, Principal};
 /// How long an admin request waits for this node to catch up before its head is checked.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
-/// How often a request that waits for the format level, or for memory, checks again.
+/// How often a request that waits for the format level checks again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a request is, as far as admission depends on it.
@@ -84,7 +83,7 @@ impl Service {
         shown: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let pass = kind.is_limited().then(|| self.admission.requests.enter(1)).transpose()?;
+        let pass = kind.is_limited().then(|| self.admission.request()).transpose()?;
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
@@ -112,18 +111,6 @@ impl Service {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }
         Ok(permit)
-    }
-
-    /// Waits until the memory for responses is within its limit, before an operation whose response can't be rejected.
-    pub(crate) async fn reserve_response_by(&self, deadline: Instant) -> Result<ResponseReservation, OverloadReason> {
-        loop {
-            match self.admission.reserve_any_response() {
-                Err(_) if clock::now() + 2 * CHECK_INTERVAL < deadline => {
-                    Box::pin(tokio::time::sleep(CHECK_INTERVAL)).await;
-                }
-                result => return result,
-            }
-        }
     }
 
     /// Fails unless the cluster is at this level. A new cluster is about to raise its level, which is waited for.

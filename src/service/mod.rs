@@ -22,10 +22,12 @@ mod locks;
 mod maintenance;
 mod members;
 mod monitoring;
+mod overload;
 mod queries;
 mod read_only;
 mod request;
 mod request_timer;
+mod response_memory;
 mod sessions;
 mod settings;
 mod setup;
@@ -40,7 +42,7 @@ use std::time::Duration;
 
 pub(crate) use access::{Caller, Credentials, NewToken, is_supported_bcrypt};
 pub(crate) use admin::SetQuota;
-pub(crate) use admission::{Admission, OverloadReason, Permit};
+pub(crate) use admission::{Admission, polling_ahead};
 pub(crate) use admit::RequestKind;
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use audit_search::{AuditPage, AuditSearch};
@@ -54,9 +56,11 @@ pub(crate) use locks::listing::{ListLocks, ListedClaim, ListedLock};
 pub(crate) use locks::observe::Observer;
 pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
+pub(crate) use overload::{OverloadReason, Permit};
 pub(crate) use queries::Access;
 pub(crate) use request::{Freshness, Request, Write};
 pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
+pub(crate) use response_memory::{ResponseBudget, is_counted};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
 pub(crate) use users::{CreateToken, EnableAuth, NewPassword, Permissions, SetUser, SignIn};
@@ -183,6 +187,11 @@ impl Service {
         if offsite {
             self.node.can_be_offsite()?;
         }
+        // A stored response must be complete, so with an idempotency key `apply` reads the past itself.
+        let (txn, past_reads) = match name.is_none() && txn.reads_past_ranges() && !txn.is_read_only() {
+            true => Box::pin(self.read_past_ranges(&caller, txn, deadline)).await?,
+            false => (txn, None),
+        };
         if txn.repeats_history_reads() {
             Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;
         }
@@ -204,7 +213,7 @@ impl Service {
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_))) {
             stages::enter(Stage::Respond);
         }
-        let reply = outcome?;
+        let reply = read_only::with_past_reads(outcome, past_reads)?;
         if offsite {
             stages::enter(Stage::Offsite);
             Box::pin(self.node.await_offsite(&reply, deadline)).await?;
@@ -254,11 +263,9 @@ impl Service {
     {
         let turn = async {
             let permit = self.admission.scan().await.map_err(ServiceError::from)?;
-            let reading = host::spawn_blocking(move || {
-                let _permit = permit;
-                read()
-            });
-            reading.await.map_err(|error| ServiceError::Internal(error.to_string()))?
+            // A request keeps its place until it has taken its result, so that results do not pile up. A stream may be paused.
+            let reading = host::spawn_blocking(move || (read(), deadline.map(|_| permit)));
+            reading.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
         };
         match deadline {
             Some(deadline) => {

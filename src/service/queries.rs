@@ -1,15 +1,17 @@
-//! Queries and read-only transactions on a pinned view, for protocols that send a whole result in one message.
+//! Queries and read-only transactions on a pinned view, and the memory for the responses of transactions.
 //!
-//! They never go through the log, and have no limit on the number of keys. They are limited by their deadline and by
-//! memory ([`ResultMemory`]). A read of single keys runs on the serving thread, and any other on a blocking thread.
+//! Queries never go through the log, and have no limit on the number of keys. They are limited by their deadline and by
+//! memory ([`ResponseBudget`]). A read of single keys runs on the serving thread, and any other on a blocking thread.
 
-use super::admission::ResultMemory;
-use super::{Caller, Freshness, OverloadReason, Request, Service, ServiceError};
+use std::sync::Arc;
+
+use super::{Caller, Freshness, Request, ResponseBudget, Service, ServiceError};
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::node::{Consistency, ReadError, WriteError};
 use crate::state::{
     INLINE_COST_MAX, KeySpan, Level, Permission, Principal, Query, QueryBudget, QueryError, QueryResult, Rejection,
-    Txn, TxnReply, ViewError,
+    SizeLimits, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError, put_replies_bytes,
 };
 use crate::types::{Revision, Selector};
 
@@ -19,29 +21,93 @@ const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// A scan looks at the clock after this many records.
 const KEYS_PER_DEADLINE_CHECK: usize = 1_024;
 
+/// The most memory for the response of a transaction in the log. Its limit counts less overhead for each record.
+const TXN_RESULT_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
+
+/// To estimate the response of a transaction, at most this many rows are read. Beyond that, the most is reserved.
+const ESTIMATE_ROWS_MAX: usize = 20_000;
+
 impl Service {
     /// Runs a query. Also returns the newest revision, which is later than that of a query of the past.
     pub(crate) async fn query(
         &self,
         request: Request<(Query, Consistency)>,
+        memory: &ResponseBudget,
     ) -> Result<(QueryResult, Revision), ServiceError> {
         let Request { caller, deadline, operation: (query, consistency) } = request;
         let read = Request { caller, deadline, operation: Freshness { consistency, ..Freshness::default() } };
         let view = self.read(read, Some((&[Permission::Read], (&query.selector).into()))).await?.view;
         let (newest, is_cheap) = (view.revision(), matches!(query.selector, Selector::Key(_)));
-        Ok((self.run_query(is_cheap, deadline, move |budget| view.query(&query, budget)).await?, newest))
+        let memory = memory.clone();
+        let run = move || {
+            within_budget(
+                &memory,
+                deadline,
+                |budget| view.query(&query, budget),
+                |limits| view.query_bytes(&query, limits),
+            )
+        };
+        Ok((if is_cheap { run() } else { Box::pin(self.scan(Some(deadline), run)).await }?, newest))
     }
 
     /// Runs a transaction that [is read-only](Txn::is_read_only). The caller needs permission for both of its branches.
-    pub(crate) async fn query_txn(&self, request: Request<(Txn, Consistency)>) -> Result<TxnReply, ServiceError> {
+    pub(crate) async fn query_txn(
+        &self,
+        request: Request<(Txn, Consistency)>,
+        memory: &ResponseBudget,
+    ) -> Result<TxnReply, ServiceError> {
         let Request { caller, deadline, operation: (txn, consistency) } = request;
         let operation = Freshness { consistency, ..Freshness::default() };
         let view = self.read(Request { caller: caller.clone(), deadline, operation }, None).await?.view;
         self.check_accesses(&caller, &txn)?;
         let (revision, is_cheap) = (view.revision(), txn.cost() <= INLINE_COST_MAX);
-        let (succeeded, responses) =
-            self.run_query(is_cheap, deadline, move |budget| view.query_txn(&txn, budget)).await?;
+        let memory = memory.clone();
+        let run = move || {
+            within_budget(
+                &memory,
+                deadline,
+                |budget| view.query_txn(&txn, budget),
+                |limits| view.txn_bytes(&txn, limits),
+            )
+        };
+        let (succeeded, responses) = if is_cheap { run() } else { Box::pin(self.scan(Some(deadline), run)).await }?;
         Ok(TxnReply { succeeded, revision, responses })
+    }
+
+    /// Reserves memory for the records that [`Self::write`] is expected to return, because a write cannot run again.
+    ///
+    /// It authorizes nothing. After an error the request can [run again](ResponseBudget::wait_to_retry).
+    pub(crate) async fn reserve_reply(
+        &self,
+        request: Request<&Txn>,
+        memory: &ResponseBudget,
+    ) -> Result<(), ServiceError> {
+        let Request { caller, deadline, operation: txn } = request;
+        if !txn.is_read_only() {
+            memory.mark_as_write();
+        }
+        if !txn.returns_records() {
+            return Ok(memory.require(memory.with_encoding(put_replies_bytes(txn)))?);
+        }
+        // The write itself reports a node that is not ready.
+        let local = Freshness { consistency: Consistency::Stale, ..Freshness::default() };
+        let (Ok(read), Ok(users)) = (self.node.read(local.options(deadline)).await, self.node.applied_users()) else {
+            return Ok(());
+        };
+        let estimate = move |txn: &Txn| {
+            let may_read = &|keys: &Selector| users.check(&caller.principal, Permission::Read, keys.into()).is_ok();
+            let (bytes_max, rows_max) = (TXN_RESULT_BYTES_MAX, ESTIMATE_ROWS_MAX);
+            read.view.txn_bytes(txn, SizeLimits { bytes_max, rows_max, has_time: &mut || true, may_read })
+        };
+        let bytes = if txn.cost() <= INLINE_COST_MAX {
+            estimate(txn)
+        } else {
+            let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.admission.estimates).acquire_owned());
+            let (permit, txn) = (permit.await.map_err(|_| ServiceError::DeadlinePassed)?, txn.clone());
+            let estimating = host::blocking(move || (estimate(&txn), permit));
+            estimating.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
+        };
+        Ok(memory.require(memory.with_encoding(bytes.map_err(read_error)?))?)
     }
 
     /// Refuses unless the caller has the permission for each access that the transaction may make.
@@ -53,19 +119,6 @@ impl Service {
             }
         });
         checked
-    }
-
-    async fn run_query<T: Send + 'static>(
-        &self,
-        is_cheap: bool,
-        deadline: Instant,
-        query: impl FnOnce(QueryBudget<'_>) -> Result<T, QueryError> + Send + 'static,
-    ) -> Result<T, ServiceError> {
-        if is_cheap {
-            return query(&mut |_| true).map_err(read_error);
-        }
-        let memory = self.admission.result_memory();
-        Box::pin(self.scan(Some(deadline), move || within_budget(memory, deadline, query))).await
     }
 
     /// Whether this node has applied a revision. Cheap.
@@ -104,31 +157,38 @@ pub(crate) enum Access<'a> {
     Txn(&'a Txn),
 }
 
+/// Runs a query while its memory grows with its result. If there is not enough, drops the result and measures what the next
+/// attempt needs.
 fn within_budget<T>(
-    mut memory: ResultMemory,
+    memory: &ResponseBudget,
     deadline: Instant,
     query: impl FnOnce(QueryBudget<'_>) -> Result<T, QueryError>,
+    measure: impl FnOnce(SizeLimits<'_>) -> Result<usize, QueryError>,
 ) -> Result<T, ServiceError> {
-    let (mut keys, mut last_bytes, mut refusal) = (0_usize, 0, None);
+    let (mut keys, mut last_bytes, mut lacks_memory) = (0_usize, 0, false);
     let result = query(&mut |bytes| {
         keys += 1;
         // A call without a new record may follow the count of a whole range.
         let is_check_due =
             std::mem::replace(&mut last_bytes, bytes) == bytes || keys.is_multiple_of(KEYS_PER_DEADLINE_CHECK);
-        if bytes > RESULT_BYTES_MAX {
-            let limit_bytes = RESULT_BYTES_MAX as u64;
-            refusal = Some(WriteError::Rejected(Rejection::ReplyTooLarge { limit_bytes }).into());
-        } else if !memory.hold(bytes) {
-            refusal = Some(OverloadReason::AnswerBytes.into());
-        } else if is_check_due && clock::now() >= deadline {
-            refusal = Some(ServiceError::DeadlinePassed);
-        }
-        refusal.is_none()
+        lacks_memory = bytes <= RESULT_BYTES_MAX && !memory.try_hold(memory.with_encoding(bytes));
+        bytes <= RESULT_BYTES_MAX && !lacks_memory && !(is_check_due && clock::now() >= deadline)
     });
-    result.map_err(|error| refusal.unwrap_or_else(|| read_error(error)))
+    if last_bytes > RESULT_BYTES_MAX {
+        return Err(WriteError::Rejected(Rejection::ReplyTooLarge { limit_bytes: RESULT_BYTES_MAX as u64 }).into());
+    }
+    if lacks_memory {
+        let has_time = &mut || clock::now() < deadline;
+        let limits = SizeLimits { bytes_max: RESULT_BYTES_MAX, rows_max: usize::MAX, has_time, may_read: &|_| true };
+        let bytes = measure(limits).map_err(read_error)?.max(last_bytes);
+        if clock::now() < deadline {
+            return Err(memory.retry_with(memory.with_encoding(bytes)).into());
+        }
+    }
+    result.map_err(read_error)
 }
 
-fn read_error(error: QueryError) -> ServiceError {
+pub(super) fn read_error(error: QueryError) -> ServiceError {
     match error {
         QueryError::Revision(ViewError::Compacted { requested, oldest }) => {
             ReadError::Compacted { requested, oldest }.into()
@@ -137,6 +197,7 @@ fn read_error(error: QueryError) -> ServiceError {
             ReadError::FutureRevision { requested, newest }.into()
         }
         QueryError::Storage(error) => ReadError::Storage(error).into(),
-        QueryError::OverBudget | QueryError::NotReadOnly => ServiceError::Internal(error.to_string()),
+        QueryError::OverBudget => ServiceError::DeadlinePassed,
+        QueryError::NotReadOnly => ServiceError::Internal(error.to_string()),
     }
 }

@@ -3,10 +3,11 @@
 //! A read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
 //! on a blocking thread, and shares the limit on scans with listings.
 
+use super::queries::read_error;
 use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
-use crate::state::{INLINE_COST_MAX, Rejection, Txn, TxnReply};
+use crate::state::{INLINE_COST_MAX, PastReads, Rejection, Txn, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 
 impl Service {
@@ -25,6 +26,24 @@ impl Service {
         if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
     }
 
+    /// Reads the ranges at past revisions of a write. Returns the transaction to propose, and their results.
+    pub(super) async fn read_past_ranges(
+        &self,
+        caller: &Caller,
+        mut txn: Txn,
+        deadline: Instant,
+    ) -> Result<(Txn, Option<PastReads>), ServiceError> {
+        stages::enter(Stage::ReadBarrier);
+        let reader = self.node.reader_for(&txn, deadline).await?;
+        stages::enter(Stage::Read);
+        let (principal, now) = (caller.principal.clone(), clock::wall());
+        let read = move || {
+            let reads = reader.read_past_ranges(&mut txn, (&principal, now), &mut || clock::now() < deadline);
+            Ok((txn, Some(reads.map_err(read_error)?.map_err(WriteError::Rejected)?)))
+        };
+        self.scan(Some(deadline), read).await
+    }
+
     /// Refuses a transaction whose ranges at past revisions would keep every replica busy for long.
     pub(super) async fn check_history_reads(
         &self,
@@ -37,6 +56,18 @@ impl Service {
         stages::enter(Stage::Read);
         let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
         self.scan(Some(deadline), move || settle(reader.check_history_reads(&txn, &principal, now))).await
+    }
+}
+
+/// The outcome of a write as if `apply` had read its past ranges.
+pub(super) fn with_past_reads(
+    outcome: Result<TxnReply, WriteError>,
+    reads: Option<PastReads>,
+) -> Result<TxnReply, WriteError> {
+    match (outcome, reads) {
+        (Ok(reply), Some(reads)) => Ok(reads.complete(reply)),
+        (Err(WriteError::Rejected(rejection)), Some(_)) => Err(PastReads::explain(rejection).into()),
+        (outcome, _) => outcome,
     }
 }
 

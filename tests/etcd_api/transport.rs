@@ -1,5 +1,7 @@
 //! The gRPC transport: limits, metadata, TLS, audit, metrics, health and reflection.
 
+mod memory;
+
 use std::time::Duration;
 
 use bytes::Bytes;

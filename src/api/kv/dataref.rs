@@ -5,11 +5,11 @@
 
 use axum::response::Response;
 use bytes::Bytes;
-use http::StatusCode;
 
-use crate::api::call::{Call, json_bytes};
+use crate::api::call::Call;
 use crate::api::context::Api;
-use crate::api::problem::{Failure, HttpError};
+use crate::api::counted::{encode, scanned_json};
+use crate::api::problem::Failure;
 use crate::api::query::{Query, shown};
 use crate::node::ReadError;
 use crate::service::{Freshness, ServiceError};
@@ -76,13 +76,9 @@ pub(super) async fn data_response(
     record: state::Record,
     key: Option<Bytes>,
 ) -> Result<Response, Failure> {
-    let encode = move || {
-        let record = Record::from_state(record, false);
-        let record = Record { key: key.unwrap_or(record.key), ..record };
-        let body = serde_json::to_vec(&WatchEvent::Put { record, prev: None });
-        body.map_err(|error| Failure::from(HttpError::Internal(error.to_string())))
-    };
-    let deadline = call.deadline(api)?;
-    let body = api.service().scan(Some(deadline), encode).await?;
-    Ok(json_bytes(StatusCode::OK, api.admission().answer(body)?))
+    // The value is held while the request waits for a thread.
+    call.budget(api).require(2 * record.value.len())?;
+    let record = Record::from_state(record, false);
+    let record = Record { key: key.unwrap_or(record.key), ..record };
+    scanned_json(api, call, move |budget| encode(budget, &WatchEvent::Put { record, prev: None })).await
 }

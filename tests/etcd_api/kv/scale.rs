@@ -176,7 +176,10 @@ async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
         let unread = request.json(&body).send().await.unwrap();
         assert_eq!(unread.status(), 200);
         let metrics = http.client.get(format!("{}/metrics", node.url)).send().await.unwrap().text().await.unwrap();
-        assert!(metrics.contains("quorate_http_in_flight_bytes{kind=\"answers\"} 0\n"), "{path}: {metrics}");
+        let counted =
+            metrics.lines().find_map(|line| line.strip_prefix("quorate_http_in_flight_bytes{kind=\"answers\"} "));
+        // The JSON takes no memory beside the message.
+        assert_eq!(counted.unwrap().parse::<usize>().unwrap() / MIB, 17, "{path}");
         put(&client, "a", "1").await.unwrap();
     }
 }
@@ -197,4 +200,25 @@ async fn a_transaction_of_counts_stops_at_its_deadline() {
     range(&client, between("a", "b")).await.unwrap();
     let rows = rows_read(&nodes).await;
     assert!(status == 200 || rows < 1_000 * FEW_KEYS, "{status} after {rows} rows");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn only_the_member_that_receives_a_write_reads_its_ranges_at_past_revisions() {
+    const FEW_KEYS: i64 = 1_000;
+    let cluster = cluster(3).await;
+    let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
+    put(&clients[0], "a", "").await.unwrap();
+    fill(&cluster.nodes[0], FEW_KEYS, "v").await;
+    let all = DeleteRangeRequest { key: bytes("k/"), range_end: bytes("k0"), prev_kv: false };
+    let past = revision(delete(&clients[0], all).await.unwrap().header) - 1;
+    get(&clients[1], "a").await.unwrap();
+    let before = rows_read(&cluster.nodes[1..2]).await;
+    let read = |revision| Request::RequestRange(RangeRequest { revision, limit: 1, ..between("k/", "k0") });
+    let reads = (0..10).map(|number| read(past - number % 2));
+    let first = first_range(txn(&clients[0], all_of(reads.chain([put_op("a", "1")]))).await.unwrap());
+    assert_eq!((first.count, first.more, &first.kvs[0].key), (FEW_KEYS, true, &bytes(&name(0))));
+    assert_eq!(get(&clients[1], "a").await.unwrap().kvs[0].value, "1");
+    // It passes the deleted keys once, unless its sweep has found them already.
+    let rows = rows_read(&cluster.nodes[1..2]).await - before;
+    assert!(rows <= 5 * FEW_KEYS / 2, "{rows} rows");
 }

@@ -1,0 +1,87 @@
+//! Responses whose size depends on what is stored. Their memory is reserved while they are encoded.
+//!
+//! If there is none, the handler fails, and `dispatch` runs it again once there is.
+
+use std::io;
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::StatusCode;
+use serde::Serialize;
+
+use super::call::{Call, json_bytes};
+use super::context::Api;
+use super::problem::{Failure, HttpError};
+use crate::service::{ResponseBudget, is_counted};
+use crate::wire::size::ESCAPE_BYTES_MAX;
+
+/// The first size of a buffer for JSON.
+const FIRST_BYTES: usize = 512;
+
+impl Call {
+    /// The memory of this request's response.
+    pub(super) fn budget(&self, api: &Api) -> &ResponseBudget {
+        self.budget.get_or_init(|| api.admission().response_budget(1 + ESCAPE_BYTES_MAX))
+    }
+}
+
+/// The response of a read, in JSON.
+pub(super) fn counted_json(api: &Api, call: &Call, value: &impl Serialize) -> Result<Response, Failure> {
+    Ok(json_bytes(StatusCode::OK, encode(call.budget(api), value)?))
+}
+
+/// Reads and encodes a response on a blocking thread. The limit on scans bounds the records that are not encoded yet.
+pub(super) async fn scanned_json(
+    api: &Api,
+    call: &Call,
+    build: impl FnOnce(&ResponseBudget) -> Result<Bytes, Failure> + Send + 'static,
+) -> Result<Response, Failure> {
+    let budget = call.budget(api).clone();
+    let body = api.service().scan(Some(call.deadline(api)?), move || build(&budget)).await?;
+    Ok(json_bytes(StatusCode::OK, body))
+}
+
+/// JSON that is counted until it is sent.
+pub(super) fn encode(budget: &ResponseBudget, value: &impl Serialize) -> Result<Bytes, Failure> {
+    let failed = |error: serde_json::Error| HttpError::Internal(error.to_string());
+    let mut writer = CountedWriter { budget, json: Some(Vec::with_capacity(FIRST_BYTES)), len: 0 };
+    serde_json::to_writer(&mut writer, value).map_err(failed)?;
+    let mut json = writer.json.unwrap_or_default();
+    if json.len() < writer.len {
+        budget.require(writer.len)?;
+        json.reserve_exact(writer.len);
+        serde_json::to_writer(&mut json, value).map_err(failed)?;
+    }
+    if is_counted(json.capacity()) {
+        json.shrink_to_fit();
+    }
+    Ok(budget.answer(json))
+}
+
+/// Keeps what is written while the budget allows that, and from then on only its length.
+struct CountedWriter<'a> {
+    budget: &'a ResponseBudget,
+    json: Option<Vec<u8>>,
+    len: usize,
+}
+
+impl io::Write for CountedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.len += bytes.len();
+        let Some(json) = &mut self.json else { return Ok(bytes.len()) };
+        if self.len > json.capacity() {
+            let capacity = self.len + self.len / 2;
+            if !self.budget.try_hold(capacity) {
+                self.json = None;
+                return Ok(bytes.len());
+            }
+            json.reserve_exact(capacity - json.len());
+        }
+        json.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! The reasons for which a request is rejected under load, and the limiters that give them.
+
+use std::fmt;
+
+use crate::net;
+
+/// What there is not enough of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OverloadReason {
+    Connections,
+    Requests,
+    BodyBytes,
+    AnswerBytes,
+    Streams,
+    WriteTime,
+    Watches,
+    SignIns,
+    Rate,
+}
+
+impl OverloadReason {
+    pub(crate) const ALL: [Self; 9] = [
+        Self::Connections,
+        Self::Requests,
+        Self::BodyBytes,
+        Self::AnswerBytes,
+        Self::Streams,
+        Self::WriteTime,
+        Self::Watches,
+        Self::SignIns,
+        Self::Rate,
+    ];
+
+    /// The `reason` label of what is refused for it.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Requests => "requests",
+            Self::BodyBytes => "body_bytes",
+            Self::AnswerBytes => "answer_bytes",
+            Self::Streams => "streams",
+            Self::WriteTime => "write_time",
+            Self::Watches => "watches",
+            Self::SignIns => "sign_ins",
+            Self::Rate => "rate",
+        }
+    }
+}
+
+impl fmt::Display for OverloadReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Connections => "there are too many connections",
+            Self::Requests => "too many requests are in flight",
+            Self::BodyBytes => "request bodies use too much memory",
+            Self::AnswerBytes => "unsent responses use too much memory",
+            Self::Streams => "too many responses are being streamed",
+            Self::WriteTime => "too many writes are in flight to meet the write latency target",
+            Self::Watches => "too many watches are open, or too many clients wait for a lock",
+            Self::SignIns => "too many sign-ins are in progress, or too many have failed for this user or address",
+            Self::Rate => "this client exceeded its rate limit (--client-rate-max)",
+        })
+    }
+}
+
+impl std::error::Error for OverloadReason {}
+
+/// A share of what is bounded, given back on drop.
+pub(crate) type Permit = net::Permit<OverloadReason>;
+
+pub(super) type Limiter = net::Limiter<OverloadReason>;

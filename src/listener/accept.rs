@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::{MonitoredStream, TrackedBody};
 use super::http2;
+use super::read_ahead::SharedMemory;
 use super::slots::{SlotKind, SlotPool};
 use super::unread::UnreadBody;
 use crate::api::{
@@ -58,7 +59,17 @@ pub(super) async fn run<H, F>(
     let connections = slots.tasks.clone();
     let refusal = too_many_connections();
     let sweeper = Sweeper::new(config.header_timeout, config.idle_timeout);
-    let service = Arc::new(Shared::new(handler, tls, slots, config, shutdown.clone()));
+    let rests = Limiter::new(config.in_flight_max, ());
+    let body_memory = SharedMemory::new(config.in_flight_bytes_max / 2);
+    let service = Arc::new(Shared {
+        handler,
+        tls,
+        slots,
+        rests,
+        body_memory,
+        config: config.clone(),
+        shutdown: shutdown.clone(),
+    });
     // Outlives `shutdown`: connections that drain are still looked after.
     let ended = CancellationToken::new();
     #[expect(clippy::disallowed_methods, reason = "awaited below, after the connections that it monitors")]
@@ -123,16 +134,12 @@ struct Shared<H> {
     slots: SlotPool,
     /// How many rests of bodies are dropped at a time.
     rests: Limiter,
+    body_memory: Arc<SharedMemory>,
     config: ApiConfig,
     shutdown: CancellationToken,
 }
 
 impl<H> Shared<H> {
-    fn new(handler: H, tls: Option<NodeTls>, slots: SlotPool, config: &ApiConfig, shutdown: CancellationToken) -> Self {
-        let rests = Limiter::new(config.in_flight_max, ());
-        Self { handler, tls, slots, rests, config: config.clone(), shutdown }
-    }
-
     /// Takes a connection as it begins, encrypted or not, with the seat that is left to it and the user in its certificate.
     async fn handshake(
         &self,
@@ -198,8 +205,8 @@ where
         match is_http2 {
             true => {
                 uses_http2.store(true, Ordering::Relaxed);
-                let Shared { slots, shutdown, config, .. } = &*service;
-                let settings = http2::Settings { slots, idle_timeout: config.idle_timeout, shutdown };
+                let Shared { slots, body_memory, shutdown, config, .. } = &*service;
+                let settings = http2::Settings { slots, body_memory, idle_timeout: config.idle_timeout, shutdown };
                 Box::pin(http2::serve(io, (ip, slot), activity, settings, &handler)).await?;
             }
             false => http1(io, slot, activity, &service, &handler).await?,

@@ -12,7 +12,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
@@ -27,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use super::accept::LAST_REQUEST_TIME;
 use super::authority::AuthorityFilter;
 use super::connection::{BatchingStream, MonitoredStream, TrackedBody};
+use super::read_ahead::{ReadAhead, SharedMemory};
 use super::slots::{RequestSlot, SharedSlots, SlotKind, SlotPool};
 use crate::api::HEAD_BYTES_HARD_MAX;
 use crate::etcd;
@@ -39,11 +39,13 @@ const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The most requests of one connection at a time. Kubernetes' API server has up to 600 requests in flight by default.
 const STREAMS_MAX: u32 = 4_096;
 
-/// The most bytes of request bodies that a connection may send before handlers read them.
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
+/// The most bytes that a request may have on their way. Every message of etcd's API fits, and so takes one round trip.
+/// `read_ahead` takes the data as it arrives, so the windows bound no memory.
+const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// The same for one request. It is smaller, so that a request that is not read does not block the others.
-const STREAM_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 4;
+/// The same for a connection. `h2` allows one unread small frame for every 512 bytes of it: here 131,072, which is more
+/// than one poll of a [`BatchingStream`] reads.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
 /// A response is not polled for more while this many of its bytes are unsent.
 const SEND_BUFFER_BYTES: usize = 32 * 1024;
@@ -70,6 +72,7 @@ pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> st
 /// What the HTTP/2 connections of a listener are served with.
 pub(super) struct Settings<'a> {
     pub(super) slots: &'a SlotPool,
+    pub(super) body_memory: &'a Arc<SharedMemory>,
     pub(super) idle_timeout: Duration,
     pub(super) shutdown: &'a CancellationToken,
 }
@@ -86,7 +89,7 @@ pub(super) async fn serve<H, F>(
     io: MonitoredStream,
     (ip, of_connection): (IpAddr, SlotKind),
     activity: &Arc<Activity>,
-    Settings { slots, idle_timeout, shutdown }: Settings<'_>,
+    Settings { slots, body_memory, idle_timeout, shutdown }: Settings<'_>,
     handler: &H,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
 where
@@ -94,6 +97,7 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let (shared_slots, kept_alive, open) = (SharedSlots::default(), OnceLock::new(), Arc::new(()));
+    let bodies = ReadAhead::new(Arc::clone(body_memory));
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
         let (work, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
         let is_call = etcd::FrontEnd::is_grpc(&request) || etcd::FrontEnd::is_long_gateway_call(&request);
@@ -105,7 +109,9 @@ where
             (RequestSlot::Own(taken), if of_connection == SlotKind::Plaintext { of_connection } else { slot })
         };
         let taken = OpenRequest { _slot: taken, _counted: Arc::clone(&open) };
-        handler(request.map(Body::new), slot).map(move |response| {
+        let (head, body) = request.into_parts();
+        let body = bodies.body(body, || etcd::FrontEnd::needs_no_credentials(head.uri.path()));
+        handler(Request::from_parts(head, body), slot).map(move |response| {
             drop(work);
             let reset = RESET.try_with(CancellationToken::clone).ok();
             Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, reset, taken)))
@@ -129,7 +135,7 @@ where
     tokio::pin!(http);
     tokio::select! {
         biased;
-        result = io.drive(http.as_mut()) => return Ok(result??),
+        result = bodies.drive(io.drive(http.as_mut())) => return Ok(result??),
         () = shutdown.cancelled() => {}
         () = activity.overdue.cancelled() => {}
     }
@@ -145,7 +151,7 @@ where
     };
     tokio::select! {
         biased;
-        result = io.drive(http) => Ok(result??),
+        result = bodies.drive(io.drive(http)) => Ok(result??),
         () = unused => Ok(()),
     }
 }

@@ -7,6 +7,7 @@ mod authority;
 mod connection;
 mod http2;
 mod probes;
+mod read_ahead;
 mod slots;
 mod unread;
 

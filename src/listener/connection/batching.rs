@@ -17,6 +17,9 @@ use parking_lot::Mutex;
 /// The most bytes that wait for the socket. The writer waits when the buffer is full.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
+/// The most reads in one poll of the connection. Request bodies are taken from `h2` between two polls, and other tasks run.
+const READS_PER_POLL_MAX: usize = 8;
+
 /// A stream whose writes are sent by [`Self::drive`]. Clones share the stream; all of them are used by one task.
 pub(in crate::listener) struct BatchingStream<S>(Arc<Mutex<Batch<S>>>);
 
@@ -25,6 +28,8 @@ struct Batch<S> {
     unsent: BytesMut,
     /// Whether bytes were written since the stream was last flushed.
     is_dirty: bool,
+    /// The reads of the current poll.
+    reads: usize,
 }
 
 impl<S: Write + Unpin> Batch<S> {
@@ -48,7 +53,7 @@ impl<S: Write + Unpin> Batch<S> {
 
 impl<S: Write + Unpin> BatchingStream<S> {
     pub(in crate::listener) fn new(stream: S) -> Self {
-        Self(Arc::new(Mutex::new(Batch { stream, unsent: BytesMut::new(), is_dirty: false })))
+        Self(Arc::new(Mutex::new(Batch { stream, unsent: BytesMut::new(), is_dirty: false, reads: 0 })))
     }
 
     /// Whether the socket has taken all that was written.
@@ -60,6 +65,7 @@ impl<S: Write + Unpin> BatchingStream<S> {
     pub(in crate::listener) async fn drive<F: Future>(&self, mut connection: Pin<&mut F>) -> io::Result<F::Output> {
         let mut has_yielded = false;
         poll_fn(|cx| {
+            self.0.lock().reads = 0;
             if let Poll::Ready(output) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Ok(output));
             }
@@ -86,7 +92,14 @@ impl<S> Clone for BatchingStream<S> {
 
 impl<S: Read + Unpin> Read for BatchingStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(cx, buffer)
+        let mut batch = self.0.lock();
+        if batch.reads == READS_PER_POLL_MAX {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        ready!(Pin::new(&mut batch.stream).poll_read(cx, buffer))?;
+        batch.reads += 1;
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -186,3 +186,112 @@ async fn a_stop_waits_for_requests_at_work_and_cuts_off_what_hangs() {
         }
     }
 }
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
+const END_STREAM: u8 = 1;
+const ACK: u8 = 1;
+
+/// A client that writes its frames itself. It sends no more than the windows that the server announced at the start.
+struct RawClient {
+    stream: TcpStream,
+    stream_window: usize,
+    connection_window: usize,
+}
+
+impl RawClient {
+    async fn connect(server: &Server) -> Self {
+        let mut client = Self { stream: server.connect().await, stream_window: 65_535, connection_window: 65_535 };
+        client.stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+        let number = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().unwrap()) as usize;
+        let settings = client.receive(SETTINGS, 0).await;
+        client.stream_window = number(&settings.chunks(6).find(|setting| setting[1] == 4).unwrap()[2..]);
+        client.stream.write_all(&Self::frame(SETTINGS, ACK, 0, &[])).await.unwrap();
+        client.connection_window += number(&client.receive(WINDOW_UPDATE, 0).await);
+        client
+    }
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    }
+
+    /// Sends a whole POST in one write, with its body in frames of `frame_bytes`.
+    async fn post(&mut self, stream: u32, path: &str, bytes: usize, frame_bytes: usize) {
+        assert!(bytes <= self.stream_window.min(self.connection_window), "{bytes} bytes need another round trip");
+        self.connection_window -= bytes;
+        // HPACK: the method and the scheme from the static table, and the path as a literal.
+        let head = [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes()].concat();
+        let body = Self::frame(DATA, 0, stream, &vec![b'x'; frame_bytes]).repeat(bytes / frame_bytes);
+        let frames = [Self::frame(HEADERS, 4, stream, &head), body, Self::frame(DATA, END_STREAM, stream, &[])];
+        self.stream.write_all(&frames.concat()).await.unwrap();
+    }
+
+    /// The payload of the next frame of this kind and stream.
+    async fn receive(&mut self, kind: u8, stream: u32) -> Vec<u8> {
+        loop {
+            let mut head = [0; 9];
+            self.stream.read_exact(&mut head).await.expect("the connection stays open");
+            let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+            self.stream.read_exact(&mut payload).await.unwrap();
+            if head[3] == kind && head[5..] == stream.to_be_bytes() {
+                return payload;
+            }
+        }
+    }
+}
+
+/// A server that responds with the length of the body. Except under `/now`, it reads the body only after a request to `/release`.
+async fn start_reading_late(config: ApiConfig) -> Server {
+    let release = CancellationToken::new();
+    let handler = move |request: Request| {
+        let release = release.clone();
+        async move {
+            match request.uri().path() {
+                "/now" => {}
+                "/release" => release.cancel(),
+                _ => release.cancelled().await,
+            }
+            let body = http_body_util::BodyExt::collect(request.into_body()).await;
+            let length = body.map_or_else(|error| error.to_string(), |body| body.to_bytes().len().to_string());
+            Response::new(Body::from(length))
+        }
+    };
+    start_with(config, handler).await
+}
+
+#[tokio::test]
+async fn a_burst_of_small_unread_frames_is_kept_and_a_large_request_beside_it_takes_one_round_trip() {
+    let server = start_reading_late(ApiConfig::default()).await;
+    let mut client = RawClient::connect(&server).await;
+    // As keepalives. They are more than `h2` would keep.
+    client.post(1, "/late", 150_000 * 14, 14).await;
+    client.post(3, "/now", 2 * 1024 * 1024, 16 * 1024).await;
+    assert_eq!(client.receive(DATA, 3).await, b"2097152");
+    client.post(5, "/release", 0, 1).await;
+    assert_eq!(client.receive(DATA, 1).await, b"2100000");
+    drop(client);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn unread_bodies_are_limited_and_the_oldest_fails_so_that_another_passes() {
+    const MIB: usize = 1024 * 1024;
+    let refused = crate::api::OverloadReason::BodyBytes.to_string();
+    // Both do not fit into the 2 MiB. The third needs no credentials, and may use only its connection's memory.
+    for (stream, expected) in [(1, refused.as_str()), (3, "2097152"), (5, &refused)] {
+        let server = start_reading_late(ApiConfig { in_flight_bytes_max: 4 * MIB, ..ApiConfig::default() }).await;
+        let mut client = RawClient::connect(&server).await;
+        if stream == 5 {
+            client.post(5, "/grpc.health.v1.Health/Watch", MIB, 16 * 1024).await;
+        } else {
+            client.post(1, "/late", 2 * MIB, 16 * 1024).await;
+            client.post(3, "/late", 2 * MIB, 16 * 1024).await;
+        }
+        client.post(7, "/release", 0, 1).await;
+        assert_eq!(client.receive(DATA, stream).await, expected.as_bytes());
+        drop(client);
+        server.stop().await;
+    }
+}

@@ -260,10 +260,12 @@ impl Server {
         config.api.validate()?;
         let metrics = Metrics::new();
         let transport_metrics = metrics.register(TransportMetrics::register);
-        let transport = TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone());
+        let transport =
+            TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone()).with_rtt(config.node.raft.timers.rtt);
         let rotation = encryption_key.map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
-        let node = Node::open_with_raft_on(Some(raft_thread.handle().clone()), &config.node, Arc::new(transport))?;
+        let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
+        let node = Node::open_with_raft_on(Some(raft_thread.handle().clone()), &config.node, transport)?;
         if clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
             node.mark_exposed();
         }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::mpsc;
-use std::thread;
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -15,6 +15,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Owns the thread. Dropping it cancels the runtime's tasks, and blocks until they have released their resources.
 pub(crate) struct RuntimeThread {
     handle: Handle,
+    id: ThreadId,
     stop: Option<DropGuard>,
     /// Disconnected once the runtime has shut down.
     ended: mpsc::Receiver<()>,
@@ -25,7 +26,7 @@ impl RuntimeThread {
         let (stop, (running, ended)) = (CancellationToken::new(), mpsc::sync_channel(0));
         let (stopped, (built, handle)) = (stop.clone().cancelled_owned(), mpsc::sync_channel(1));
         // Built there, because Tokio panics if a runtime is dropped inside another one.
-        thread::Builder::new().name(name.into()).spawn(move || {
+        let thread = thread::Builder::new().name(name.into()).spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build();
             match runtime {
                 Ok(runtime) => {
@@ -38,7 +39,11 @@ impl RuntimeThread {
             drop(running);
         })?;
         let handle = handle.recv().map_err(io::Error::other)??;
-        Ok(Self { handle, stop: Some(stop.drop_guard()), ended })
+        Ok(Self { handle, id: thread.thread().id(), stop: Some(stop.drop_guard()), ended })
+    }
+
+    pub(crate) const fn id(&self) -> ThreadId {
+        self.id
     }
 
     pub(crate) const fn handle(&self) -> &Handle {

@@ -151,6 +151,11 @@ impl Node {
         Ok(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.watch(spec))
     }
 
+    /// The newest revision that a write through this node has returned. A follower may not have applied it yet.
+    pub(crate) fn acknowledged_revision(&self) -> Revision {
+        self.1.acknowledged()
+    }
+
     /// An empty set of watches that are read together.
     pub(crate) fn watch_set(&self) -> Result<WatchSet, ReadError> {
         Ok(WatchSet::new(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.clone()))
@@ -204,7 +209,8 @@ impl Node {
         leases.ask_leader(lease, true, deadline).await
     }
 
-    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`.
+    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`. Under a
+    /// leader of an earlier release, only the first leases have a result, and at least one has.
     pub(crate) async fn keep_leases_alive(
         &self,
         leases: &[LeaseId],

@@ -13,8 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
 use super::archiving::{ArchiveWindows, Archiving, BackupError, BackupTargetStatus};
 use super::context::Context;
@@ -113,12 +115,27 @@ pub(crate) struct PeerQueries {
     pub(super) mirrors: Arc<MirrorManager>,
     pub(super) archiving: Archiving,
     pub(super) audit: Option<AuditLog>,
+    pub(super) in_flight: QueryLimiter,
 }
 
 /// The deadline for one member. It leaves half of the time for another member, or for a partial result.
 fn member_deadline(deadline: Instant) -> Instant {
     let now = clock::now();
     now + (deadline.saturating_duration_since(now) / 2).min(MEMBER_TIMEOUT_MAX)
+}
+
+/// Limits the queries in flight to each member, so that they cannot take the connections that keepalives need.
+#[derive(Default)]
+pub(super) struct QueryLimiter(Mutex<BTreeMap<NodeId, Arc<Semaphore>>>);
+
+impl QueryLimiter {
+    const IN_FLIGHT_MAX: usize = 3;
+
+    fn of(&self, member: NodeId) -> Arc<Semaphore> {
+        let mut members = self.0.lock();
+        members.retain(|_, permits| Arc::strong_count(permits) > 1);
+        Arc::clone(members.entry(member).or_insert_with(|| Arc::new(Semaphore::new(Self::IN_FLIGHT_MAX))))
+    }
 }
 
 impl Node {
@@ -147,7 +164,8 @@ impl PeerQueries {
             PeerQuery::ArchiveWindows(name) => Response::ArchiveWindows(self.archiving.windows(&name, deadline).await),
             PeerQuery::AuditSearch { filter, from, limit } => {
                 let Some(log) = &self.audit else { return Some(Response::AuditSearch(None)) };
-                let found = tokio::time::timeout_at(deadline, log.search(filter, from, limit)).await.ok()?;
+                let search = tokio::time::timeout_at(deadline, log.search(filter, from, limit));
+                let Ok(found) = search.await else { return Some(Response::AuditSearch(None)) };
                 Response::AuditSearch(found.inspect_err(|error| tracing::warn!(%error, "audit search failed")).ok())
             }
         })
@@ -172,6 +190,7 @@ impl PeerQueries {
             return self.answer(query, deadline).await;
         }
         let address = self.raft.roster().members.get(&to)?.peer_addr.clone();
+        let _permit = tokio::time::timeout_at(deadline, self.in_flight.of(to).acquire_owned()).await.ok()?.ok()?;
         let timeout_ms = deadline.saturating_duration_since(clock::now()).as_millis() as u64;
         let message = encode(&Envelope { cluster: self.context.cluster_id(), to, timeout_ms, query });
         let response = self.context.transport.call(&address, Channel::Forward, message, deadline).await;
@@ -276,6 +295,17 @@ mod tests {
         assert_eq!(&encode(&message)[..], b"\xFB\x01\x07\x02\x64\x02\x04main");
         assert_eq!(decode::<Envelope>(&encode(&message)), Some(message));
         assert_eq!(decode::<Envelope>(b"\xFB\x02\x07\x02\x64\x01"), None);
+    }
+
+    #[test]
+    fn slow_queries_to_one_member_hold_few_connections_and_delay_no_other_member() {
+        let limiter = QueryLimiter::default();
+        let take = |member| limiter.of(NodeId::new(member)).try_acquire_owned().ok();
+        let held: Vec<_> = (0..100).filter_map(|_| take(1)).collect();
+        assert_eq!(held.len(), 3);
+        assert!(take(2).is_some());
+        drop(held);
+        assert!(take(1).is_some());
     }
 
     #[test]

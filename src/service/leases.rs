@@ -39,7 +39,7 @@ pub(crate) struct LeaseStatus {
 
 /// The result of renewing several leases.
 pub(crate) struct Renewals {
-    /// The TTL of each lease, in order; `None` if it does not exist.
+    /// The TTL of each lease, in order; `None` if it does not exist. A leader of an earlier release renews only the first few.
     pub(crate) ttls: Vec<Option<Duration>>,
     /// Why the lease after those was not renewed.
     pub(crate) denial: Option<ServiceError>,
@@ -198,6 +198,7 @@ impl Service {
             }
         }
         let times = self.node.keep_leases_alive(&leases, deadline).await?;
+        let denial = denial.filter(|_| times.len() == leases.len());
         Ok(Renewals { ttls: times.into_iter().map(|time| time.map(|time| time.ttl)).collect(), denial })
     }
 

@@ -2,9 +2,12 @@
 //!
 //! A task of the node runs the rounds. A caller that is not polled, such as a stream whose client does not read, therefore
 //! holds no connection or lock that other callers need.
+//!
+//! A leader of 0.2.0 or earlier answers one query per request. Under such a leader a round takes a few queries of one
+//! caller, so that each round ends soon and every caller makes progress.
 
-use futures::stream::{self, FuturesUnordered};
-use futures::{StreamExt, TryStreamExt};
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, future};
 use tokio::sync::{mpsc, oneshot};
 
 use super::messages::{self, LeaseQuery, LeaseResults, Recipient, Refusal};
@@ -16,7 +19,7 @@ use crate::raft::Leader;
 use crate::state::{Level, Rejection};
 use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
 use crate::transport::{Channel, Transport};
-use crate::types::{LeaseId, NodeId};
+use crate::types::{LeaseId, NodeId, Term};
 
 /// The most callers in the queue. Further callers wait for a place.
 pub(super) const CALLERS_MAX: usize = 65_536;
@@ -24,8 +27,16 @@ pub(super) const CALLERS_MAX: usize = 65_536;
 /// A round takes no further caller once it has this many queries.
 const ROUND_QUERIES: usize = 4_096;
 
-/// The most rounds in flight: one on each connection.
-const ROUNDS_MAX: usize = CONNECTIONS_PER_CHANNEL_MAX;
+/// The most rounds in flight. The other connections stay for peer queries and admin requests.
+const ROUNDS_MAX: usize = CONNECTIONS_PER_CHANNEL_MAX / 2;
+
+/// How a round sends its queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Merged,
+    /// One request per query, for a leader of an earlier release.
+    Single,
+}
 
 /// The queries of one caller.
 pub(super) struct PendingQueries {
@@ -46,7 +57,8 @@ impl LeaseManager {
         time.ok_or_else(|| Rejection::NoSuchLease { lease }.into())
     }
 
-    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`.
+    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. Under a leader of
+    /// an earlier release, only the first leases have a result, and at least one has.
     pub(in crate::node) async fn ask_leader_about(
         &self,
         leases: &[LeaseId],
@@ -65,6 +77,8 @@ impl LeaseManager {
             let results = tokio::time::timeout_at(deadline, self.next_round(queries, deadline)).await;
             let timed_out = || Err(if raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
             match results.unwrap_or_else(|_| timed_out()) {
+                // It shared a round that found the leader to be of an earlier release.
+                Ok(times) if times.is_empty() => {}
                 Ok(times) => return Ok(times),
                 Err(Refusal::NoQuorum) => return Err(WriteError::NoQuorum),
                 Err(Refusal::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !raft.is_cut_off() => {
@@ -82,31 +96,38 @@ impl LeaseManager {
     }
 
     pub(super) async fn run_rounds(self, mut callers: mpsc::Receiver<PendingQueries>) {
-        let mut rounds = FuturesUnordered::new();
+        let (mut rounds, mut term_of_old_leader) = (FuturesUnordered::new(), None);
         loop {
+            // An upgrade restarts the leader, and so begins a new term.
+            let mode = if term_of_old_leader == Some(self.raft.term()) { Mode::Single } else { Mode::Merged };
+            let rounds_max = if mode == Mode::Single { CONNECTIONS_PER_CHANNEL_MAX } else { ROUNDS_MAX };
             tokio::select! {
                 biased;
-                Some(()) = rounds.next() => {}
-                first = callers.recv(), if rounds.len() < ROUNDS_MAX => match first {
-                    Some(first) => rounds.push(self.round(fill_round(first, &mut callers))),
+                Some(term) = rounds.next() => term_of_old_leader = Option::or(term, term_of_old_leader),
+                first = callers.recv(), if rounds.len() < rounds_max => match first {
+                    Some(first) => rounds.push(self.round(fill_round(first, &mut callers, mode), mode)),
                     None => return,
                 },
             }
         }
     }
 
-    async fn round(&self, callers: Vec<PendingQueries>) {
-        let Some(deadline) = callers.iter().map(|caller| caller.deadline).max() else { return };
+    /// Returns the leader's term if it has left queries unanswered.
+    async fn round(&self, callers: Vec<PendingQueries>, mode: Mode) -> Option<Term> {
+        let (deadline, term) = (callers.iter().map(|caller| caller.deadline).max()?, self.raft.term());
         let queries: Vec<_> = callers.iter().flat_map(|caller| caller.queries.iter().copied()).collect();
-        let mut results = self.send_to_leader(&queries, deadline).await.map(Vec::into_iter);
+        let results = self.send_to_leader(&queries, mode, deadline).await;
+        let is_partial = results.as_ref().is_ok_and(|times| times.len() < queries.len());
+        let mut results = results.map(Vec::into_iter);
         for PendingQueries { queries, reply, .. } in callers {
             let own = results.as_mut().map(|times| times.take(queries.len()).collect());
             // The caller may have stopped waiting.
             let _ = reply.send(own.map_err(|refusal| *refusal));
         }
+        is_partial.then_some(term)
     }
 
-    async fn send_to_leader(&self, queries: &[LeaseQuery], deadline: Instant) -> LeaseResults {
+    async fn send_to_leader(&self, queries: &[LeaseQuery], mode: Mode, deadline: Instant) -> LeaseResults {
         match self.raft.leader() {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
@@ -114,9 +135,10 @@ impl LeaseManager {
                 let leader = RemoteLeader { transport, address, recipient: (self.cluster, id), deadline };
                 tokio::select! {
                     biased;
-                    results = leader.ask(queries) => results,
-                    // Asking twice does no harm, so nothing waits for a former leader.
+                    results = leader.ask(queries, mode) => results,
+                    // Asking twice does no harm, so nothing waits for a former leader, or for TCP's backoff after a cut.
                     () = self.leader_gone(id) => Err(Refusal::NotLeader),
+                    () = self.raft.leader_unresponsive(id, address) => Err(Refusal::NotLeader),
                 }
             }
             Leader::Other(..) | Leader::None => Err(Refusal::NotLeader),
@@ -137,14 +159,14 @@ impl LeaseManager {
 }
 
 /// The callers of the next round. Those that have stopped waiting are dropped, so that they renew no lease.
-fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>) -> Vec<PendingQueries> {
+fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>, mode: Mode) -> Vec<PendingQueries> {
     let (mut callers, mut queries, mut next) = (Vec::new(), 0, Some(first));
     while let Some(caller) = next {
         if !caller.reply.is_closed() {
             queries += caller.queries.len();
             callers.push(caller);
         }
-        next = if queries < ROUND_QUERIES { queue.try_recv().ok() } else { None };
+        next = if mode == Mode::Merged && queries < ROUND_QUERIES { queue.try_recv().ok() } else { None };
     }
     callers
 }
@@ -158,12 +180,14 @@ struct RemoteLeader<'a> {
 }
 
 impl RemoteLeader<'_> {
-    async fn ask(&self, queries: &[LeaseQuery]) -> LeaseResults {
-        let mut times = self.call(queries).await?;
-        // A leader of 0.2.0 or earlier answers one query per request.
-        let single = stream::iter(times.len()..queries.len()).map(|index| self.call(&queries[index..=index]));
-        times.extend(single.buffered(CONNECTIONS_PER_CHANNEL_MAX).try_concat().await?);
-        if times.len() == queries.len() { Ok(times) } else { Err(Refusal::NotLeader) }
+    /// The results of the first queries: at least one.
+    async fn ask(&self, queries: &[LeaseQuery], mode: Mode) -> LeaseResults {
+        if mode == Mode::Merged {
+            return self.call(queries).await;
+        }
+        let calls = queries.iter().take(CONNECTIONS_PER_CHANNEL_MAX).map(std::slice::from_ref);
+        let calls: Vec<_> = calls.map(|query| self.call(query)).collect();
+        Ok(future::try_join_all(calls).await?.concat())
     }
 
     async fn call(&self, queries: &[LeaseQuery]) -> LeaseResults {
@@ -217,12 +241,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_round_is_one_call_unless_the_leader_is_of_an_earlier_release() {
-        for (answers_max, calls) in [(usize::MAX, 1), (1, 100)] {
+        let cases = [(usize::MAX, Mode::Merged, 100, 1), (1, Mode::Merged, 1, 1), (1, Mode::Single, 8, 8)];
+        for (answers_max, mode, answered, calls) in cases {
             let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
             let recipient = (ClusterId::new(1), NodeId::new(1));
             let leader = RemoteLeader { transport: &transport, address: "n1", recipient, deadline: clock::now() };
             let queries = queries(100);
-            assert_eq!(leader.ask(&queries).await, Ok(queries.iter().map(time_of).collect()));
+            assert_eq!(leader.ask(&queries, mode).await, Ok(queries[..answered].iter().map(time_of).collect()));
             assert_eq!(transport.calls.load(Ordering::Relaxed), calls);
         }
     }
@@ -231,13 +256,13 @@ mod tests {
     fn a_round_is_limited_and_skips_callers_that_have_left() {
         let (sender, mut queue) = mpsc::channel(16);
         let mut waiting = Vec::new();
-        for (count, has_left) in [(1, true), (2, false), (3, true), (ROUND_QUERIES, false), (5, false)] {
+        for (count, has_left) in [(1, true), (2, false), (3, true), (ROUND_QUERIES, false), (5, false), (6, false)] {
             let (reply, results) = oneshot::channel();
             waiting.extend((!has_left).then_some(results));
             assert!(sender.try_send(PendingQueries { queries: queries(count), deadline: clock::now(), reply }).is_ok());
         }
-        for expected in [vec![2, ROUND_QUERIES], vec![5]] {
-            let round = fill_round(queue.try_recv().ok().unwrap(), &mut queue);
+        for (mode, expected) in [(Mode::Merged, vec![2, ROUND_QUERIES]), (Mode::Single, vec![5])] {
+            let round = fill_round(queue.try_recv().ok().unwrap(), &mut queue, mode);
             assert_eq!(round.iter().map(|caller| caller.queries.len()).collect::<Vec<_>>(), expected);
         }
     }

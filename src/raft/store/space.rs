@@ -1,0 +1,253 @@
+//! The free disk space that a node reserves for its own work, so that a full disk is refused and not fatal.
+//!
+//! The reserve has four parts:
+//!
+//! - the next checkpoint;
+//! - the next snapshot, without which the log can't be purged;
+//! - a second state store: deleting keys adds records until they are compacted, and a rebuild or a snapshot from the
+//!   leader needs one;
+//! - a margin for compaction, and for the writes that arrive until the other members know ([`margin`]).
+//!
+//! `maintenance` measures it, and frees what it can before it is reached. `node::kv::space` rejects writes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::host::{self, DiskSpace};
+use crate::raft::config::RaftConfig;
+
+/// The margin is the size of the disk divided by this, up to a limit.
+const MARGIN_DIVISOR: u64 = 8;
+const MARGIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// A snapshot is abandoned before it leaves less than a quarter of the margin, or than this, for the log.
+const LOG_FLOOR_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// A checkpoint writes up to this multiple of the overlay, because sled pads its pages and copies them on write.
+const CHECKPOINT_TIMES: u64 = 2;
+
+/// The most of a disk, as divisors, for the overlay, for the log between two snapshots, and for a chunk of the log. The
+/// open chunk can't be purged.
+const OVERLAY_DIVISOR: u64 = 16;
+const SNAPSHOT_LOG_DIVISOR: u64 = 16;
+const CHUNK_DIVISOR: u64 = 64;
+
+/// The folders of a data directory, each of which may be on another disk.
+const LOG: &str = "log";
+const STATE: &str = "state";
+const SNAPSHOTS: &str = "snapshots";
+
+fn margin(disk: DiskSpace) -> u64 {
+    MARGIN_BYTES_MAX.min(disk.size / MARGIN_DIVISOR)
+}
+
+/// Some file systems say that they have no size.
+fn disk_of(path: &Path) -> Option<DiskSpace> {
+    host::disk_space(path).filter(|disk| disk.size > 0)
+}
+
+impl RaftConfig {
+    /// These settings, lowered where they are too large for the smallest disk of the data directory.
+    pub(crate) fn fitted_to_disk(&self) -> Self {
+        let disks = ["", LOG, STATE, SNAPSHOTS].into_iter().filter_map(|part| disk_of(&self.data_dir.join(part)));
+        let mut config = self.clone();
+        let Some(size) = disks.map(|disk| disk.size).min() else { return config };
+        config.snapshot_log_bytes = config.snapshot_log_bytes.min(size / SNAPSHOT_LOG_DIVISOR);
+        config.log.chunk_bytes = config.log.chunk_bytes.min(size / CHUNK_DIVISOR);
+        let overlay_bytes = usize::try_from(size / OVERLAY_DIVISOR).unwrap_or(usize::MAX);
+        if overlay_bytes < config.state.overlay_bytes_hard {
+            config.state = crate::state::StateConfig::new(overlay_bytes, config.state.cache_bytes);
+        }
+        config
+    }
+}
+
+/// The sizes of a node's data, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::raft) struct DataSizes {
+    pub(in crate::raft) log: u64,
+    pub(in crate::raft) state: u64,
+    pub(in crate::raft) overlay: u64,
+    /// An upper estimate.
+    pub(in crate::raft) next_snapshot: u64,
+}
+
+/// One disk of a node, with what the node has stored and reserved on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskUsage {
+    pub(crate) space: DiskSpace,
+    pub(crate) reserve: u64,
+    /// The bytes of log, state and snapshots.
+    pub(crate) stored: u64,
+}
+
+impl DiskUsage {
+    /// The disk of a data directory that has the least space beyond its reserve. Blocks on the disk.
+    pub(in crate::raft) fn measure(data_dir: &Path, sizes: DataSizes) -> Option<Self> {
+        let (complete, partial) = snapshot_bytes(&data_dir.join(SNAPSHOTS));
+        let parts = [
+            ("", 0, 0),
+            (LOG, sizes.log, 0),
+            (STATE, sizes.state, sizes.state + sizes.overlay * CHECKPOINT_TIMES),
+            // A snapshot in progress has already taken a part of its reserve.
+            (SNAPSHOTS, complete + partial, sizes.next_snapshot.saturating_sub(partial)),
+        ];
+        let mut disks = BTreeMap::new();
+        for (part, stored, reserve) in parts {
+            let path = data_dir.join(part);
+            let (Some(space), Ok(metadata)) = (disk_of(&path), fs::metadata(&path)) else { continue };
+            let disk = disks.entry(metadata.dev()).or_insert(Self { space, reserve: margin(space), stored: 0 });
+            (disk.stored, disk.reserve) = (disk.stored + stored, disk.reserve + reserve);
+        }
+        disks.into_values().min_by_key(|disk| i128::from(disk.space.free) - i128::from(disk.reserve))
+    }
+
+    /// Whether the node should free the space that it can do without.
+    pub(in crate::raft) const fn is_tight(&self) -> bool {
+        self.space.free < self.reserve + self.reserve / 2
+    }
+
+    fn report(&self, was_short: bool, measured_at: u64) -> DiskReport {
+        let (DiskSpace { free, size }, half_margin) = (self.space, margin(self.space) / 2);
+        DiskReport {
+            is_short: free < self.reserve + if was_short { half_margin } else { 0 },
+            is_own_data: self.stored >= size.saturating_sub(free) / 2,
+            spare: free.saturating_add(half_margin).saturating_sub(self.reserve),
+            measured_at,
+        }
+    }
+}
+
+/// The bytes of the complete snapshots in a folder, and of those that are being written or received.
+fn snapshot_bytes(folder: &Path) -> (u64, u64) {
+    let (mut complete, mut partial) = (0, 0);
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let bytes = entry.metadata().map_or(0, |metadata| metadata.len());
+        match entry.path().extension().and_then(|extension| extension.to_str()) {
+            Some(super::snapshot_store::EXTENSION) => complete += bytes,
+            Some("tmp" | "part") => partial += bytes,
+            _ => {}
+        }
+    }
+    (complete, partial)
+}
+
+/// What a member's disk allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskReport {
+    /// Whether less than the reserve is free. It stays so until half a margin more is free.
+    pub(crate) is_short: bool,
+    /// Whether the cluster's data is most of what is on the disk, so that deleting keys helps.
+    pub(crate) is_own_data: bool,
+    /// The bytes that writes may take until the next report.
+    pub(crate) spare: u64,
+    /// The bytes that had been appended to the log of *this* node by then.
+    pub(crate) measured_at: u64,
+}
+
+impl DiskReport {
+    /// For a disk that was not measured.
+    pub(crate) const UNKNOWN: Self = Self { is_short: false, is_own_data: false, spare: u64::MAX, measured_at: 0 };
+}
+
+/// The latest measurement of this node's disks. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DiskGauge(Arc<Mutex<Option<Measurement>>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Measurement {
+    usage: DiskUsage,
+    report: DiskReport,
+    overlay: u64,
+}
+
+impl DiskGauge {
+    pub(in crate::raft) fn set(&self, usage: DiskUsage, overlay: u64, measured_at: u64) {
+        let report = usage.report(self.report().is_short, measured_at);
+        *self.0.lock() = Some(Measurement { usage, report, overlay });
+    }
+
+    pub(crate) fn report(&self) -> DiskReport {
+        self.0.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report)
+    }
+
+    pub(crate) fn usage(&self) -> Option<DiskUsage> {
+        self.0.lock().map(|measurement| measurement.usage)
+    }
+
+    /// Fails if a snapshot in this folder must not grow any more. Taking the last free bytes, even for a moment, would
+    /// fail a write to the log or a checkpoint, and that is fatal.
+    pub(super) fn check_snapshot(&self, folder: &Path) -> io::Result<()> {
+        let Some(Measurement { overlay, .. }) = *self.0.lock() else { return Ok(()) };
+        let floor = |disk| LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES;
+        match disk_of(folder) {
+            Some(disk) if disk.free < floor(disk) => Err(io::ErrorKind::StorageFull.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The data directory that holds this folder of snapshots.
+pub(in crate::raft) fn data_dir_of(snapshots: &Path) -> PathBuf {
+    snapshots.parent().unwrap_or(snapshots).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1024 * 1024;
+
+    #[test]
+    fn the_reserve_covers_a_checkpoint_a_second_state_and_the_rest_of_the_next_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        for part in [LOG, STATE, SNAPSHOTS] {
+            fs::create_dir(dir.path().join(part)).unwrap();
+        }
+        for (name, bytes) in [("1-5.snapshot", 400), ("1-9.snapshot.tmp", 30), ("notes.txt", 7)] {
+            fs::write(dir.path().join(SNAPSHOTS).join(name), vec![0; bytes]).unwrap();
+        }
+        let sizes = DataSizes { log: 20_000, state: 100_000, overlay: 4_000, next_snapshot: 500 };
+        let usage = DiskUsage::measure(dir.path(), sizes).unwrap();
+        assert_eq!((usage.stored, usage.reserve - margin(usage.space)), (120_430, 108_470));
+    }
+
+    #[test]
+    fn a_disk_is_short_below_its_reserve_and_until_half_a_margin_more_is_free() {
+        let gauge = DiskGauge::default();
+        let measure = |free: u64| {
+            let space = DiskSpace { free: free * MIB, size: 160 * MIB };
+            gauge.set(DiskUsage { space, reserve: 80 * MIB, stored: 41 * MIB }, 0, 0);
+            let report = gauge.report();
+            (report.is_short, report.spare / MIB, report.is_own_data)
+        };
+        assert_eq!(
+            [100, 80, 79, 89, 90, 10].map(measure),
+            [
+                (false, 30, true),
+                (false, 10, true),
+                (true, 9, true),
+                (true, 19, true),
+                (false, 20, true),
+                (true, 0, false)
+            ]
+        );
+    }
+
+    #[test]
+    fn a_snapshot_leaves_the_space_that_a_checkpoint_needs() {
+        let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
+        let space = disk_of(dir.path()).unwrap();
+        let check = |overlay| {
+            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, overlay, 0);
+            gauge.check_snapshot(dir.path()).map_err(|error| error.kind())
+        };
+        assert_eq!([0, space.size].map(check), [Ok(()), Err(io::ErrorKind::StorageFull)]);
+    }
+}

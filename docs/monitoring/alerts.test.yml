@@ -311,7 +311,7 @@ tests:
           - exp_labels: {cluster: a, severity: critical}
             exp_annotations:
               summary: A data disk is nearly full.
-              description: 'A node exits when its disk is full. In a, less than 5 % is free on: a1 a2'
+              description: 'Writes that add data may be rejected. In a, the disk is nearly full on: a1 a2'
               runbook_url: docs/runbooks.md#the-disk-is-full
 
   - name: a disk with little space, and one that fills

@@ -202,7 +202,7 @@ groups:
         annotations:
           summary: A data disk is nearly full.
           description: >-
-            A node exits when its disk is full. In {{ $labels.cluster }}, less than 5 % is free on:
+            Writes that add data may be rejected. In {{ $labels.cluster }}, the disk is nearly full on:
             {{- range printf "quorate_alarm{cluster=%q, name='disk_nearly_full'}" $labels.cluster
             | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: docs/runbooks.md#the-disk-is-full
@@ -213,7 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A data disk has little free space.
-          description: Less than 20 % of the disk of {{ $labels.instance }} of {{ $labels.cluster }} is free.
+          description: The disk of {{ $labels.instance }} of {{ $labels.cluster }} is filling up.
           runbook_url: docs/runbooks.md#the-disk-is-full
 
       - alert: QuorateDiskFilling

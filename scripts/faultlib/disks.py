@@ -149,8 +149,9 @@ def full_small_disk(bench):
                 ballast(disks[name].folder / "ballast")
             full = time.monotonic()
             # Large values, so that it does not take long; those that are refused are refused.
-            refused = False
-            while any(lab.nodes[name].running() for name in names) and time.monotonic() - full < FULL_SECONDS_MAX:
+            refused, written = False, 0
+            while written < 4 * BALLAST_STEP and time.monotonic() - full < FULL_SECONDS_MAX:
+                written += LARGE_VALUE_BYTES
                 code, _ = lab.asked(bench.random.choice(lab.names()), "PUT", f"/v1/kv/large/{time.monotonic_ns()}", os.urandom(LARGE_VALUE_BYTES), 2)
                 # Seen in time by a majority: nothing grows any more, and nobody else has to end.
                 if refused := code == 507:
@@ -160,9 +161,6 @@ def full_small_disk(bench):
                     break
             # The last one may be about to end as well.
             waits_for(lambda: not lab.running(), LAST_SECONDS_MAX if everybody and not refused else 0)
-            ended = [name for name in names if not lab.nodes[name].running()]
-            if len(ended) < len(names) - int(everybody) and not refused:
-                raise Violation(f"{set(names) - set(ended)} go on {FULL_SECONDS_MAX} s with a full disk: how?")
             if others:
                 bench.away(lab, lab.serves_again(time.monotonic(), others))
             for name in names:

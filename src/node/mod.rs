@@ -47,7 +47,7 @@ pub use archiving::{
 };
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
-pub(crate) use changes::{SetUpdate, WatchSet};
+pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, SetUpdate, WatchSet};
 pub use cluster::format_level::FormatLevels;
 pub(crate) use cluster::leader_transfer::LAG_ENTRIES_MAX;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
@@ -165,12 +165,11 @@ impl Node {
         raft_runtime: Option<Handle>,
     ) -> Self {
         let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local.clone(), transport));
-        let datadir = Arc::new(DataDir::new(open_error, config.raft.log.chunk_bytes));
+        let datadir = Arc::new(DataDir::new(open_error, config.raft.fitted_to_disk().log.chunk_bytes));
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
         let compactions = Arc::new(ManualCompaction::default());
-        let space = SpaceCheck::new(datadir.free_space().clone(), prober.clone());
-        let submitter = Submitter::new(context.clone());
+        let submitter = Submitter::new(context.clone(), SpaceCheck::new(prober.clone()));
         let trends = Arc::new(Trends::default());
         let series = Arc::new(SeriesExchange::new(context.clone(), prober.clone(), trends.clone()));
         let parts = Inner {
@@ -181,7 +180,7 @@ impl Node {
                 series.clone(),
             )),
             view: ClusterView::new(context.clone()),
-            writer: Writer::new(context.clone(), level.clone(), space),
+            writer: Writer::new(context.clone(), level.clone()),
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
             auth: Arc::new(AuthState::new(context.clone())),

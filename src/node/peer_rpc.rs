@@ -111,7 +111,7 @@ impl PeerRouter {
                 let answer = self.bootstrap.handle(&request);
                 Box::pin(std::future::ready(answer))
             }
-            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.free_space.is_short()))),
+            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.free_space.report()))),
             (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
             (Some(&SERIES), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
             (Some(&TRANSFER), Some(running)) => {

@@ -95,10 +95,11 @@ pub enum WriteError {
         /// How many were to have it.
         wanted: usize,
     },
-    /// Nothing was proposed: it could make the data grow, and no majority has free disk space.
+    /// Nothing was proposed: it could make the data grow, and disks are nearly full.
     #[error(
-        "{members} have nearly full disks or are unreachable; writes that add data need a majority with free disk \
-         space, so nothing was changed. Free disk space on them; deletes and compaction are still accepted"
+        "{members} have nearly full disks or are unreachable, so this write, which adds data, was rejected and nothing \
+         was changed. Free disk space on them, or delete keys and then compact the history at a later revision \
+         than the deletes: both are still accepted"
     )]
     NoRoom {
         /// The members that are nearly full or unreachable.

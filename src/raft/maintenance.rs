@@ -5,6 +5,8 @@
 //!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
 //!   and when an idle node has a log that is several times as large as that snapshot.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
+//! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is kept, and
+//!   the log is purged up to it.
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
 //! - Files of abandoned snapshot transfers are removed.
 
@@ -25,8 +27,9 @@ use super::log_store::LogStore;
 use super::read::barrier::ReadBarrier;
 use super::replication::network::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
-use super::store::retention::{self, Follower, LogActivity, LogView};
+use super::store::retention::{self, Follower, LogActivity, LogView, Pressure};
 use super::store::snapshot_store::SnapshotHandle;
+use super::store::space::{self, DataSizes, DiskUsage};
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
@@ -96,6 +99,14 @@ struct LogKeeper {
     holds: LogHolds,
 }
 
+/// One measurement of the disk.
+struct DiskCheck {
+    usage: DiskUsage,
+    sizes: DataSizes,
+    /// The bytes that had been appended to the log before it.
+    appended: u64,
+}
+
 impl LogKeeper {
     /// Asks for a snapshot whenever the log since the last one is long enough, and removes what is not worth keeping.
     async fn run(self) {
@@ -109,42 +120,93 @@ impl LogKeeper {
         let written = || found + self.log.metrics().appended_bytes.get();
         let mut written_at_check = written();
         let mut activity = LogActivity { at: clock::now(), written: written() };
+        let (mut newest_since, mut was_freeing) = (clock::now(), false);
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
-            let newest = self.state.snapshots.newest();
-            let newest_position = newest.as_ref().map(|file| file.meta().position);
+            // Not the handle, which would keep the file from being removed.
+            let newest = self.state.snapshots.newest().map(|file| (file.meta().position, file.file_bytes()));
+            let (newest_position, newest_bytes) = (newest.map(|file| file.0), newest.map_or(0, |file| file.1));
             if newest_position != position {
-                position = newest_position;
+                (position, newest_since) = (newest_position, clock::now());
                 covered = asked_at.take().unwrap_or(written_before);
             }
-            let newest_bytes = newest.as_ref().map_or(0, SnapshotHandle::file_bytes);
-            let due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
+            // After a restart, the log that was found may be covered already. The same snapshot again would free nothing.
+            let is_current = newest_position == Some(self.state.applied().borrow().position);
+            let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
+            let disk = self.measure_disk(newest_bytes, uncovered).await;
+            let is_short = self.state.snapshots.disk.report().is_short;
+            let pressure = match disk.as_ref().is_some_and(|disk| disk.usage.is_tight()) {
+                true if is_short && newest_since.elapsed() >= retention::NEEDED_WHILE_SHORT => Pressure::Overdue,
+                true => Pressure::Tight,
+                false => Pressure::None,
+            };
+            let mut due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
             let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
             let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
-            if let Some(index) = self.removable(due_bytes, newest_bytes, idle_bytes_max) {
+            let removable = self.removable(due_bytes, newest_bytes, idle_bytes_max, pressure);
+            if let Some(index) = removable {
                 if self.raft.trigger().purge_log(index).await.is_err() {
                     return;
                 }
                 self.holds.removed(index);
             }
-            // After a restart, the log that was found may be covered already. The same snapshot again would free nothing.
-            let is_current = newest_position == Some(self.state.applied().borrow().position);
-            let uncovered = written().saturating_sub(covered);
-            let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX));
+            if let Some(DiskCheck { usage, sizes, appended }) = disk {
+                // Space that is being freed must not reject writes, so such a measurement is repeated once.
+                was_freeing = !was_freeing && usage.is_tight() && removable.is_some();
+                if !was_freeing {
+                    self.state.snapshots.disk.set(usage, sizes, appended);
+                }
+            }
+            if pressure > Pressure::None {
+                due_bytes = retention::tight_due_bytes(self.snapshot_log_bytes, newest_bytes);
+                self.state.reader().check_for_purged_chunks();
+            }
+            let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
+                || is_short && self.has_compacted_since(is_current);
             if clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
                 self.state.reader().check_for_purged_chunks();
-                due = due || newest.is_some_and(|newest| self.is_outgrown(&newest));
+                due = due || self.state.snapshots.newest().is_some_and(|newest| self.is_outgrown(&newest));
                 looked_at = clock::now();
             }
             if !due {
                 continue;
             }
-            asked_at.get_or_insert_with(written);
+            // A snapshot at the same position covers no more log.
+            asked_at = asked_at.or((!is_current).then(written));
             if self.raft.trigger().snapshot().await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a simulation.
+    async fn measure_disk(&self, newest_bytes: u64, uncovered: u64) -> Option<DiskCheck> {
+        if host::is_simulated() {
+            return None;
+        }
+        let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
+        let (appended, log) = (self.log.metrics().appended_bytes.get(), self.log.size_on_disk());
+        let measure = move || {
+            let (overlay, state) = (reader.overlay_bytes() as u64, reader.engine_bytes().unwrap_or(0));
+            let rows = reader.row_bytes().unwrap_or(state);
+            let sizes = DataSizes { log, state, rows, overlay, next_snapshot: newest_bytes + uncovered.min(log) };
+            let data_dir = space::data_dir_of(snapshots.dir());
+            let mut usage = DiskUsage::measure(&data_dir, sizes)?;
+            if usage.is_tight() && snapshots.keep_only_newest() {
+                usage = DiskUsage::measure(&data_dir, sizes)?;
+            }
+            Some(DiskCheck { usage, sizes, appended })
+        };
+        host::blocking(measure).await.ok()?
+    }
+
+    /// Whether a new snapshot would lack versions that the newest has, or the log if there is none, and may replace it.
+    fn has_compacted_since(&self, is_current: bool) -> bool {
+        let newest = self.state.snapshots.newest();
+        let copy = newest.as_ref().map(|newest| newest.meta().applied()).unwrap_or_default();
+        self.state.reader().has_compacted_since(&copy)
+            && (!is_current || newest.as_ref().is_some_and(SnapshotHandle::mark_outgrown))
     }
 
     /// Whether a new snapshot would be much smaller than the newest, and may replace it.
@@ -155,7 +217,13 @@ impl LogKeeper {
     }
 
     /// Up to where the log should be removed now, if at all.
-    fn removable(&self, due_bytes: u64, newest_bytes: u64, idle_bytes_max: Option<u64>) -> Option<u64> {
+    fn removable(
+        &self,
+        due_bytes: u64,
+        newest_bytes: u64,
+        idle_bytes_max: Option<u64>,
+        pressure: Pressure,
+    ) -> Option<u64> {
         let usual_due_bytes =
             retention::due_bytes(self.snapshot_log_bytes, newest_bytes.max(self.snapshot_log_bytes), self.me);
         let purged = self.log.purged().map(|position| position.index.get());
@@ -167,7 +235,8 @@ impl LogKeeper {
         let by_members = retention::needed(followers.into_iter(), purged);
         let needed = by_members.into_iter().chain(self.holds.lowest()).chain(self.log.retained_after()).min();
         let bytes = self.log.size_on_disk();
-        LogView { purged, snapshots: &snapshots, needed, bytes, due_bytes, usual_due_bytes, idle_bytes_max }.removable()
+        LogView { purged, snapshots: &snapshots, needed, bytes, due_bytes, usual_due_bytes, idle_bytes_max, pressure }
+            .removable()
     }
 }
 

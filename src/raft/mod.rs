@@ -56,6 +56,7 @@ pub use replication::messages::vote_given;
 pub use store::generations::Engines;
 pub use store::membership::MembershipError;
 pub use store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 

@@ -38,6 +38,7 @@ use super::read::barrier::{BarrierError, ReadBarrier};
 use super::replication::lost_entries::AckTracker;
 use super::replication::server::PeerServer;
 use super::store::snapshot_store::SnapshotHandle;
+use super::store::space::DiskGauge;
 use super::store::state_store::{AppliedTo, StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock::{self, Instant};
@@ -295,6 +296,11 @@ impl RaftNode {
     #[must_use]
     pub fn fsync_totals(&self) -> (u64, Duration) {
         self.0.log.syncs()
+    }
+
+    /// The free disk space of this node, and what it reserves.
+    pub(crate) fn disk(&self) -> &DiskGauge {
+        &self.0.state.snapshots.disk
     }
 
     /// Bytes of the entries appended to the log since startup.

@@ -29,12 +29,13 @@ use super::checkpoint::Checkpointer;
 use super::history::{self, VersionToRemove};
 use super::level::Level;
 use super::long_values::{FileTable, UsageDeltas};
+use super::reader::StateReader;
 use super::record::VersionedRecord;
 use super::rows::{FileRef, Pointer, decode_links, decode_meta, parts};
 use super::schema::{Applied, StorageKey, decode_record_key};
 use super::store::{RecordSpace, Store};
 use super::version_chain::RecordId;
-use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
+use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Values, Write};
 use crate::types::Revision;
 
 /// The format byte of the progress.
@@ -306,6 +307,23 @@ impl Store {
         let mut compaction = self.compaction.lock();
         compaction.removals[1].published = turn.max(compaction.removals[1].published);
         compaction.ended.push(Arc::downgrade(&ended));
+    }
+}
+
+impl StateReader {
+    /// The engine's size on disk without its value files. Deletes and compaction rewrite only this part.
+    pub(crate) fn row_bytes(&self) -> Result<u64, Error> {
+        let files = self.store.engine.values().map(Values::files).transpose()?.unwrap_or_default();
+        Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
+    }
+
+    /// Whether compaction has removed versions of user keys that a copy with this marker holds, and has no more to remove.
+    /// Does not wait for the checkpointer.
+    pub(crate) fn has_compacted_since(&self, copy: &Applied) -> bool {
+        self.store.compaction.try_lock().is_some_and(|compaction| {
+            !compaction.has_user_versions_to_remove()
+                && compaction.removals[0].progress.removed.hash != copy.removed.hash
+        })
     }
 }
 

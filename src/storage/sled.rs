@@ -590,7 +590,7 @@ fn has_truncated_leaf(path: &Path) -> io::Result<bool> {
 }
 
 /// The bytes of the files below a directory as allocated by the file system. Files may come and go meanwhile.
-fn allocated_bytes(directory: &Path) -> io::Result<u64> {
+pub(crate) fn allocated_bytes(directory: &Path) -> io::Result<u64> {
     let mut total = 0;
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;

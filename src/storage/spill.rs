@@ -52,6 +52,9 @@ const LIVE_DIVISOR: u64 = 8;
 /// The disk's size divided by this must stay free in addition to the capacity, so that the cache never fills the disk.
 const FREE_DIVISOR: u64 = 5;
 
+/// So must this multiple of the store's size, which covers what a node reserves for snapshots and compaction.
+const FREE_STORE_TIMES: u64 = 2;
+
 /// From the high bits: position (40 bits) and length (8) in units, and part of the key's hash (16). The oldest entry
 /// thus has the smallest value. Zero is a free slot.
 #[derive(Clone, Copy)]
@@ -218,10 +221,11 @@ impl Spill {
 
     /// Whether the disk has enough free space for a file of `taken` bytes to grow to its capacity.
     fn has_free_space(&self, taken: u64) -> bool {
+        let for_store = super::allocated_bytes(&self.folder).unwrap_or(0) * FREE_STORE_TIMES;
         rustix::fs::statvfs(&self.folder).is_ok_and(|disk| {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
             let size = bytes(disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail));
-            bytes(disk.f_bavail) >= (self.reserve)(size).saturating_add(self.capacity - taken)
+            bytes(disk.f_bavail) >= (self.reserve)(size).saturating_add(for_store + self.capacity - taken)
         })
     }
 

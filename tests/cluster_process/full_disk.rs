@@ -6,15 +6,25 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 const DISK_BYTES: usize = 24 * 1024 * 1024;
-const VALUE_BYTES: usize = 64 * 1024;
+
+/// The bytes of each write.
+const WRITE_BYTES: usize = 64 * 1024;
+
+/// What a write consists of. Long values are stored in files, and keys in the rows of the state.
+#[derive(Clone, Copy)]
+enum Data {
+    LongValue,
+    LongKeys,
+}
 
 /// A cluster whose first `small` members have small disks.
 async fn start(small: usize) -> Cluster {
@@ -41,11 +51,15 @@ async fn send(request: reqwest::RequestBuilder) -> (u16, Value) {
     (response.status().as_u16(), response.json().await.unwrap_or_default())
 }
 
-/// Puts a value that does not compress.
-async fn put(node: &Member, number: usize) -> (u16, Value) {
-    let mut value = vec![0; VALUE_BYTES];
-    SmallRng::seed_from_u64(number as u64).fill_bytes(&mut value);
-    send(http().put(node.url(&format!("/v1/kv/data/{number}"))).body(value)).await
+/// Writes data that hardly compresses.
+async fn put(node: &Member, data: Data, number: usize) -> (u16, Value) {
+    let text = Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(number as u64), WRITE_BYTES);
+    let put = |key: &str, value: &str| json!({ "put": { "key": format!("data/{number}/{key}"), "value": value } });
+    let puts: Vec<Value> = match data {
+        Data::LongValue => vec![put("", &text)],
+        Data::LongKeys => (0..WRITE_BYTES).step_by(512).map(|at| put(&text[at..at + 512], "")).collect(),
+    };
+    send(http().post(node.url("/v1/txn")).json(&json!({ "success": puts }))).await
 }
 
 async fn has_alarm(node: &Member) -> bool {
@@ -53,65 +67,94 @@ async fn has_alarm(node: &Member) -> bool {
     metrics.contains("quorate_alarm{name=\"disk_nearly_full\"")
 }
 
-/// Writes through all members until a put is rejected and a small disk has its alarm. Returns the number of keys.
-async fn fill(nodes: &[Member], small: usize) -> usize {
-    let (mut keys, deadline) = (0, Instant::now() + PATIENCE);
+/// Writes through all members until a write is rejected and a small disk has its alarm. Returns the number of writes.
+async fn fill(nodes: &[Member], small: usize, data: Data) -> usize {
+    let (mut writes, mut deadline) = (0, Instant::now() + PATIENCE);
     loop {
-        let (status, problem) = put(&nodes[keys % nodes.len()], keys).await;
+        let (status, problem) = put(&nodes[writes % nodes.len()], data, writes).await;
         match status {
-            200 | 201 => keys += 1,
+            200 => (writes, deadline) = (writes + 1, Instant::now() + PATIENCE),
             507 if futures::future::join_all(nodes[..small].iter().map(has_alarm)).await.contains(&true) => {
-                return keys;
+                return writes;
             }
-            // An election on a busy machine may interrupt a put.
-            507 | 503 | 504 => sleep(POLL).await,
+            // An election on a busy machine may interrupt a write.
+            507 | 429 | 503 | 504 => sleep(POLL).await,
             _ => panic!("{status}: {problem}"),
         }
-        assert!(Instant::now() < deadline, "no alarm after {keys} keys: {problem}");
+        assert!(Instant::now() < deadline, "no alarm after {writes} writes: {problem}");
     }
 }
 
-async fn check_full_disks(small: usize) {
+/// Repeats each write until it is accepted.
+async fn write_all(node: &Member, data: Data, writes: usize) {
+    for number in 0..writes {
+        let deadline = Instant::now() + PATIENCE;
+        while let (300.., problem) = put(node, data, number).await {
+            assert!(Instant::now() < deadline, "only {number} of {writes} writes fit: {problem}");
+            sleep(POLL * 4).await;
+        }
+    }
+}
+
+/// Returns the bytes that fitted.
+async fn check_full_disks(small: usize, data: Data) -> usize {
     let mut cluster = start(small).await;
-    let keys = fill(&cluster.nodes, small).await;
-    assert!(keys * VALUE_BYTES >= DISK_BYTES / 8, "only {keys} keys fit");
+    send(http().put(cluster.nodes[0].url("/v1/kv/last"))).await;
+    let writes = fill(&cluster.nodes, small, data).await;
     assert!(cluster.nodes.iter_mut().all(Member::is_running));
 
     cluster.nodes.iter_mut().for_each(Member::kill);
-    // The reserve covers a rebuild too.
+    // This member has to rebuild its state.
     fs::write(cluster.nodes[0].dir.join("state/1.condemned"), "for the test").unwrap();
     cluster.start_all().await;
     for node in &cluster.nodes {
         let (_, page) = send(http().get(node.url("/v1/kv?prefix=data/&count_only"))).await;
-        assert!(page["count"].as_u64().unwrap() >= keys as u64, "{page}");
+        assert!(page["count"].as_u64().unwrap() >= writes as u64, "{page}");
     }
 
     let node = &cluster.nodes[0];
-    let (status, deleted) = send(http().delete(node.url("/v1/kv?prefix=data/"))).await;
-    assert_eq!(status, 200, "{deleted}");
+    assert_eq!(send(http().delete(node.url("/v1/kv?prefix=data/"))).await.0, 200);
+    // Compaction keeps the deletes of its own revision.
+    let (_, deleted) = send(http().delete(node.url("/v1/kv/last"))).await;
     let compact = http().post(node.url("/v1/compact")).json(&json!({ "revision": deleted["revision"] }));
     assert_eq!(send(compact).await.0, 200);
-    let (mut written, deadline) = (0, Instant::now() + PATIENCE);
-    while written < keys / 2 {
-        let (status, problem) = put(node, written).await;
-        if status < 300 {
-            written += 1;
-        } else {
-            assert!(Instant::now() < deadline, "only {written} of {keys} keys fit again: {problem}");
-            sleep(POLL).await;
-        }
-    }
+    write_all(node, data, writes / 2).await;
     cluster.converged().await;
+    writes * WRITE_BYTES
 }
 
 #[apply(concurrent_test!)]
 async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_compaction() {
-    check_full_disks(3).await;
+    let bytes = check_full_disks(3, Data::LongValue).await;
+    assert!(bytes >= DISK_BYTES / 6, "only {bytes} bytes fit");
 }
 
 #[apply(concurrent_test!)]
-async fn one_member_whose_disk_is_too_small_for_the_data_stays_up_too() {
-    check_full_disks(1).await;
+async fn one_voter_whose_disk_is_too_small_for_the_keys_stays_up_too() {
+    let bytes = check_full_disks(1, Data::LongKeys).await;
+    assert!(bytes >= DISK_BYTES / 24, "only {bytes} bytes fit");
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_whose_disk_other_files_have_filled_stops_leading_and_lags_while_the_cluster_writes() {
+    let mut cluster = start(1).await;
+    let (node, deadline) = (&cluster.nodes[0], Instant::now() + PATIENCE);
+    let transfer = json!({ "to": node.status().await.unwrap().id });
+    while cluster.leader().await != 0 {
+        send(http().post(node.url("/v1/cluster/leader")).json(&transfer)).await;
+        assert!(Instant::now() < deadline, "it does not become the leader");
+    }
+    let other = node.dir.join("other");
+    fs::File::create(&other).unwrap().set_len((DISK_BYTES - 1024 * 1024) as u64).unwrap();
+    while cluster.leader().await == 0 || !has_alarm(node).await {
+        assert!(Instant::now() < deadline, "it still leads, or has no alarm");
+        sleep(POLL).await;
+    }
+    write_all(&cluster.nodes[1], Data::LongValue, 32).await;
+    assert_eq!(send(http().get(node.url("/v1/kv?limit=1&consistency=stale"))).await.0, 200);
+    fs::remove_file(other).unwrap();
+    cluster.converged().await;
+    assert!(cluster.nodes.iter_mut().all(Member::is_running));
 }
 
 #[apply(concurrent_test!)]

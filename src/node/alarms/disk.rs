@@ -2,7 +2,8 @@
 //!
 //! If parts of the directory are on other disks, the fullest disk counts.
 //!
-//! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left.
+//! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left, or less than
+//! the node's reserve.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use prometheus_client::registry::Unit;
 use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
+use crate::raft::{DiskGauge, DiskUsage};
 
 /// An alarm that stands while less than so much of the disk is free.
 struct Level {
@@ -28,8 +30,8 @@ const LEVELS: [Level; 2] = [
     Level {
         percent: 5,
         name: "disk_nearly_full",
-        action: "free disk space or enlarge the disk now, or compact the history with 'quorate compact': a node exits \
-         when its disk is full, and writes need a majority with free space",
+        action: "free disk space or enlarge the disk now, or delete keys and run 'quorate compact' at a later revision \
+         than the deletes: writes that add data are rejected once less than the reserve is free",
     },
     Level {
         percent: 20,
@@ -41,6 +43,9 @@ const LEVELS: [Level; 2] = [
 
 /// A level that stands ends only so many per cent above where it began: a size about the limit raises one alarm, not many.
 const SLACK_PERCENT: u64 = 2;
+
+/// `disk_low` is also raised while the free space exceeds the reserve by less than this part of it, as a divisor.
+const LOW_RESERVE_PART: u64 = 4;
 
 /// The disk of this node.
 #[derive(Debug)]
@@ -59,26 +64,37 @@ impl Disk {
         DiskCollector(self.data_dir.clone())
     }
 
-    pub(super) fn causes(&mut self) -> Causes {
+    pub(super) fn causes(&mut self, gauge: &DiskGauge) -> Causes {
         let space = fullest_disk(&self.data_dir);
-        let cause = space.and_then(|space| self.judge(space));
+        let cause = space.and_then(|space| self.judge(space, gauge.usage(), gauge.report().is_short));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()
     }
 
-    fn judge(&mut self, space: DiskSpace) -> Option<Cause> {
-        let DiskSpace { free, size } = space;
-        let is_below = |at: usize| {
-            let slack = if self.level.is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
-            free < size / 100 * (LEVELS[at].percent + slack)
+    /// `usage` is of the disk with the least space beyond its reserve, which need not be the fullest.
+    fn judge(&mut self, fullest: DiskSpace, usage: Option<DiskUsage>, is_short: bool) -> Option<Cause> {
+        let slack = |at: usize| if self.level.is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
+        let by_share = |at: usize| fullest.free < fullest.size / 100 * (LEVELS[at].percent + slack(at));
+        let is_low = |DiskUsage { space, reserve, .. }| {
+            space.free < reserve + reserve / LOW_RESERVE_PART + space.size / 100 * slack(1)
         };
-        self.level = (0..LEVELS.len()).find(|at| is_below(*at));
+        let by_reserve = [is_short, usage.is_some_and(is_low)];
+        self.level = (0..LEVELS.len()).find(|at| by_share(*at) || by_reserve[*at]);
+        let at = self.level?;
         let shown = |bytes| bytesize::ByteSize(bytes).display().iec().to_string();
-        self.level.map(|at| Cause {
-            name: LEVELS[at].name,
-            since: None,
-            detail: format!("{} of {} are free on the file system of the data directory", shown(free), shown(size)),
-            action: LEVELS[at].action,
-        })
+        let free = |DiskSpace { free, size }| {
+            format!("{} of {} are free on the file system of the data directory", shown(free), shown(size))
+        };
+        let detail = match usage.filter(|_| by_reserve[at]) {
+            Some(DiskUsage { space, reserve, .. }) => {
+                format!(
+                    "{}; the node reserves {} for checkpoints, snapshots and compaction",
+                    free(space),
+                    shown(reserve)
+                )
+            }
+            None => free(fullest),
+        };
+        Some(Cause { name: LEVELS[at].name, since: None, detail, action: LEVELS[at].action })
     }
 }
 
@@ -108,12 +124,23 @@ mod tests {
     fn a_disk_that_fills_is_told_in_time_and_again_when_little_is_left() {
         let mut disk = Disk::new(Path::new("/data"));
         let mut told = |percent: u64| {
-            let cause = disk.judge(DiskSpace { free: percent * 10, size: 1_000 });
+            let cause = disk.judge(DiskSpace { free: percent * 10, size: 1_000 }, None, false);
             cause.map_or("", |cause| cause.name)
         };
         let filling = [50, 20, 19, 21, 5, 4, 6, 7, 21, 22].map(&mut told);
         let low = "disk_low";
         let full = "disk_nearly_full";
         assert_eq!(filling, ["", "", low, low, low, full, full, low, low, ""]);
+    }
+
+    #[test]
+    fn the_alarms_also_follow_the_reserve() {
+        let mut disk = Disk::new(Path::new("/data"));
+        let alarm = |free| {
+            let space = DiskSpace { free, size: 1_000 };
+            let cause = disk.judge(space, Some(DiskUsage { space, reserve: 400, stored: 0 }), free < 400);
+            cause.map_or("", |cause| cause.name)
+        };
+        assert_eq!([500, 499, 399, 519, 520].map(alarm), ["", "disk_low", "disk_nearly_full", "disk_low", ""]);
     }
 }

@@ -129,7 +129,7 @@ impl AlarmChecks {
         context.tasks.spawn_until_stopped(async move {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
-                found.extend(disk.causes());
+                found.extend(disk.causes(self.raft.disk()));
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.mirrors.alarm_causes());
                 found.extend(few_files());

@@ -1,13 +1,13 @@
 //! The periodic task that probes the other members, and acts on the results.
 //!
-//! Each round also measures the local fsync latency, refreshes the data directory's reserves, and raises the format
-//! level if that is due.
+//! Each round also measures the local fsync latency, refreshes the data directory's reserves, raises the format
+//! level if that is due, and transfers the leadership away from a full disk.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::format_level::{self, FormatLevel};
 use super::probes::{INTERVAL, Prober};
+use crate::clock;
 use crate::node::datadir::DataDir;
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;
@@ -22,22 +22,36 @@ pub(in crate::node) struct Monitor {
     pub(in crate::node) level: Arc<FormatLevel>,
     pub(in crate::node) submitter: Submitter,
     pub(in crate::node) datadir: Arc<DataDir>,
-    pub(in crate::node) path: PathBuf,
 }
 
 impl Monitor {
     /// Runs until it is dropped.
     pub(in crate::node) async fn run(self) {
-        let Self { raft, prober, level, submitter, datadir, path } = self;
+        let Self { raft, prober, level, submitter, datadir } = self;
         let (mut warned, mut supported_since) = (false, None);
         for round in 0_u64.. {
             prober.measure_fsyncs(&raft);
-            datadir.refresh(&raft, &path);
+            datadir.refresh(&raft);
             prober.probe_all(&raft, None).await;
+            leave_full_disk(&raft, &prober).await;
             warned = prober.warn_of_short_timers(warned);
             level.raise_when_due(&submitter, &raft, &mut supported_since).await;
             let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
             tokio::time::sleep(if is_established { INTERVAL } else { format_level::RETRY_PAUSE }).await;
         }
+    }
+}
+
+/// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
+async fn leave_full_disk(raft: &RaftNode, prober: &Prober) {
+    if !raft.disk().usage().is_some_and(|usage| usage.is_exhausted()) || !raft.leads() {
+        return;
+    }
+    let (status, voters) = (raft.status(), raft.roster().voters);
+    let has_space = |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short);
+    let Some(target) = voters.into_iter().filter(has_space).max_by_key(|id| status.matched(*id)) else { return };
+    match Box::pin(raft.transfer_leadership(target, clock::now() + INTERVAL)).await {
+        Ok(leader) => tracing::warn!(to = leader.get(), "leadership transferred, because the disk is nearly full"),
+        Err(error) => tracing::warn!(%error, "the disk is nearly full, and the leadership transfer failed"),
     }
 }

@@ -6,11 +6,13 @@
 //!
 //! ```text
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
-//!                                         format level (1), and whether its disk is nearly full (1); more may follow
+//!                                         format level (1), whether its disk is nearly full (1), whether the cluster's
+//!                                         data is most of it (1), and its spare bytes (8); more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
-//! The first release echoes the zeros: its clock is unknown, and it supports only the first level.
+//! The first release echoes the zeros: its clock is unknown, and it supports only the first level. Up to 0.2.0, a
+//! reply ends after the first byte about the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
-use crate::raft::{ClockReading, RTT_MAX, RaftNode, Timers};
+use crate::raft::{ClockReading, DiskReport, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{NodeId, WallTime};
@@ -96,20 +98,22 @@ pub(in crate::node) struct ProbeReply {
     wall: Option<WallTime>,
     /// The newest format level that it knows.
     pub(in crate::node) level: Level,
-    /// Whether its disk is nearly full.
-    pub(in crate::node) is_short: bool,
+    pub(in crate::node) disk: DiskReport,
 }
 
 impl ProbeReply {
-    /// Reads an answer. The first version sends the question back.
-    fn read(answer: &[u8]) -> Self {
+    /// Reads an answer. The first version sends the question back. `appended` is for [`DiskReport::measured_at`].
+    fn read(answer: &[u8], appended: u64) -> Self {
         let said = |answer: &[u8]| {
             let (time, rest) = answer.strip_prefix(&[ECHO, VERSION])?.split_first_chunk()?;
-            let [level, is_short, ..] = *rest else { return None };
-            let wall = Some(WallTime::new(u64::from_le_bytes(*time)));
-            Some(Self { wall, level: Level::new(level), is_short: is_short != 0 })
+            let (&[level, is_short], rest) = rest.split_first_chunk()?;
+            let mut disk = DiskReport { is_short: is_short != 0, measured_at: appended, ..DiskReport::UNKNOWN };
+            if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
+                (disk.is_own_data, disk.spare) = (is_own_data != 0, u64::from_le_bytes(*spare));
+            }
+            Some(Self { wall: Some(WallTime::new(u64::from_le_bytes(*time))), level: Level::new(level), disk })
         };
-        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, is_short: false })
+        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN })
     }
 }
 
@@ -131,17 +135,18 @@ impl ProbeReplies {
         (at.elapsed() < silence).then_some(said)
     }
 
-    /// Whether a disk was nearly full when its member was heard from last.
-    fn is_any_short(&self) -> bool {
-        self.0.lock().values().any(|(said, _)| said.is_short)
+    /// What each member reported about its disk when it was last heard from.
+    fn disks(&self) -> Vec<DiskReport> {
+        self.0.lock().values().map(|(said, _)| said.disk).collect()
     }
 }
 
-/// The answer to an echo; `None` for what is none. `is_short` tells whether the disk here is nearly full.
-pub(in crate::node) fn echo(message: &Bytes, is_short: bool) -> Option<Bytes> {
+/// The answer to an echo; `None` for what is none.
+pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport) -> Option<Bytes> {
     if message == TIME_QUESTION {
-        let time = clock::wall().get().to_le_bytes();
-        return Some([&[ECHO, VERSION][..], &time, &[Level::NEWEST.get(), u8::from(is_short)]].concat().into());
+        let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
+        let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
+        return Some([&[ECHO, VERSION][..], &time, &status, &spare].concat().into());
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
 }
@@ -149,7 +154,7 @@ pub(in crate::node) fn echo(message: &Bytes, is_short: bool) -> Option<Bytes> {
 /// The newest format level that a node knows, whether it is a member or not; `None` if it does not answer.
 pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
     let answer = transport.call(peer, Channel::Control, Bytes::from_static(TIME_QUESTION), deadline).await.ok()?;
-    Some(ProbeReply::read(&answer).level)
+    Some(ProbeReply::read(&answer, 0).level)
 }
 
 /// Probes the other members, and keeps the measurements.
@@ -184,9 +189,9 @@ impl Prober {
         self.replies.recent(id, silence(self.context.timers))
     }
 
-    /// Whether any other member reported a nearly full disk in its last reply.
-    pub(in crate::node) fn is_any_disk_nearly_full(&self) -> bool {
-        self.replies.is_any_short()
+    /// The disks of the other members, as of their last replies.
+    pub(in crate::node) fn disk_reports(&self) -> Vec<DiskReport> {
+        self.replies.disks()
     }
 
     pub(super) fn measure_fsyncs(&self, raft: &RaftNode) {
@@ -201,11 +206,11 @@ impl Prober {
         let mut others = raft.roster().members;
         others.remove(&raft.id());
         let asked = others.iter().map(|(id, member)| async move {
-            let asked = clock::now();
+            let (asked, appended) = (clock::now(), raft.appended_bytes());
             let question = Bytes::from_static(TIME_QUESTION);
             // How far away it is shows in what the transport keeps.
             let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
-            Some((*id, ProbeReply::read(&answer), asked, clock::now()))
+            Some((*id, ProbeReply::read(&answer, appended), asked, clock::now()))
         });
         let told: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
@@ -270,7 +275,7 @@ mod tests {
 
     #[test]
     fn an_echo_comes_back_and_nothing_else() {
-        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), true);
+        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN);
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
         for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[ECHO; 65]] {
@@ -282,17 +287,20 @@ mod tests {
     fn who_is_asked_for_the_time_tells_more_and_the_first_version_nothing() {
         let before = clock::wall();
         for is_short in [false, true] {
-            let answer = echo(&Bytes::from_static(TIME_QUESTION), is_short).unwrap();
-            let said = ProbeReply::read(&answer);
+            let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
+            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk).unwrap();
+            let said = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
-            assert_eq!((said.level, said.is_short), (Level::NEWEST, is_short));
+            assert_eq!((said.level, said.disk), (Level::NEWEST, disk));
+            // 0.2.0 says less.
+            assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
             // A later version may say more.
-            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat()), said);
+            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 7), said);
         }
         for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
             assert_eq!(
-                ProbeReply::read(other),
-                ProbeReply { wall: None, level: Level::FIRST, is_short: false },
+                ProbeReply::read(other, 0),
+                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN },
                 "{other:?}"
             );
         }
@@ -301,16 +309,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
         let (told, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
-        let said = |level, is_short| ProbeReply { wall: None, level, is_short };
+        let said =
+            |level, is_short| ProbeReply { wall: None, level, disk: DiskReport { is_short, ..DiskReport::UNKNOWN } };
         let level = || told.recent(id, silence).map(|said| said.level);
         assert_eq!(level(), None);
         told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());
-        assert_eq!((level(), told.is_any_short()), (Some(Level::COMPACTION), true));
+        assert_eq!((level(), told.disks()[0].is_short), (Some(Level::COMPACTION), true));
         tokio::time::advance(silence).await;
-        assert_eq!((level(), told.is_any_short()), (None, true), "a full disk is still full");
+        assert_eq!((level(), told.disks()[0].is_short), (None, true), "a full disk is still full");
         // It may have gone back to an older program.
         told.note(&[id].into(), &[(id, said(Level::FIRST, false))].into());
-        assert_eq!((level(), told.is_any_short()), (Some(Level::FIRST), false));
+        assert_eq!((level(), told.disks()[0].is_short), (Some(Level::FIRST), false));
         told.note(&BTreeSet::new(), &BTreeMap::new());
         assert_eq!(level(), None);
     }

@@ -14,8 +14,6 @@ pub(super) mod quarantine;
 pub(super) mod swap;
 pub(super) mod unlocking;
 
-use std::path::Path;
-
 use parking_lot::Mutex;
 
 use self::directory::DirectoryError;
@@ -48,9 +46,9 @@ impl DataDir {
         &self.free_space
     }
 
-    /// Adjusts the reserved file descriptors to the log and the membership, and measures the free disk space.
-    pub(super) fn refresh(&self, raft: &RaftNode, path: &Path) {
+    /// Adjusts the reserved file descriptors to the log and the membership, and follows Raft's measurements of the disk.
+    pub(super) fn refresh(&self, raft: &RaftNode) {
         self.open_files.lock().reserve(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
-        self.free_space.measure(path);
+        self.free_space.follow(raft.disk());
     }
 }

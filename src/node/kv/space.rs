@@ -1,49 +1,212 @@
-//! Rejects writes that add data while no majority of the voters has free disk space.
+//! Rejects commands that add data while disks are nearly full. Deletes, reads and compaction continue.
 //!
-//! A node exits if it can't write its log, and equally full members would exit together. So each member reports in its
-//! probe replies whether its disk is nearly full. Deletes, reads and compaction continue.
+//! A node exits if it can't write its log. So each member reports in its probe replies what its disk allows
+//! ([`DiskReport`]), and a command that adds data is rejected in two cases:
+//!
+//! - No majority of the voters is reachable and has space.
+//! - The cluster's own data has filled the disk of a reachable voter. Other files that fill the disks of a minority are
+//!   a fault of those hosts, which must not stop the cluster. Such members, and learners, reject entries and lag.
+//!
+//! Reports are seconds old, so everything written since counts against them. A command that may not fit for that reason
+//! waits for newer reports.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use crate::node::cluster::probes::Prober;
-use crate::node::datadir::free_space::FreeSpace;
+use crate::clock::{self, Instant};
+use crate::node::cluster::probes::{INTERVAL, Prober};
 use crate::node::request::WriteError;
-use crate::raft::RaftNode;
-use crate::state::{Txn, TxnOp};
+use crate::raft::{DiskReport, RaftNode};
+use crate::state::{Command, MirrorChange, MirrorStep, Operation, TxnOp};
+use crate::types::NodeId;
 
-/// Checks transactions against the free disk space of this node and of the other voters.
+/// Data takes this multiple of its size: in the log, in the state, and twice in the reserve.
+const COPIES: u64 = 4;
+
+/// The bytes that are counted for each operation, beside its key and value.
+const OPERATION_BYTES: usize = 64;
+
+/// The interval at which a waiting command looks for newer reports.
+const WAIT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Whether a command fits on a member's disk. The best comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    Yes,
+    /// That depends on what the writes since the report have taken.
+    Unknown,
+    No,
+}
+
+/// What a command adds, and what may have been added before it, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Demand {
+    own: u64,
+    in_flight: u64,
+    /// What has been appended to the log of this node.
+    appended: u64,
+}
+
+impl Demand {
+    fn fit(self, report: DiskReport) -> Fit {
+        let unmeasured = self.in_flight + self.appended.saturating_sub(report.measured_at);
+        if report.is_short || self.own * COPIES > report.spare {
+            Fit::No
+        } else if (self.own + unmeasured) * COPIES > report.spare {
+            Fit::Unknown
+        } else {
+            Fit::Yes
+        }
+    }
+
+    /// The voters that keep the command from being written with a fit better than `fit`. An unreachable voter has no
+    /// report, and can't take the place of one that exits.
+    fn blockers(self, voters: &[(NodeId, Option<DiskReport>)], fit: Fit) -> Vec<NodeId> {
+        let mut lacking = voters.to_vec();
+        lacking.retain(|(_, report)| report.is_none_or(|report| self.fit(report) >= fit));
+        if lacking.len() * 2 < voters.len() {
+            lacking.retain(|(_, report)| report.is_some_and(|report| report.is_own_data));
+        }
+        lacking.into_iter().map(|(id, _)| id).collect()
+    }
+}
+
+/// The bytes that a command adds; `None` if it only deletes or compacts, or is one of the small admin commands.
+fn added_bytes(command: &Command) -> Option<u64> {
+    let of_step = |step: &MirrorStep| -> usize {
+        step.writes.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len() + OPERATION_BYTES)).sum()
+    };
+    let bytes = match &command.operation {
+        Operation::Txn(txn) => {
+            let adds = |op: &TxnOp| match op {
+                TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. } => true,
+                // The response to a request with an idempotency key is stored. That of a delete is small.
+                TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Take { .. } => command.request.is_some(),
+                TxnOp::Delete { .. } | TxnOp::Revoke { .. } | TxnOp::Txn(_) => false,
+            };
+            let size = txn.has(&adds).then(|| txn.size())?;
+            size.bytes + size.parts * OPERATION_BYTES
+        }
+        Operation::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().map(of_step).sum(),
+        Operation::Mirror(MirrorChange::TakeLeased { steps, .. }) => steps.iter().map(|one| of_step(&one.step)).sum(),
+        _ => 0,
+    };
+    (bytes > 0).then_some(bytes as u64)
+}
+
+/// Checks commands against the free disk space of this node and of the other voters.
 pub(in crate::node) struct SpaceCheck {
-    local: FreeSpace,
     prober: Arc<Prober>,
+    /// The bytes of the commands that were admitted here and have no outcome yet.
+    in_flight: AtomicU64,
+}
+
+/// Counts a command as in flight until it is dropped.
+pub(super) struct InFlight<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl SpaceCheck {
-    pub(in crate::node) fn new(local: FreeSpace, prober: Arc<Prober>) -> Self {
-        Self { local, prober }
+    pub(in crate::node) fn new(prober: Arc<Prober>) -> Self {
+        Self { prober, in_flight: AtomicU64::new(0) }
     }
 
-    /// Rejects a transaction that may add data, unless a majority has free disk space.
-    pub(super) fn check(&self, raft: &RaftNode, txn: &Txn, has_idempotency_key: bool) -> Result<(), WriteError> {
-        let own = self.local.is_short();
-        if !own && !self.prober.is_any_disk_nearly_full() {
-            return Ok(());
+    /// Admits a command, unless it adds data for which there is no space. Waits for at most half of the time left.
+    pub(super) async fn admit(
+        &self,
+        raft: &RaftNode,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<Option<InFlight<'_>>, WriteError> {
+        let Some(bytes) = added_bytes(command) else { return Ok(None) };
+        let mut waited = Duration::ZERO;
+        while !self.fits(raft, bytes)? {
+            waited += WAIT_INTERVAL;
+            if clock::now() + waited + WAIT_INTERVAL >= deadline {
+                return Err(WriteError::Overloaded { retry_after: INTERVAL });
+            }
+            Box::pin(tokio::time::sleep(WAIT_INTERVAL)).await;
+        }
+        self.in_flight.fetch_add(bytes, Ordering::Relaxed);
+        Ok(Some(InFlight { total: &self.in_flight, bytes }))
+    }
+
+    /// `false` if that is not known yet.
+    fn fits(&self, raft: &RaftNode, bytes: u64) -> Result<bool, WriteError> {
+        let (own, others) = (raft.disk().report(), self.prober.disk_reports());
+        // Every member admits writes, and the others may have as many in flight.
+        let in_flight = self.in_flight.load(Ordering::Relaxed) * (others.len() as u64 + 1);
+        let demand = Demand { own: bytes, in_flight, appended: raft.appended_bytes() };
+        let worst = others.into_iter().map(|report| demand.fit(report)).fold(demand.fit(own), Fit::max);
+        if worst == Fit::Yes {
+            return Ok(true);
         }
         let roster = raft.roster();
-        // An unreachable member can't take the place of one that exits.
-        let is_short = |id| {
-            if id == raft.id() { own } else { self.prober.recent_reply(id).is_none_or(|reply| reply.is_short) }
-        };
-        let short: Vec<_> = roster.voters.iter().copied().filter(|id| is_short(*id)).collect();
-        // The response to a request with an idempotency key is stored. That of a delete is small.
-        let returns_values = |op: &TxnOp| matches!(op, TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Take { .. });
-        let grows = has_idempotency_key && txn.has(&returns_values)
-            || txn.has(&|op| {
-                matches!(op, TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. })
-            });
-        if !grows || (roster.voters.len() - short.len()) * 2 > roster.voters.len() {
-            return Ok(());
+        let report =
+            |id| if id == raft.id() { Some(own) } else { self.prober.recent_reply(id).map(|reply| reply.disk) };
+        let voters: Vec<_> = roster.voters.iter().map(|id| (*id, report(*id))).collect();
+        let full = demand.blockers(&voters, Fit::No);
+        if worst < Fit::No || full.is_empty() {
+            return Ok(demand.blockers(&voters, Fit::Unknown).is_empty());
         }
-        let names = short.iter().filter_map(|id| roster.members.get(id)).map(|member| member.name.clone());
+        let names = full.iter().filter_map(|id| roster.members.get(id)).map(|member| member.name.clone());
         Err(WriteError::NoRoom { members: names.collect::<Vec<_>>().join(", ") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::state::{MirrorProgress, Principal};
+    use crate::types::WallTime;
+
+    const FREE: DiskReport = DiskReport { is_short: false, is_own_data: true, spare: 1_000, measured_at: 500 };
+    const DEMAND: Demand = Demand { own: 100, in_flight: 0, appended: 500 };
+
+    #[test]
+    fn what_was_written_since_a_report_counts_against_it() {
+        assert_eq!(Demand { in_flight: 50, appended: 600, ..DEMAND }.fit(FREE), Fit::Yes);
+        assert_eq!(Demand { in_flight: 51, appended: 600, ..DEMAND }.fit(FREE), Fit::Unknown);
+        assert_eq!(Demand { own: 251, ..DEMAND }.fit(FREE), Fit::No);
+        assert_eq!(DEMAND.fit(DiskReport { is_short: true, ..FREE }), Fit::No);
+    }
+
+    #[test]
+    fn one_voter_blocks_writes_only_if_the_clusters_data_has_filled_its_disk() {
+        let full = DiskReport { is_short: true, ..FREE };
+        let (free, full, filled_by_others) = (Some(FREE), Some(full), Some(DiskReport { is_own_data: false, ..full }));
+        for (reports, expected) in [
+            ([free, free, full], &[3][..]),
+            ([free, free, filled_by_others], &[]),
+            ([free, free, None], &[]),
+            ([free, filled_by_others, filled_by_others], &[2, 3]),
+            ([None, free, filled_by_others], &[1, 3]),
+        ] {
+            let voters: Vec<_> = (1..).map(NodeId::new).zip(reports).collect();
+            let blockers: Vec<u64> = DEMAND.blockers(&voters, Fit::No).iter().map(|id| id.get()).collect();
+            assert_eq!(blockers, expected, "{reports:?}");
+        }
+    }
+
+    #[test]
+    fn the_puts_of_a_mirror_add_data_and_its_deletes_do_not() {
+        let added = |value: Option<&'static str>| {
+            let step =
+                MirrorStep { now: MirrorProgress::default(), writes: vec![("k".into(), value.map(Bytes::from))] };
+            let take = MirrorChange::Take { name: "m".into(), was: MirrorProgress::default(), steps: vec![step] };
+            let (principal, operation) = (Principal::System, Operation::Mirror(take));
+            added_bytes(&Command { proposed_at: WallTime::ZERO, principal, request: None, operation })
+        };
+        assert_eq!([Some("value"), None].map(added), [Some(6 + OPERATION_BYTES as u64), None]);
     }
 }

@@ -6,11 +6,13 @@
 //! A revocation that commits between those checks and the command then does not stop the command.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 
 use super::read::barrier_error;
+use super::space::SpaceCheck;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::context::Context;
@@ -20,7 +22,7 @@ use crate::state::{
     Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, ResponseUsage, StateView,
 };
 use crate::storage;
-use crate::types::WallTime;
+use crate::types::{Revision, WallTime};
 
 /// How long a client should wait after a write was rejected because of overload.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -29,16 +31,24 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(in crate::node) struct Submitter {
     context: Arc<Context>,
+    space: Arc<SpaceCheck>,
     /// Each user's stored responses, counted here while the format level has no shares.
     response_usage: Arc<Mutex<ResponseUsage>>,
+    acknowledged: Arc<AtomicU64>,
     /// The caller that admin commands carry; `None` for the node's own commands.
     principal: Option<Arc<Principal>>,
 }
 
 impl Submitter {
     /// A submitter for the node's own commands.
-    pub(in crate::node) fn new(context: Arc<Context>) -> Self {
-        Self { context, response_usage: Arc::default(), principal: None }
+    pub(in crate::node) fn new(context: Arc<Context>, space: SpaceCheck) -> Self {
+        let space = Arc::new(space);
+        Self { context, space, response_usage: Arc::default(), acknowledged: Arc::default(), principal: None }
+    }
+
+    /// The newest revision that a write through this node has returned. A follower may not have applied it yet.
+    pub(in crate::node) fn acknowledged(&self) -> Revision {
+        Revision::new(self.acknowledged.load(Ordering::Acquire))
     }
 
     /// A submitter whose admin commands are authorized as those of `principal`.
@@ -56,6 +66,7 @@ impl Submitter {
     /// Authorizes and proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
     pub(super) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        let _in_flight = self.space.admit(raft, &command, deadline).await?;
         command.principal = command.principal.for_level(Level::CHECKED_APPLY);
         if needs_check_before_proposing(&raft.reader().applied(), &command) {
             return Box::pin(self.check_and_propose(raft, command, deadline)).await;
@@ -115,6 +126,9 @@ impl Submitter {
             ProposeError::Stopping => WriteError::NotReady("it is stopping".into()),
             ProposeError::Unknown(reason) => WriteError::OutcomeUnknown(reason),
         })?;
+        if let Ok(Reply::Txn(reply)) = &outcome {
+            self.acknowledged.fetch_max(reply.revision.get(), Ordering::AcqRel);
+        }
         Ok(outcome?)
     }
 

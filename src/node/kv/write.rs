@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use super::read::barrier_error;
-use super::space::SpaceCheck;
 use super::submit::Submitter;
 use crate::clock::Instant;
 use crate::node::cluster::format_level::FormatLevel;
@@ -20,12 +19,11 @@ use crate::types::WallTime;
 pub(in crate::node) struct Writer {
     context: Arc<Context>,
     level: Arc<FormatLevel>,
-    space: SpaceCheck,
 }
 
 impl Writer {
-    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>, space: SpaceCheck) -> Self {
-        Self { context, level, space }
+    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
+        Self { context, level }
     }
 
     /// Proposes a transaction and waits for its outcome.
@@ -38,7 +36,6 @@ impl Writer {
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        self.space.check(raft, &txn, request.is_some())?;
         if txn.is_extended() || txn.uses_lease() || request.is_some() {
             self.prepare_wide(submitter, raft, &txn, deadline).await?;
         }

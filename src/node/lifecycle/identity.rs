@@ -94,7 +94,7 @@ impl Startup<'_> {
             zone: self.config.member.zone.clone(),
             transport: self.context.transport.clone(),
         };
-        let (config, metrics, fatal) = (self.config.raft.clone(), metrics.clone(), self.context.fatal.clone());
+        let (config, metrics, fatal) = (self.config.raft.fitted_to_disk(), metrics.clone(), self.context.fatal.clone());
         // Raft's tasks run on the runtime that opens it.
         let opening = Box::pin(async move { RaftNode::open(&config, raft_identity, &metrics, fatal).await });
         let ended = || OpenError::Io(io::Error::other("Raft's thread failed during the start; see the log"));

@@ -28,7 +28,7 @@ use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::{Join, MemberPolicy, Membership};
 use crate::node::mirrors::MirrorCollector;
-use crate::node::peer_query::PeerQueries;
+use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::raft::{OpenError, RaftConfig, RaftNode};
@@ -259,6 +259,7 @@ impl Node {
             mirrors: parts.mirrors.clone(),
             archiving: archiving.clone(),
             audit: parts.audit.get().cloned(),
+            in_flight: QueryLimiter::default(),
         });
         parts.peer_router.open(raft.handler(), view, membership.clone(), archiving.clone(), leases.clone());
         RunningParts { membership, archiving, leases }
@@ -290,7 +291,6 @@ impl Node {
             level: parts.level.clone(),
             submitter: submitter.clone(),
             datadir: parts.datadir.clone(),
-            path: data_dir.clone(),
         };
         tasks.spawn_until_stopped(monitor.run());
         let sampled = SamplerParts {

@@ -191,6 +191,16 @@ impl Generations {
         }
     }
 
+    /// Removes all generations if a new one may not fit beside them. None of them may be trusted or open.
+    pub(super) fn free_space_for_rebuild(&self) {
+        if super::space::lacks_space_for_rebuild(&self.dir) {
+            tracing::warn!("little disk space is free; removing the old state store before it is rebuilt");
+            for number in self.numbers().unwrap_or_default() {
+                remove(&self.dir.join(number.to_string()), &self.engines);
+            }
+        }
+    }
+
     /// Removes the temporary states that earlier runs left behind.
     pub(in crate::raft) fn remove_temporary(&self) {
         for path in std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {

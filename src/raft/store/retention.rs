@@ -2,7 +2,8 @@
 //!
 //! Only entries covered by a verified snapshot are purged. Entries that a member will soon need are kept, up to
 //! [`LOG_SIZES_HELD`] times the snapshot threshold, so that no member can fill another's disk. An idle node keeps only
-//! a small multiple of its snapshot's size ([`idle_bytes_max`]).
+//! a small multiple of its snapshot's size ([`idle_bytes_max`]). A node with little free disk space keeps only what is
+//! needed ([`Pressure`]).
 
 use std::time::Duration;
 
@@ -58,6 +59,22 @@ const IDLE_TIMES: u64 = 4;
 /// A number whose multiples spread evenly over the range of a `u64`: 2^64 by the golden ratio.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
+/// With little disk space, a snapshot is due once the log after it is this part of its size, as a divisor.
+const TIGHT_PART: u64 = 8;
+
+/// A node that rejects writes for lack of disk space keeps the log before a new snapshot this long for members and archives.
+pub(in crate::raft) const NEEDED_WHILE_SHORT: Duration = Duration::from_secs(60);
+
+/// How urgently a node needs disk space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::raft) enum Pressure {
+    None,
+    /// The log is purged up to the newest snapshot, unless a member or an archive needs it.
+    Tight,
+    /// It is purged even then; see [`NEEDED_WHILE_SHORT`].
+    Overdue,
+}
+
 /// What a node knows of its log. Numbers of entries are indexes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct LogView<'a> {
@@ -75,6 +92,7 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) usual_due_bytes: u64,
     /// The size to shrink it to, if the node is idle.
     pub(in crate::raft) idle_bytes_max: Option<u64>,
+    pub(in crate::raft) pressure: Pressure,
 }
 
 impl LogView<'_> {
@@ -89,8 +107,8 @@ impl LogView<'_> {
         let older = self.snapshots.iter().copied().find(|covered| *covered > purged).unwrap_or(0);
         let is_large = over(LOG_SIZES_KEPT, self.due_bytes) || self.idle_bytes_max.is_some_and(|max| self.bytes > max);
         let by_size = if is_large { older } else { 0 };
-        let mut upto = by_count.max(by_size);
-        if !over(LOG_SIZES_HELD, self.usual_due_bytes) {
+        let mut upto = if self.pressure == Pressure::None { by_count.max(by_size) } else { newest };
+        if !over(LOG_SIZES_HELD, self.usual_due_bytes) && self.pressure < Pressure::Overdue {
             upto = upto.min(self.needed.unwrap_or(u64::MAX));
         }
         (upto > purged).then_some(upto)
@@ -130,6 +148,11 @@ pub(in crate::raft) fn idle_bytes_max(set: u64, newest_bytes: u64) -> u64 {
     newest_bytes.saturating_mul(IDLE_TIMES).max(set / SMALL_PART)
 }
 
+/// How much log makes a snapshot due with little disk space, given the configured threshold and the size of the newest snapshot.
+pub(in crate::raft) fn tight_due_bytes(set: u64, newest_bytes: u64) -> u64 {
+    (newest_bytes / TIGHT_PART).max(set / SMALL_PART)
+}
+
 /// When the log last grew notably, and how many bytes had been written to it by then.
 #[derive(Debug)]
 pub(in crate::raft) struct LogActivity {
@@ -167,7 +190,17 @@ mod tests {
         due_bytes: 256 * MIB,
         usual_due_bytes: 256 * MIB,
         idle_bytes_max: None,
+        pressure: Pressure::None,
     };
+
+    #[test]
+    fn with_little_disk_space_only_the_log_that_is_needed_is_kept_and_not_for_long() {
+        let tight = LogView { bytes: MIB, pressure: Pressure::Tight, ..VIEW };
+        assert_eq!(tight.removable(), Some(2_000_000));
+        let needed = LogView { needed: Some(1_200_000), ..tight };
+        assert_eq!(needed.removable(), Some(1_200_000));
+        assert_eq!(LogView { pressure: Pressure::Overdue, ..needed }.removable(), Some(2_000_000));
+    }
 
     #[test]
     fn an_idle_node_keeps_little_log_unless_a_member_needs_it() {

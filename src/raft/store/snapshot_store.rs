@@ -1,8 +1,8 @@
 //! The node's snapshot files: `snapshots/<term>-<index>.snapshot`.
 //!
-//! The newest two are kept, or only one if the older consists mostly of compacted data. A file gets its final name only
-//! when it is complete, fsynced and verified. A file is not removed while a [`SnapshotHandle`] holds it. The format is
-//! in `state::snapshot`.
+//! The newest two are kept, or only one if the older consists mostly of compacted data or disk space is tight. A file
+//! gets its final name only when it is complete, fsynced and verified. A file is not removed while a [`SnapshotHandle`]
+//! holds it. The format is in `state::snapshot`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,12 +14,13 @@ use parking_lot::Mutex;
 use super::membership::{MembershipError, decode_membership};
 use super::preload::PreloadedState;
 use super::retention::is_outgrown;
+use super::space::DiskGauge;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::raft::proposer::clocks::Clocks;
 use crate::raft::types::SnapshotMeta;
-use crate::state::PinnedState;
 use crate::state::snapshot::{self, SnapshotError};
+use crate::state::{PinnedState, VersionedRecord};
 use crate::storage;
 use crate::types::{ClusterId, LogIndex, LogPosition};
 
@@ -37,6 +38,9 @@ const FOREIGN: &str = "foreign.part";
 
 /// Bytes that are read at once for a digest.
 const DIGEST_BUFFER_BYTES: usize = 256 * 1024;
+
+/// The free disk space is checked after each so many bytes of records that are written.
+const SPACE_CHECK_BYTES: usize = 256 * 1024;
 
 /// What goes wrong with snapshot files.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +87,11 @@ impl SnapshotStoreError {
     pub(in crate::raft) fn is_full(&self) -> bool {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match self {
-            Self::Dir { source, .. } | Self::Write(snapshot::WriteError::Io { source, .. }) => {
+            Self::Dir { source, .. }
+            | Self::Write(
+                snapshot::WriteError::Io { source, .. }
+                | snapshot::WriteError::Records(storage::Error::Io { source, .. }),
+            ) => {
                 matches!(source.kind(), StorageFull | QuotaExceeded | FileTooLarge)
             }
             Self::Write(_) | Self::File(_) | Self::Membership(_) | Self::OtherCluster { .. } => false,
@@ -250,6 +258,7 @@ pub struct SnapshotStore {
     unread: Option<(LogIndex, String)>,
     /// Snapshots are stamped as commands are: a restore to a time goes by both.
     pub(in crate::raft) clocks: Clocks,
+    pub(in crate::raft) disk: DiskGauge,
 }
 
 impl SnapshotStore {
@@ -287,7 +296,8 @@ impl SnapshotStore {
             }
         }
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
-        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks: Clocks::default() })
+        let (clocks, disk) = (Clocks::default(), DiskGauge::default());
+        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks, disk })
     }
 
     /// Why a file that reaches as far as `purged` was passed over, if it may be whole, and only can't be read by this program or
@@ -346,6 +356,16 @@ impl SnapshotStore {
         let meta = snapshot::SnapshotMeta::of(self.cluster, pinned.applied(), self.clocks.stamp());
         let path = self.dir.join(file_name(&meta));
         let (keys, records) = pinned.records_once().map_err(snapshot::WriteError::Records)?;
+        let mut unchecked = 0;
+        let records = records.map(|record| {
+            unchecked += record.as_ref().map_or(0, VersionedRecord::payload_len);
+            if unchecked >= SPACE_CHECK_BYTES {
+                unchecked = 0;
+                let full = |source| storage::Error::Io { action: format!("write {}", path.display()), source };
+                self.disk.check_snapshot(&self.dir, 0).map_err(full)?;
+            }
+            record
+        });
         let summary = snapshot::write(&path, &meta, keys, records)?;
         let handle = SnapshotHandle::new(path, meta, summary.file_bytes, Some(summary.sha256), self.cluster)?;
         self.add(handle.clone());
@@ -470,13 +490,25 @@ impl SnapshotStore {
         files.retain(|file| file.path() != handle.path());
         files.push(handle);
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
+        Self::remove_old(&mut files, FILES_KEPT);
+    }
+
+    /// Removes all files before the newest that are not in use, to free disk space. Returns whether there were any.
+    pub(in crate::raft) fn keep_only_newest(&self) -> bool {
+        let mut files = self.files.lock();
+        let before = files.len();
+        Self::remove_old(&mut files, 1);
+        files.len() < before
+    }
+
+    fn remove_old(files: &mut Vec<SnapshotHandle>, kept: usize) {
         let newest_bytes = files.iter().find(|file| !file.is_damaged()).map_or(0, SnapshotHandle::file_bytes);
         let mut rank = 0;
         files.retain(|file| {
             // A corrupt snapshot must not displace a valid one.
             rank += usize::from(!file.is_damaged());
             // A second snapshot is not worth more disk space than this.
-            let is_kept = rank <= FILES_KEPT && (file.is_damaged() || !is_outgrown(file.file_bytes(), newest_bytes));
+            let is_kept = rank <= kept && (file.is_damaged() || !is_outgrown(file.file_bytes(), newest_bytes));
             // One holder is this list.
             if is_kept || Arc::strong_count(&file.0) > 1 {
                 return true;

@@ -1,14 +1,14 @@
 //! The free disk space that a node reserves for its own work, so that a full disk is refused and not fatal.
 //!
-//! The reserve has four parts:
+//! The reserve has three parts:
 //!
 //! - the next checkpoint;
-//! - the next snapshot, without which the log can't be purged;
-//! - a second state store: deleting keys adds records until they are compacted, and a rebuild or a snapshot from the
-//!   leader needs one;
+//! - the next snapshot, without which the log can't be purged; or, if that is more, the records that deleting keys adds
+//!   until they are compacted;
 //! - a margin for compaction, and for the writes that arrive until the other members know ([`margin`]).
 //!
-//! `maintenance` measures it, and frees what it can before it is reached. `node::kv::space` rejects writes.
+//! `maintenance` measures it, and frees what it can before it is reached. `node::kv::space` rejects writes. A member that
+//! the cluster does not wait for, such as a learner, rejects entries and snapshots before it runs out ([`floor`]).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,14 +23,17 @@ use crate::host::{self, DiskSpace};
 use crate::raft::config::RaftConfig;
 
 /// The margin is the size of the disk divided by this, up to a limit.
-const MARGIN_DIVISOR: u64 = 8;
+const MARGIN_DIVISOR: u64 = 16;
 const MARGIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// A snapshot is abandoned before it leaves less than a quarter of the margin, or than this, for the log.
+/// The floor leaves a quarter of the margin for the log, but no more than this.
 const LOG_FLOOR_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// A checkpoint writes up to this multiple of the overlay, because sled pads its pages and copies them on write.
 const CHECKPOINT_TIMES: u64 = 2;
+
+/// Rows beyond this multiple of a snapshot are taken for free pages, which sled has not returned yet.
+const ROWS_TIMES_MAX: u64 = 8;
 
 /// The most of a disk, as divisors, for the overlay, for the log between two snapshots, and for a chunk of the log. The
 /// open chunk can't be purged.
@@ -45,6 +48,17 @@ const SNAPSHOTS: &str = "snapshots";
 
 fn margin(disk: DiskSpace) -> u64 {
     MARGIN_BYTES_MAX.min(disk.size / MARGIN_DIVISOR)
+}
+
+/// The free space that snapshots and entries from the leader never take. Taking the last bytes, even for a moment, would
+/// fail a write to the log or a checkpoint, and that is fatal.
+fn floor(disk: DiskSpace, overlay: u64) -> u64 {
+    LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
+}
+
+/// The same text each time, so that the leader logs it rarely.
+fn no_space() -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, "this member's disk is nearly full; free disk space on it")
 }
 
 /// Some file systems say that they have no size.
@@ -69,10 +83,12 @@ impl RaftConfig {
 }
 
 /// The sizes of a node's data, in bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(in crate::raft) struct DataSizes {
     pub(in crate::raft) log: u64,
     pub(in crate::raft) state: u64,
+    /// The state without its value files.
+    pub(in crate::raft) rows: u64,
     pub(in crate::raft) overlay: u64,
     /// An upper estimate.
     pub(in crate::raft) next_snapshot: u64,
@@ -91,21 +107,37 @@ impl DiskUsage {
     /// The disk of a data directory that has the least space beyond its reserve. Blocks on the disk.
     pub(in crate::raft) fn measure(data_dir: &Path, sizes: DataSizes) -> Option<Self> {
         let (complete, partial) = snapshot_bytes(&data_dir.join(SNAPSHOTS));
-        let parts = [
-            ("", 0, 0),
-            (LOG, sizes.log, 0),
-            (STATE, sizes.state, sizes.state + sizes.overlay * CHECKPOINT_TIMES),
-            // A snapshot in progress has already taken a part of its reserve.
-            (SNAPSHOTS, complete + partial, sizes.next_snapshot.saturating_sub(partial)),
-        ];
+        // Deleting every key writes as many rows again, and compaction rewrites some before it frees any.
+        let deletes = (sizes.rows + sizes.rows / 2).min(sizes.next_snapshot * ROWS_TIMES_MAX);
         let mut disks = BTreeMap::new();
-        for (part, stored, reserve) in parts {
+        for part in ["", LOG, STATE, SNAPSHOTS] {
             let path = data_dir.join(part);
             let (Some(space), Ok(metadata)) = (disk_of(&path), fs::metadata(&path)) else { continue };
-            let disk = disks.entry(metadata.dev()).or_insert(Self { space, reserve: margin(space), stored: 0 });
-            (disk.stored, disk.reserve) = (disk.stored + stored, disk.reserve + reserve);
+            let empty = Self { space, reserve: margin(space), stored: 0 };
+            // Deletes and a snapshot share a part of the reserve, because compaction comes between them.
+            let (disk, shared) = disks.entry(metadata.dev()).or_insert((empty, 0));
+            match part {
+                LOG => disk.stored += sizes.log,
+                STATE => {
+                    disk.stored += sizes.state;
+                    disk.reserve += sizes.overlay * CHECKPOINT_TIMES;
+                    *shared = deletes;
+                }
+                SNAPSHOTS => {
+                    disk.stored += complete + partial;
+                    // A snapshot in progress has already taken some of it.
+                    *shared = sizes.next_snapshot.max(*shared).saturating_sub(partial);
+                }
+                _ => {}
+            }
         }
-        disks.into_values().min_by_key(|disk| i128::from(disk.space.free) - i128::from(disk.reserve))
+        let disks = disks.into_values().map(|(disk, shared)| Self { reserve: disk.reserve + shared, ..disk });
+        disks.min_by_key(|disk| i128::from(disk.space.free) - i128::from(disk.reserve))
+    }
+
+    /// Whether not even the margin is free, so that this node should not lead: a leader can't reject entries.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.space.free < margin(self.space)
     }
 
     /// Whether the node should free the space that it can do without.
@@ -164,13 +196,13 @@ pub(crate) struct DiskGauge(Arc<Mutex<Option<Measurement>>>);
 struct Measurement {
     usage: DiskUsage,
     report: DiskReport,
-    overlay: u64,
+    sizes: DataSizes,
 }
 
 impl DiskGauge {
-    pub(in crate::raft) fn set(&self, usage: DiskUsage, overlay: u64, measured_at: u64) {
+    pub(in crate::raft) fn set(&self, usage: DiskUsage, sizes: DataSizes, measured_at: u64) {
         let report = usage.report(self.report().is_short, measured_at);
-        *self.0.lock() = Some(Measurement { usage, report, overlay });
+        *self.0.lock() = Some(Measurement { usage, report, sizes });
     }
 
     pub(crate) fn report(&self) -> DiskReport {
@@ -181,16 +213,42 @@ impl DiskGauge {
         self.0.lock().map(|measurement| measurement.usage)
     }
 
-    /// Fails if a snapshot in this folder must not grow any more. Taking the last free bytes, even for a moment, would
-    /// fail a write to the log or a checkpoint, and that is fatal.
-    pub(super) fn check_snapshot(&self, folder: &Path) -> io::Result<()> {
-        let Some(Measurement { overlay, .. }) = *self.0.lock() else { return Ok(()) };
-        let floor = |disk| LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES;
+    /// Fails if entries of `bytes` from the leader may not fit. `appended` is what has been appended to the log so far.
+    pub(in crate::raft) fn check_entries(&self, bytes: u64, appended: u64) -> io::Result<()> {
+        let Some(Measurement { usage, report, sizes }) = *self.0.lock() else { return Ok(()) };
+        // Once in the log, and once in the state.
+        let needed = 2 * (bytes + appended.saturating_sub(report.measured_at));
+        if bytes > 0 && usage.space.free < floor(usage.space, sizes.overlay) + needed {
+            Err(no_space())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails if a snapshot in this folder must not grow by `bytes`.
+    pub(in crate::raft) fn check_snapshot(&self, folder: &Path, bytes: u64) -> io::Result<()> {
+        let Some(Measurement { sizes, .. }) = *self.0.lock() else { return Ok(()) };
         match disk_of(folder) {
-            Some(disk) if disk.free < floor(disk) => Err(io::ErrorKind::StorageFull.into()),
+            Some(disk) if disk.free < floor(disk, sizes.overlay).saturating_add(bytes) => Err(no_space()),
             _ => Ok(()),
         }
     }
+
+    /// Fails unless a snapshot from the leader fits, and so does the state store that it is loaded into.
+    pub(in crate::raft) fn check_incoming(&self, folder: &Path, file_bytes: u64) -> io::Result<()> {
+        let Some(Measurement { sizes, .. }) = *self.0.lock() else { return Ok(()) };
+        let (file, state) = (file_bytes.saturating_sub(snapshot_bytes(folder).1), data_dir_of(folder).join(STATE));
+        let store = file_bytes.max(sizes.rows.min(file_bytes.saturating_mul(ROWS_TIMES_MAX)));
+        let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+        let same_disk = if device(folder) == device(&state) { file } else { 0 };
+        self.check_snapshot(folder, file).and_then(|()| self.check_snapshot(&state, store.saturating_add(same_disk)))
+    }
+}
+
+/// Whether a second state store may not fit beside those in this folder.
+pub(super) fn lacks_space_for_rebuild(folder: &Path) -> bool {
+    let needed = |disk| margin(disk) + crate::storage::allocated_bytes(folder).unwrap_or(0);
+    disk_of(folder).is_some_and(|disk| disk.free < needed(disk))
 }
 
 /// The data directory that holds this folder of snapshots.
@@ -205,7 +263,7 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     #[test]
-    fn the_reserve_covers_a_checkpoint_a_second_state_and_the_rest_of_the_next_snapshot() {
+    fn the_reserve_covers_a_checkpoint_and_the_rest_of_the_next_snapshot_or_deletes() {
         let dir = tempfile::tempdir().unwrap();
         for part in [LOG, STATE, SNAPSHOTS] {
             fs::create_dir(dir.path().join(part)).unwrap();
@@ -213,17 +271,20 @@ mod tests {
         for (name, bytes) in [("1-5.snapshot", 400), ("1-9.snapshot.tmp", 30), ("notes.txt", 7)] {
             fs::write(dir.path().join(SNAPSHOTS).join(name), vec![0; bytes]).unwrap();
         }
-        let sizes = DataSizes { log: 20_000, state: 100_000, overlay: 4_000, next_snapshot: 500 };
-        let usage = DiskUsage::measure(dir.path(), sizes).unwrap();
-        assert_eq!((usage.stored, usage.reserve - margin(usage.space)), (120_430, 108_470));
+        let measure = |rows| {
+            let sizes = DataSizes { log: 20_000, state: 100_000, rows, overlay: 4_000, next_snapshot: 500 };
+            let usage = DiskUsage::measure(dir.path(), sizes).unwrap();
+            (usage.stored, usage.reserve - margin(usage.space))
+        };
+        assert_eq!([100, 800, 100_000].map(measure), [(120_430, 8_470), (120_430, 9_170), (120_430, 11_970)]);
     }
 
     #[test]
     fn a_disk_is_short_below_its_reserve_and_until_half_a_margin_more_is_free() {
         let gauge = DiskGauge::default();
         let measure = |free: u64| {
-            let space = DiskSpace { free: free * MIB, size: 160 * MIB };
-            gauge.set(DiskUsage { space, reserve: 80 * MIB, stored: 41 * MIB }, 0, 0);
+            let space = DiskSpace { free: free * MIB, size: 320 * MIB };
+            gauge.set(DiskUsage { space, reserve: 80 * MIB, stored: 121 * MIB }, DataSizes::default(), 0);
             let report = gauge.report();
             (report.is_short, report.spare / MIB, report.is_own_data)
         };
@@ -245,9 +306,21 @@ mod tests {
         let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
         let space = disk_of(dir.path()).unwrap();
         let check = |overlay| {
-            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, overlay, 0);
-            gauge.check_snapshot(dir.path()).map_err(|error| error.kind())
+            gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes { overlay, ..DataSizes::default() }, 0);
+            gauge.check_snapshot(dir.path(), 0).map_err(|error| error.kind())
         };
         assert_eq!([0, space.size].map(check), [Ok(()), Err(io::ErrorKind::StorageFull)]);
+    }
+
+    #[test]
+    fn a_snapshot_from_the_leader_needs_space_for_its_file_and_for_a_state_store() {
+        let (dir, gauge) = (tempfile::tempdir().unwrap(), DiskGauge::default());
+        for part in [STATE, SNAPSHOTS] {
+            fs::create_dir(dir.path().join(part)).unwrap();
+        }
+        let space = disk_of(dir.path()).unwrap();
+        gauge.set(DiskUsage { space, reserve: 0, stored: 0 }, DataSizes::default(), 0);
+        let fits = |quarters| gauge.check_incoming(&dir.path().join(SNAPSHOTS), space.free / 4 * quarters).is_ok();
+        assert_eq!([1, 3].map(fits), [true, false]);
     }
 }

@@ -236,6 +236,7 @@ fn rebuild(
         if snapshot.raft_meta().last_log_id < extent.purged {
             break;
         }
+        home.free_space_for_rebuild();
         match load_snapshot(home, &snapshot, config) {
             Ok(started) => return Ok(started),
             Err(LoadError::Engine(error)) => return Err(error.into()),
@@ -253,6 +254,7 @@ fn rebuild(
         // Whole, perhaps: nothing to give this member up for.
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
+    home.free_space_for_rebuild();
     let generation = home.open_fresh()?;
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
 }

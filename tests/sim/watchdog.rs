@@ -33,7 +33,6 @@ impl Watchdog {
                     "\nFAILED seed {seed} at step {step}: {TIME_ADVANCES}: a task spins or blocks\n  repeat it with: {}",
                     crate::command(seed, steps, None)
                 );
-                #[expect(clippy::exit, reason = "the thread of the test never returns")]
                 std::process::exit(101);
             }
         });

@@ -68,7 +68,8 @@ mod verification;
 mod zones;
 
 /// Modules whose tests check a time limit, or run five members under load.
-const HEAVY: &[&str] = &["crashes", "cuts", "far", "local_reads", "open_files", "partitions", "syncs", "zones"];
+const HEAVY: &[&str] =
+    &["crashes", "cuts", "far", "full_disk", "local_reads", "open_files", "partitions", "syncs", "zones"];
 
 fn main() -> std::process::ExitCode {
     harness::run(|name| match name.split_once("::") {

@@ -10,6 +10,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::old_data_11088eb::{Fixture, call};
+use crate::process::{PATIENCE, http};
 
 async fn unpack() -> (Fixture, Value) {
     let (fixture, answers) = Fixture::single_of("claims-49956c25", "level-9", &["writer.token"]).await;
@@ -26,14 +27,18 @@ async fn replay(fixture: &mut Fixture) {
     fixture.cluster.start_all().await;
 }
 
-/// Repeats the transactions that 0.2.0 allowed. Returns how many entries they added to the log.
+/// Repeats the transactions that 0.2.0 allowed. Returns how many commands they added to the log. Entries are not
+/// counted, because the node adds one for its new address at some time after its start.
 async fn check_refused(fixture: &Fixture) -> u64 {
     let (node, writer) = (&fixture.cluster.nodes[0], fixture.read("writer.token"));
-    let index = async || {
+    let commands = async || {
         call(node, Method::GET, "/v1/kv?limit=1", &fixture.root_token, "").await;
-        call(node, Method::GET, "/v1/status", &fixture.root_token, "").await.1["applied_index"].as_u64().unwrap()
+        let request = http().get(node.url("/metrics")).bearer_auth(&fixture.root_token).timeout(PATIENCE);
+        let metrics = request.send().await.unwrap().text().await.unwrap();
+        let count = metrics.lines().find_map(|line| line.strip_prefix("quorate_apply_commands_total "));
+        count.unwrap().parse::<u64>().unwrap()
     };
-    let (before, put) = (index().await, json!({ "put": { "key": "svc/again", "value": "" } }));
+    let (before, put) = (commands().await, json!({ "put": { "key": "svc/again", "value": "" } }));
     for key in ["svc/db/2", "svc/old/1"] {
         let compare = json!({ "key": key, "target": "value", "op": ">", "value": "a" });
         for txn in
@@ -43,7 +48,7 @@ async fn check_refused(fixture: &Fixture) -> u64 {
             assert_eq!(status, 403, "{txn}: {problem}");
         }
     }
-    index().await - before
+    commands().await - before
 }
 
 #[apply(concurrent_test!)]

@@ -1,7 +1,7 @@
 //! Opens a connection to another member: name resolution, TCP, TLS and the hello.
 //!
 //! The kernel repeats a lost SYN after a second or more, so a connect that began during a network cut would end long
-//! after the cut. A connect without a response is therefore repeated on a new socket.
+//! after the cut. A connect without a response is therefore repeated on a new socket. So is a handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,6 +20,9 @@ use crate::tls::{NodeTls, Stream};
 /// Addresses of one name that are tried, each with an equal share of the time that is left.
 const ADDRESSES_MAX: usize = 8;
 
+/// All steps are repeated after this many times [`Dialer::redial`], which is at least six round trips. They take four.
+const HANDSHAKE_REDIALS: u32 = 3;
+
 /// The TLS settings of a connection, and the member expected at its other end, if known.
 pub(super) type PeerTls = (NodeTls, Option<String>);
 
@@ -37,26 +40,37 @@ pub(super) struct Dialer {
 impl Dialer {
     pub(super) async fn open(self) -> Result<FramedConnection, String> {
         let opened = timeout(self.limit, async {
-            let stream = self.dial().await.map_err(|error| error.to_string())?;
-            let stream = match &self.tls {
-                Some(tls) => self.secure(stream, tls).await?,
-                None => stream.into(),
-            };
-            let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
-            let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, self.channel)).await;
-            // Read even if that failed: a listener that has no room says so without waiting for a hello.
-            let answer = frames.read_bare().await.map_err(|error| {
-                format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
-            })?;
-            handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
-            Ok(frames)
+            let addresses = lookup_host(&self.address).await.map_err(|error| error.to_string())?;
+            let addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
+            first_to_end(self.redial * HANDSHAKE_REDIALS, || Box::pin(self.handshake(&addresses))).await
         });
         opened.await.unwrap_or_else(|_elapsed| Err(format!("no connection within {:?}", self.limit)))
     }
 
+    async fn handshake(&self, addresses: &[SocketAddr]) -> Result<FramedConnection, String> {
+        let stream = self.dial(addresses).await.map_err(|error| error.to_string())?;
+        let stream = match &self.tls {
+            Some(tls) => self.secure(stream, addresses, tls).await?,
+            None => stream.into(),
+        };
+        let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
+        let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, self.channel)).await;
+        // Read even if that failed: a listener that has no free slot says so without waiting for a hello.
+        let answer = frames.read_bare().await.map_err(|error| {
+            format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
+        })?;
+        handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
+        Ok(frames)
+    }
+
     /// Runs the TLS handshake and checks the peer's name. If plaintext is allowed and the peer does not use TLS yet, it
     /// reconnects without TLS.
-    async fn secure(&self, stream: TcpStream, (tls, expected): &PeerTls) -> Result<Stream, String> {
+    async fn secure(
+        &self,
+        stream: TcpStream,
+        addresses: &[SocketAddr],
+        (tls, expected): &PeerTls,
+    ) -> Result<Stream, String> {
         match tls.connect_to_member(stream).await {
             Ok((stream, name)) => match expected {
                 Some(expected) if *expected != name => {
@@ -65,7 +79,7 @@ impl Dialer {
                 _ => Ok(stream),
             },
             Err(error) if tls.allows_plaintext() && NodeTls::is_plaintext_peer(&error) => {
-                self.dial().await.map(Stream::from).map_err(|error| error.to_string())
+                self.dial(addresses).await.map(Stream::from).map_err(|error| error.to_string())
             }
             Err(error) if NodeTls::is_plaintext_peer(&error) => {
                 Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
@@ -74,11 +88,9 @@ impl Dialer {
         }
     }
 
-    /// Resolves the name and connects to the first of its addresses that responds. One that drops packets must not use
-    /// up the time of the others.
-    async fn dial(&self) -> io::Result<TcpStream> {
+    /// Connects to the first address that responds. One that drops packets must not use up the time of the others.
+    async fn dial(&self, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
         let deadline = clock::now() + self.limit;
-        let addresses: Vec<SocketAddr> = lookup_host(&self.address).await?.take(ADDRESSES_MAX).collect();
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for (tried, address) in addresses.iter().enumerate() {
             let left = deadline.saturating_duration_since(clock::now());

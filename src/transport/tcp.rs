@@ -1,11 +1,12 @@
 //! The RPC client for other members, over pooled TCP connections.
 //!
 //! Each peer has up to [`CONNECTIONS_PER_CHANNEL_MAX`] connections per [`Channel`]. A call returns its connection to
-//! the pool only after the whole response has arrived. A call that times out or is dropped closes its connection, so no
-//! later call can read its response.
+//! the pool only after the whole response has arrived, so no later call can read that response. A call that times out
+//! or is dropped closes its connection.
 //!
-//! Connecting takes two round trips. If a call times out before that, the next call continues the attempt. Otherwise
-//! calls with short deadlines could never reach a distant peer.
+//! Connecting takes two round trips. If a call times out before that, the next call continues the attempt. If it times
+//! out just after, the next call discards the late response and uses the connection ([`FirstResponse`]). Otherwise calls
+//! with short deadlines could never reach a distant peer.
 //!
 //! A firewall can drop old connections, which shows only when they are used. So once a connection breaks, the idle
 //! ones to that peer are closed too. A timeout closes no other connection. After two in a row without any response
@@ -166,6 +167,52 @@ impl Drop for PendingConnectionGuard<'_> {
     }
 }
 
+/// A connection, and the result of reading a response from it.
+type Received = (FramedConnection, Result<Bytes, String>);
+
+/// The wait for the first response on a new connection. If it is cancelled, the connection becomes the pool's pending one.
+struct FirstResponse<'a> {
+    pool: &'a ChannelPool,
+    response: Option<BoxFuture<'static, Received>>,
+    /// Opens another connection, in case that response never arrives.
+    dialer: Option<Dialer>,
+}
+
+impl FirstResponse<'_> {
+    async fn wait(pool: &ChannelPool, frames: FramedConnection, dialer: Dialer) -> Received {
+        let mut guard = FirstResponse { pool, response: None, dialer: Some(dialer) };
+        let received = guard.response.insert(Box::pin(receive(frames))).await;
+        guard.response = None;
+        received
+    }
+}
+
+impl Drop for FirstResponse<'_> {
+    fn drop(&mut self) {
+        let (Some(response), Some(dialer)) = (self.response.take(), self.dialer.take()) else { return };
+        let drained = async {
+            let (mut frames, response) = response.await;
+            (response.is_ok() && frames.is_alive()).then_some(frames)
+        };
+        let opened = async move {
+            tokio::select! {
+                biased;
+                Some(frames) = drained => Ok(frames),
+                opened = dialer.open() => opened,
+            }
+        };
+        self.pool.pending.lock().get_or_insert(PendingConnection { opened: Box::pin(opened), since: clock::now() });
+    }
+}
+
+async fn receive(mut frames: FramedConnection) -> Received {
+    let response = match frames.next().await {
+        Ok(response) => response.ok_or_else(|| "it closed the connection without a response".to_owned()),
+        Err(error) => Err(error.to_string()),
+    };
+    (frames, response)
+}
+
 #[derive(Debug)]
 struct IdleConnection {
     frames: FramedConnection,
@@ -232,6 +279,11 @@ impl TcpTransport {
     fn dialer(&self, address: &str, channel: Channel, tls: Option<PeerTls>) -> Dialer {
         let redial = REDIAL_MIN.max(self.rtt(address).unwrap_or(self.configured_rtt) * 2);
         Dialer { address: address.to_owned(), channel, tls, limit: self.connect_timeout(), redial }
+    }
+
+    /// A dialer that expects the member which is known at that address.
+    fn member_dialer(&self, address: &str, channel: Channel) -> Dialer {
+        self.dialer(address, channel, self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned())))
     }
 
     /// The smoothed round-trip time of heartbeats to a peer, its work on them included and the opening of connections left
@@ -339,7 +391,7 @@ impl TcpTransport {
         Err(failure.of(call.address))
     }
 
-    /// Sends a request and reads its answer. Dropping the future closes the connection.
+    /// Sends a request and reads its response.
     async fn exchange(&self, call: &mut Call<'_>, request: &[u8]) -> Result<Bytes, ExchangeError> {
         let (peer, pool) = (call.peer, call.peer.pool(call.channel));
         let Ok(_slot) = pool.slots.acquire().await else {
@@ -350,7 +402,7 @@ impl TcpTransport {
             peer.close_idle();
             ExchangeError::Sent(reason)
         };
-        let mut frames = loop {
+        let (frames, pooled) = loop {
             let pooled = idle.is_some();
             let mut frames = match idle.take() {
                 Some(frames) => frames,
@@ -358,7 +410,7 @@ impl TcpTransport {
             };
             call.sent = Some(clock::now());
             match frames.write(request).await {
-                Ok(()) => break frames,
+                Ok(()) => break (frames, pooled),
                 // An idle connection that died unnoticed: as nothing left, a fresh one may carry the call.
                 Err(WriteError { nothing_sent: true, .. }) if pooled => call.sent = None,
                 Err(WriteError { nothing_sent: true, source }) => {
@@ -367,14 +419,15 @@ impl TcpTransport {
                 Err(WriteError { nothing_sent: false, source }) => return Err(broken(source.to_string())),
             }
         };
-        match frames.next().await {
-            Ok(Some(answer)) => {
-                pool.put_back(frames);
-                Ok(answer)
-            }
-            Ok(None) => Err(broken("it closed the connection without a response".to_owned())),
-            Err(error) => Err(broken(error.to_string())),
-        }
+        // Only these channels have deadlines of a few round trips, and their responses are small.
+        let (frames, response) = if !pooled && matches!(call.channel, Channel::Heartbeat | Channel::Control) {
+            Box::pin(FirstResponse::wait(pool, frames, self.member_dialer(call.address, call.channel))).await
+        } else {
+            receive(frames).await
+        };
+        let response = response.map_err(broken)?;
+        pool.put_back(frames);
+        Ok(response)
     }
 
     /// Opens a connection for a pool within the connect timeout, or continues an earlier call's attempt.
@@ -387,9 +440,9 @@ impl TcpTransport {
         let (limit, now) = (self.connect_timeout(), clock::now());
         let pending = pool.pending.lock().take_if(|_| connection == Connection::Any);
         let pending = pending.filter(|pending| now.saturating_duration_since(pending.since) < limit);
-        let opening = pending.unwrap_or_else(|| {
-            let tls = self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned()));
-            PendingConnection { opened: Box::pin(self.dialer(address, pool.channel, tls).open()), since: now }
+        let opening = pending.unwrap_or_else(|| PendingConnection {
+            opened: Box::pin(self.member_dialer(address, pool.channel).open()),
+            since: now,
         });
         let mut awaited = PendingConnectionGuard { pool, opening: Some(opening) };
         let Some(opening) = awaited.opening.as_mut() else { return Err("no connection is being opened".to_owned()) };

@@ -161,7 +161,7 @@ impl Peers {
         let deadline = clock::now() + timeout;
         let bytes = self.encode(to, member, request).await?;
         let call = self.transport.call_until(&member.peer_addr, Channel::Forward, bytes, deadline, abandoned);
-        parse_timed_response(&call.await?)
+        parse_timed_response(&call.await?).inspect(|_| self.contacts.responded(to))
     }
 
     /// The bytes of a request to a member, packed where that is worth it.

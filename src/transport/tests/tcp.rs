@@ -6,6 +6,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -516,6 +517,72 @@ async fn calls_too_short_to_open_a_connection_open_it_together() {
     assert!(accepted.load(Ordering::SeqCst) <= 1 + late, "each call began anew");
     let rtt = transport.rtt(&address).unwrap();
     assert!(rtt < BRIEF, "{rtt:?} is the time of opening the connection");
+}
+
+/// At the configured round trip, connecting and one exchange together take a little longer than a heartbeat may.
+#[tokio::test]
+async fn a_call_that_ends_just_before_its_first_response_leaves_its_connection_to_the_next() {
+    let (accepted, arrived, release) = (AtomicUsize::new(0), Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+    let signals = (arrived.clone(), release.clone());
+    let address = impostor(move |mut stream| {
+        let (is_first, (arrived, release)) = (accepted.fetch_add(1, Ordering::SeqCst) == 0, signals.clone());
+        async move {
+            // No other connection ever opens.
+            if !is_first {
+                return std::future::pending().await;
+            }
+            stream.read_exact(&mut [0; HELLO.len()]).await.unwrap();
+            stream.write_all(ACCEPTED).await.unwrap();
+            let mut request = [0; 5];
+            while stream.read_exact(&mut request).await.is_ok() {
+                arrived.add_permits(1);
+                release.acquire().await.unwrap().forget();
+                stream.write_all(&request).await.unwrap();
+            }
+        }
+    })
+    .await;
+    let transport = TcpTransport::new(TransportMetrics::default());
+    let call = |body| transport.call(&address, Channel::Heartbeat, Bytes::from_static(body), clock::now() + AMPLE);
+    tokio::select! {
+        response = call(b"1") => panic!("{response:?}"),
+        _ = arrived.acquire() => {}
+    }
+    release.add_permits(2);
+    assert_eq!(call(b"2").await.unwrap(), "2");
+}
+
+#[tokio::test]
+async fn a_connection_that_stalls_in_its_hello_or_before_its_first_response_is_replaced() {
+    let accepted = AtomicUsize::new(0);
+    let arrived = Arc::new(Semaphore::new(0));
+    let signal = arrived.clone();
+    let address = impostor(move |mut stream| {
+        let (number, arrived) = (accepted.fetch_add(1, Ordering::SeqCst), signal.clone());
+        async move {
+            if number == 0 {
+                return std::future::pending().await;
+            }
+            stream.read_exact(&mut [0; HELLO.len()]).await.unwrap();
+            stream.write_all(ACCEPTED).await.unwrap();
+            let mut request = [0; 5];
+            while stream.read_exact(&mut request).await.is_ok() {
+                if request[4] == b'1' {
+                    arrived.add_permits(1);
+                } else {
+                    stream.write_all(&request).await.unwrap();
+                }
+            }
+        }
+    })
+    .await;
+    let transport = TcpTransport::new(TransportMetrics::default());
+    let call = |body| transport.call(&address, Channel::Heartbeat, Bytes::from_static(body), clock::now() + AMPLE);
+    tokio::select! {
+        response = call(b"1") => panic!("{response:?}"),
+        _ = arrived.acquire() => {}
+    }
+    assert_eq!(call(b"2").await.unwrap(), "2");
 }
 
 #[tokio::test]

@@ -150,7 +150,7 @@ impl Transfers {
     }
 
     /// Moves the leadership away from this node, if it leads.
-    async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<TransferOutcome, TransferError> {
+    pub(super) async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<TransferOutcome, TransferError> {
         if self.raft.leader() != Leader::Me {
             return Err(TransferError::NotLeader);
         }

@@ -6,18 +6,18 @@
 use std::sync::Arc;
 
 use super::format_level::{self, FormatLevel};
+use super::leader_transfer::Transfers;
 use super::probes::{INTERVAL, Prober};
 use crate::clock;
 use crate::node::datadir::DataDir;
 use crate::node::kv::submit::Submitter;
-use crate::raft::RaftNode;
 
 /// The members of a new cluster start one by one, so this many rounds follow each other quickly.
 const QUICK_ROUNDS: u64 = 50;
 
 /// The dependencies of the task.
 pub(in crate::node) struct Monitor {
-    pub(in crate::node) raft: RaftNode,
+    pub(in crate::node) transfers: Transfers,
     pub(in crate::node) prober: Arc<Prober>,
     pub(in crate::node) level: Arc<FormatLevel>,
     pub(in crate::node) submitter: Submitter,
@@ -27,13 +27,14 @@ pub(in crate::node) struct Monitor {
 impl Monitor {
     /// Runs until it is dropped.
     pub(in crate::node) async fn run(self) {
-        let Self { raft, prober, level, submitter, datadir } = self;
+        let Self { transfers, prober, level, submitter, datadir } = self;
+        let raft = transfers.raft.clone();
         let (mut warned, mut supported_since) = (false, None);
         for round in 0_u64.. {
             prober.measure_fsyncs(&raft);
             datadir.refresh(&raft);
             prober.probe_all(&raft, None).await;
-            leave_full_disk(&raft, &prober).await;
+            leave_full_disk(&transfers, &prober).await;
             warned = prober.warn_of_short_timers(warned);
             level.raise_when_due(&submitter, &raft, &mut supported_since).await;
             let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
@@ -43,15 +44,16 @@ impl Monitor {
 }
 
 /// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
-async fn leave_full_disk(raft: &RaftNode, prober: &Prober) {
+async fn leave_full_disk(transfers: &Transfers, prober: &Prober) {
+    let raft = &transfers.raft;
     if !raft.disk().usage().is_some_and(|usage| usage.is_exhausted()) || !raft.leads() {
         return;
     }
     let (status, voters) = (raft.status(), raft.roster().voters);
     let has_space = |id: &_| prober.recent_reply(*id).is_some_and(|reply| !reply.disk.is_short);
     let Some(target) = voters.into_iter().filter(has_space).max_by_key(|id| status.matched(*id)) else { return };
-    match Box::pin(raft.transfer_leadership(target, clock::now() + INTERVAL)).await {
-        Ok(leader) => tracing::warn!(to = leader.get(), "leadership transferred, because the disk is nearly full"),
+    match Box::pin(transfers.as_leader(target, clock::now() + INTERVAL)).await {
+        Ok(_) => tracing::warn!(to = target.get(), "leadership transferred, because the disk is nearly full"),
         Err(error) => tracing::warn!(%error, "the disk is nearly full, and the leadership transfer failed"),
     }
 }

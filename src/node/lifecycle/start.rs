@@ -244,7 +244,9 @@ impl Node {
         let (cluster, timers, transport) = (identity.cluster, config.raft.timers, &parts.context.transport);
         let view = ViewHandler::new(cluster, raft.clone(), transport.clone(), timers.leader_silence());
         let transfers = Transfers { cluster, raft: raft.clone(), transport: transport.clone(), timers };
-        let membership = parts.membership.get_or_init(|| Membership::new(transfers, parts.context.unreached.clone()));
+        let membership = parts
+            .membership
+            .get_or_init(|| Membership::new(transfers, parts.context.unreached.clone(), parts.prober.clone()));
         let archiving = parts.archiving.get_or_init(|| {
             let board = parts.alarms.clone();
             Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
@@ -286,7 +288,12 @@ impl Node {
         parts.changes.get_or_init(|| Changes::start(tasks, raft));
         parts.verifier.get().iter().for_each(|verifier| verifier.spawn(tasks, parts.alarms.clone()));
         let monitor = Monitor {
-            raft: raft.clone(),
+            transfers: Transfers {
+                cluster: identity.cluster,
+                raft: raft.clone(),
+                transport: context.transport.clone(),
+                timers: context.timers,
+            },
             prober: parts.prober.clone(),
             level: parts.level.clone(),
             submitter: submitter.clone(),

@@ -113,7 +113,9 @@ impl Membership {
         let election = self.transfers.timers.election_max;
         let urgent = replaces_leader(roster, facts);
         let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, facts) };
-        let Some(wanted) = wanted else {
+        // A leader with a full disk would transfer the leadership back, or exit.
+        let has_space = |id: &NodeId| self.prober.recent_reply(*id).is_none_or(|reply| !reply.disk.is_short);
+        let Some(wanted) = wanted.filter(|id| urgent || has_space(id)) else {
             memory.preferred = None;
             return;
         };

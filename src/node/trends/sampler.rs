@@ -22,7 +22,7 @@ use crate::node::cluster::probes::Prober;
 use crate::node::context::Context;
 use crate::node::datadir::free_space::fullest_disk;
 use crate::node::kv::quotas;
-use crate::raft::RaftNode;
+use crate::raft::{DiskUsage, RaftNode};
 use crate::state::Quota;
 use crate::telemetry::Metrics;
 use crate::types::NodeId;
@@ -51,26 +51,31 @@ struct DiskSizes {
     log: u64,
     snapshots: u64,
     space: Option<DiskSpace>,
-    /// Whether the log is on the disk that `space` describes.
+    /// The disk that has the least space beyond its reserve.
+    tightest: Option<DiskUsage>,
+    /// Whether the log is on that disk.
     has_log: bool,
 }
 
 impl DiskSizes {
     fn read(raft: &RaftNode, data_dir: &Path) -> Self {
-        let space = fullest_disk(data_dir);
+        let (space, tightest) = (fullest_disk(data_dir), raft.disk().usage());
         let size = |space: Option<DiskSpace>| space.map(|space| space.size);
         Self {
             state: raft.reader().engine_bytes().ok(),
             log: raft.log_bytes(),
             snapshots: raft.snapshot_bytes(),
             space,
-            has_log: size(host::disk_space(&data_dir.join("log"))) == size(space),
+            tightest,
+            has_log: size(host::disk_space(&data_dir.join("log"))) == size(tightest.map(|disk| disk.space)),
         }
     }
 
-    /// The log grows until it is purged, so it does not count as growth.
+    /// The log grows until it is purged, so it does not count as growth. The reserve counts as used, because writes are
+    /// rejected there, and it grows with the data.
     fn usage(&self) -> Option<Usage> {
-        let DiskSpace { free, size } = self.space?;
+        let DiskUsage { space: DiskSpace { free, size }, reserve, .. } = self.tightest?;
+        let free = free.saturating_sub(reserve);
         let log = if self.has_log { self.log } else { 0 };
         Some(Usage { tracked: size.saturating_sub(free).saturating_sub(log), free, limit: size })
     }
@@ -192,4 +197,20 @@ pub(super) fn replication_progress(raft: &RaftNode) -> Vec<(NodeId, String, LogP
             Some((id, member.name, LogProgress { reached: status.matched(id)?.index.get(), target }))
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_forecast_ends_at_the_reserve_where_writes_are_rejected() {
+        let usage = |free| {
+            let space = DiskSpace { free, size: 1_000 };
+            let tightest = Some(DiskUsage { space, reserve: 350, stored: 0 });
+            let sizes = DiskSizes { state: None, log: 20, snapshots: 0, space: Some(space), tightest, has_log: true };
+            sizes.usage().map(|usage| (usage.tracked, usage.free, usage.limit))
+        };
+        assert_eq!([600, 300].map(usage), [Some((730, 250, 1_000)), Some((980, 0, 1_000))]);
+    }
 }

@@ -49,6 +49,9 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// A longer gap between two checks means that the node was paused or busy.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
+/// A longer wait for `apply` does not count towards any TTL.
+const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
+
 /// Pause before another look for who counts, and before leases whose end failed are ended again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -304,19 +307,32 @@ impl LeaseManager {
             *looked = clock::now();
             self.table.lock().begin(term, turn, leases, *looked);
         }
+        let waited = self.wait_for_apply().await;
         self.reduce_backlog().await;
         if !raft.leads() || raft.term() != term {
             return Ok(None);
         }
         let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));
-        if apart > PAUSE_MIN {
+        if apart.saturating_sub(waited) > PAUSE_MIN {
             // Those who kept them alive meanwhile may not have been heard.
             table.delay(apart);
+        } else if waited > APPLY_WAIT_MAX {
+            // Keepalives have waited for `apply` too, some of them before they reached the table.
+            table.delay(waited);
         }
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
         let (leases, turn) = (table.take_due(now), table.turn);
         Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, turn }))
+    }
+
+    /// Waits until the entries that are committed now are applied, and returns how long that took.
+    async fn wait_for_apply(&self) -> Duration {
+        let (began, mut applied) = (clock::now(), self.raft.applied());
+        let committed = self.raft.status().committed().map(|position| position.index);
+        let caught_up = applied.wait_for(|applied| applied.position.map(|position| position.index) >= committed);
+        let _ = tokio::time::timeout(TIMEOUT, caught_up).await;
+        began.elapsed()
     }
 
     /// When the next lease runs out; `None` while this node can't end it.

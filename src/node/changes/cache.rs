@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
 
-/// The newest entry stays even if it alone is over the limit.
+/// The newest `entries_min` entries stay even if they are over the limit.
 pub(super) struct Cache<K, V> {
     /// Each value with its size.
     entries: BTreeMap<K, (V, usize)>,
@@ -11,11 +11,16 @@ pub(super) struct Cache<K, V> {
     order: VecDeque<K>,
     bytes: usize,
     bytes_max: usize,
+    entries_min: usize,
 }
 
 impl<K: Ord + Copy, V> Cache<K, V> {
     pub(super) const fn new(bytes_max: usize) -> Self {
-        Self { entries: BTreeMap::new(), order: VecDeque::new(), bytes: 0, bytes_max }
+        Self { entries: BTreeMap::new(), order: VecDeque::new(), bytes: 0, bytes_max, entries_min: 1 }
+    }
+
+    pub(super) fn keeping(self, entries_min: usize) -> Self {
+        Self { entries_min, ..self }
     }
 
     /// The value with the greatest key in the range.
@@ -36,14 +41,14 @@ impl<K: Ord + Copy, V> Cache<K, V> {
         let Some((_, bytes)) = self.entries.get_mut(key) else { return };
         *bytes += more;
         self.bytes += more;
-        while self.bytes > self.bytes_max && self.order.len() > 1 {
+        while self.bytes > self.bytes_max && self.order.len() > self.entries_min {
             let evicted = self.order.pop_front().and_then(|key| self.entries.remove(&key));
             self.bytes -= evicted.map_or(0, |(_, bytes)| bytes);
         }
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.bytes_max);
+        *self = Self::new(self.bytes_max).keeping(self.entries_min);
     }
 }
 
@@ -61,5 +66,13 @@ mod tests {
         assert_eq!(keys(&cache), [1, 2]);
         cache.insert(0, (), 11);
         assert_eq!((keys(&cache), cache.bytes), (vec![0], 11));
+    }
+
+    #[test]
+    fn the_newest_entries_do_not_evict_each_other() {
+        let mut cache = Cache::new(10).keeping(2);
+        cache.clear();
+        (1..=3).for_each(|key| cache.insert(key, (), 20));
+        assert_eq!([1, 2, 3].map(|key| cache.last_in(key..=key).is_some()), [false, true, true]);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) use self::encoded::{ChangeFormat, EncodedChanges, EncodedPart, Format
 use self::index::WatcherIndex;
 use self::segment::{Previous, Segment};
 pub use self::selection::{ChangeBatch, KeyChange};
-use self::selection::{Selection, SelectionKey, Selections};
+use self::selection::{LARGE_IDLE_TIME, Selection, SelectionKey, Selections};
 pub(crate) use self::set::{SetUpdate, WatchSet};
 use self::watcher::Start;
 pub use self::watcher::{WatchSpec, Watcher};
@@ -188,8 +188,10 @@ impl Changes {
                 continue;
             }
             if newest <= after {
-                if applied.changed().await.is_err() {
-                    return;
+                match tokio::time::timeout(LARGE_IDLE_TIME, applied.changed()).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => return,
+                    Err(_elapsed) => self.0.selections.drop_unused(),
                 }
                 continue;
             }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Changes;
-use crate::clock;
 use crate::state::HistoryHold;
 use crate::types::Revision;
+use crate::{clock, host};
 
 /// A watcher no longer holds history once changes have waited for it this long.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(3);
@@ -45,7 +45,10 @@ impl Changes {
                 while self.is_needed(compacted.min(self.history().compacted())) && clock::now() < deadline {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                self.release_history(compacted);
+                let changes = self.clone();
+                if host::blocking(move || changes.release_history(compacted)).await.is_err() {
+                    return;
+                }
             } else if applied.changed().await.is_err() {
                 return;
             }
@@ -59,8 +62,14 @@ impl Changes {
         !dispatch.watchers.is_empty() && (dispatch.to < revision || behind_since.any(|since| now < since + LAG_MAX))
     }
 
+    /// Blocks while a step of a compaction is written.
     pub(super) fn release_history(&self, compacted: Revision) {
+        let held = self.history();
+        let advanced = Arc::new(held.advanced_to(compacted));
+        // Both are dropped after the lock is released.
         let mut history = self.0.history.lock();
-        *history = Arc::new(history.advanced_to(compacted));
+        if Arc::ptr_eq(&history, &held) {
+            *history = Arc::clone(&advanced);
+        }
     }
 }

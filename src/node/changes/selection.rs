@@ -42,7 +42,7 @@ const LARGE_CACHE_BYTES: usize = 96 * MIB;
 const LARGE_BYTES: usize = 4 * MIB;
 
 /// Large selections are dropped when none was used for this long.
-const LARGE_IDLE_TIME: Duration = Duration::from_secs(10);
+pub(super) const LARGE_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// A change of a key.
 #[derive(Debug)]
@@ -195,7 +195,8 @@ impl Selections {
         let caches = Caches {
             inline: Cache::new(INLINE_CACHE_BYTES),
             background: Cache::new(BACKGROUND_CACHE_BYTES),
-            large: Cache::new(LARGE_CACHE_BYTES),
+            // Watchers of one large revision with and without previous values take turns.
+            large: Cache::new(LARGE_CACHE_BYTES).keeping(2),
             large_used_at: None,
         };
         Self { caches: Mutex::new(caches), encoder: tokio::sync::Mutex::default(), tasks }

@@ -50,7 +50,7 @@ pub struct Watcher {
     pub(super) is_too_late: bool,
     /// The end of the changes that were put back.
     reread_until: Revision,
-    /// Its next selection is being built. That goes on while nobody waits, so that a progress notification does not restart it.
+    /// Its next selection is being built. That goes on without a waiter, so that a progress notification does not restart it.
     loading: Option<JoinHandle<Result<(), WatchError>>>,
 }
 

@@ -87,6 +87,8 @@ impl ResponseMemory {
             (Share::Writes, is_write && fits(Share::Writes)),
             (Share::Large, fits(Share::Large)),
             (Share::Oversized, bytes > Share::Large.size(self.limit) / 4),
+            // Alone. Slow readers can hold the two before it, and must not make a write fail.
+            (Share::Writes, is_write && !fits(Share::Writes)),
         ]
         .into_iter()
         .filter_map(|(share, is_allowed)| is_allowed.then_some(share))
@@ -339,6 +341,19 @@ mod tests {
         let _event = memory.reserve(Share::Streams, 4 * MIB).await;
         assert!(poll!(pin!(memory.reserve(Share::Streams, MIB))).is_pending());
         assert!(poll!(pin!(memory.reserve(Share::Streams, 100))).is_ready(), "a small message never waits");
+    }
+
+    #[tokio::test]
+    async fn slow_readers_do_not_hold_up_a_write_whose_response_exceeds_the_share_of_writes() {
+        let memory = memory();
+        let _unread = [holding(&memory, 7 * MIB), holding(&memory, 50 * MIB)];
+        let [first, second] = [(); 2].map(|()| budget(&memory));
+        [&first, &second].into_iter().for_each(ResponseBudget::mark_as_write);
+        assert!(first.try_hold(7 * MIB));
+        let mut waiting = pin!(second.wait_for(7 * MIB, in_a_minute()));
+        assert!(poll!(&mut waiting).is_pending(), "one at a time");
+        drop(first);
+        assert!(waiting.await);
     }
 
     #[tokio::test]

@@ -72,10 +72,12 @@ class NotFound(RequestFailed):
 
 class Http(Api):
     name, limits = "HTTP", HTTP_LIMITS
+    idempotency_key = ""
 
     async def open(self, method: str, path: str, body: bytes = b"", pace: Pace | None = None, accept: str = "application/json") -> http1.Response:
         headers = {"Accept": accept, "Quorate-Timeout": f"{self.deadline_seconds}s"}
         headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        headers |= {"Idempotency-Key": self.idempotency_key} if self.idempotency_key else {}
         response = await self.pool.request(method, path, headers, body)
         if response.status < 300:
             response.pace = pace

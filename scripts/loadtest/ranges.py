@@ -111,3 +111,8 @@ async def past_counts(lab: Lab) -> None:
         require_equal(f"ten counts and a put over {kind.name}", reply.results, [0] * len(counts) + [None])
         reply = await admitted(functools.partial(other.run, Get(keys, revision=deleted - 1, count_only=True)))
         require_equal(f"the count before the delete over {kind.name}", reply.results, [len(records)])
+    # The response is stored, and the ranges differ, so that none is read from the result of another.
+    api.idempotency_key = "counted"
+    counts = [Get(Keys(records[first].key, keys.end), revision=deleted, count_only=True) for first in range(10)]
+    reply = await admitted(lambda: api.txn([*counts, Put(b"counted", b"counted")]))
+    require_equal("ten counts and a put with an idempotency key", reply.results, [0] * len(counts) + [None])

@@ -187,10 +187,9 @@ impl Service {
         if offsite {
             self.node.can_be_offsite()?;
         }
-        // A stored response must be complete, so with an idempotency key `apply` reads the past itself.
-        let (txn, past_reads) = match name.is_none() && txn.reads_past_ranges() && !txn.is_read_only() {
-            true => Box::pin(self.read_past_ranges(&caller, txn, deadline)).await?,
-            false => (txn, None),
+        let (txn, name, past_reads) = match self.reads_past_ranges_first(&txn, name.is_some()) {
+            true => Box::pin(self.read_past_ranges(&caller, txn, name, deadline)).await?,
+            false => (txn, name, None),
         };
         if txn.repeats_history_reads() {
             Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;

@@ -89,9 +89,16 @@ impl Service {
         if !txn.returns_records() {
             return Ok(memory.require(memory.with_encoding(put_replies_bytes(txn)))?);
         }
+        // A range at a revision can be measured only once this node has applied that revision.
+        let consistency = if txn.reads_past_ranges_after(self.node.revision()) {
+            Consistency::Linearizable
+        } else {
+            Consistency::Stale
+        };
+        let freshness = Freshness { consistency, ..Freshness::default() };
         // The write itself reports a node that is not ready.
-        let local = Freshness { consistency: Consistency::Stale, ..Freshness::default() };
-        let (Ok(read), Ok(users)) = (self.node.read(local.options(deadline)).await, self.node.applied_users()) else {
+        let (Ok(read), Ok(users)) = (self.node.read(freshness.options(deadline)).await, self.node.applied_users())
+        else {
             return Ok(());
         };
         let estimate = move |txn: &Txn| {

@@ -7,7 +7,7 @@ use super::queries::read_error;
 use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
-use crate::state::{INLINE_COST_MAX, PastReads, Rejection, Txn, TxnReply};
+use crate::state::{INLINE_COST_MAX, Level, PastReads, Rejection, RequestId, Txn, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 
 impl Service {
@@ -26,20 +26,34 @@ impl Service {
         if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
     }
 
-    /// Reads the ranges at past revisions of a write. Returns the transaction to propose, and their results.
+    /// Whether a transaction that goes through the log has ranges at past revisions that `apply` need not read.
+    pub(super) fn reads_past_ranges_first(&self, txn: &Txn, is_stored: bool) -> bool {
+        txn.reads_past_ranges()
+            && if is_stored { self.node.require_level(Level::CARRIED_READS).is_ok() } else { !txn.is_read_only() }
+    }
+
+    /// Reads the ranges at past revisions of a write. Returns the transaction and the idempotency key to propose, and
+    /// the results that its response will lack.
     pub(super) async fn read_past_ranges(
         &self,
         caller: &Caller,
         mut txn: Txn,
+        request: Option<RequestId>,
         deadline: Instant,
-    ) -> Result<(Txn, Option<PastReads>), ServiceError> {
+    ) -> Result<(Txn, Option<RequestId>, Option<PastReads>), ServiceError> {
         stages::enter(Stage::ReadBarrier);
         let reader = self.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
         let (principal, now) = (caller.principal.clone(), clock::wall());
         let read = move || {
-            let reads = reader.read_past_ranges(&mut txn, (&principal, now), &mut || clock::now() < deadline);
-            Ok((txn, Some(reads.map_err(read_error)?.map_err(WriteError::Rejected)?)))
+            let has_time = &mut || clock::now() < deadline;
+            let reads = reader.read_past_ranges(&mut txn, request.is_some(), (&principal, now), has_time);
+            let reads = reads.map_err(read_error)?.map_err(WriteError::Rejected)?;
+            Ok(match request {
+                // `apply` completes the response, or returns that of an earlier attempt.
+                Some(request) => (txn, Some(reads.attach(request)), Some(PastReads::default())),
+                None => (txn, None, Some(reads)),
+            })
         };
         self.scan(Some(deadline), read).await
     }

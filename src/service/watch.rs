@@ -134,7 +134,7 @@ impl Watcher {
         self.update(Some(read))
     }
 
-    /// The message for the result of a read; `None` stands for a pause without changes.
+    /// The message for the result of a read; `None` means a pause without changes.
     fn update(&mut self, read: Option<Result<ChangeBatch, WatchError>>) -> Result<WatchUpdate, ReadError> {
         self.last = clock::now();
         // After the read: a revocation that was committed before these changes is applied by now.

@@ -11,7 +11,7 @@
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
-//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims |
+//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -54,6 +54,8 @@ impl Level {
     pub const CHECKED_APPLY: Self = Self(9);
     /// The first whose `apply` lets a caller without the `read` permission read only their own lock claims.
     pub const OWN_CLAIMS: Self = Self(10);
+    /// The first whose commands carry the results of their ranges at past revisions, for the stored response.
+    pub(crate) const CARRIED_READS: Self = Self(10);
     /// The newest that this program knows.
     pub const NEWEST: Self = Self(10);
 

@@ -18,6 +18,7 @@ use super::internal::{self, InternalChanges, InternalKey};
 use super::leases;
 use super::level::Level;
 use super::mirrors;
+use super::past_reads::PastReads;
 use super::pinned::PinnedState;
 use super::reader::StateReader;
 use super::record::VersionedRecord;
@@ -184,7 +185,13 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     {
         applied.revision = Revision::new(1);
     }
-    if let Some(request) = &command.request
+    let (request, past_reads) = match command.request.as_ref().map(|request| PastReads::detach(request, applied.level))
+    {
+        Some(Ok((request, past_reads))) => (Some(request), past_reads),
+        Some(Err(rejection)) => return Ok(Err(rejection)),
+        None => (None, PastReads::default()),
+    };
+    if let Some(request) = &request
         && let Some(answered) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
     {
         return Ok(answered.map(Reply::Txn));
@@ -193,7 +200,8 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
         Ok(done) => done,
         Err(rejection) => return Ok(Err(rejection)),
     };
-    if let Some(request) = &command.request {
+    if let Some(request) = &request {
+        done.reply = past_reads.complete(done.reply);
         let internal = &mut done.internal;
         if let Err(rejection) = responses::store(&store.internal, applied, command, request, &done.reply, internal)? {
             return Ok(Err(rejection));

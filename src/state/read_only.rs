@@ -27,7 +27,12 @@ impl Txn {
 
     /// Whether it reads a range at a given revision, in any branch.
     pub(crate) fn reads_past_ranges(&self) -> bool {
-        !self.history_reads().is_empty()
+        self.reads_past_ranges_after(Revision::ZERO)
+    }
+
+    /// Whether it reads a range at a later revision than this one, in any branch.
+    pub(crate) fn reads_past_ranges_after(&self, revision: Revision) -> bool {
+        self.history_reads().iter().any(|(_, at)| *at > revision)
     }
 
     /// Whether [`StateReader::check_history_reads`] has anything to check.

@@ -35,7 +35,7 @@ const PASSED_MS_MAX: u64 = 10_000;
 pub(super) const RESPONSES_MAX: u64 = if cfg!(test) { 5 } else { 1_000_000 };
 
 /// The largest response that is stored, in bytes.
-const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1024 };
+pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1024 };
 
 /// Like [`RESPONSES_MAX`], in bytes.
 const RESPONSES_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };

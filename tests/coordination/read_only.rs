@@ -41,6 +41,19 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
     assert_eq!(commands(&http).await, before + 1);
     assert_eq!(http.send("GET", "/v1/outcomes/once", &[], "").await.status(), 200);
 
+    // The command carries the past range, so the stored response has it.
+    let past = json!({"success": [{"put": {"key": "a/1", "value": "new"}}, {"get": {"prefix": "a/", "revision": 1}}]});
+    for _attempt in 0..2 {
+        let reply = http.send("POST", "/v1/txn", &[("idempotency-key", "past")], past.to_string()).await;
+        let reply: Value = reply.json().await.unwrap();
+        assert_eq!(
+            (&reply["revision"], &reply["responses"][1]["get"]["items"][0]["value"]),
+            (&json!(3), &json!("small"))
+        );
+    }
+    let stored = http.send("GET", "/v1/outcomes/past", &[], "").await.text().await.unwrap();
+    assert!(stored.contains("small"), "{stored}");
+
     let record = http.send("GET", "/v1/kv/a/2", &[("accept", "application/json")], "").await;
     assert!(record.headers().contains_key("etag"));
     assert_eq!(record.json::<Value>().await.unwrap()["value"], large);

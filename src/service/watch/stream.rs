@@ -198,7 +198,7 @@ impl WatchStream {
         }
     }
 
-    /// A function that waits until this node has applied every write that any node has acknowledged, or gives up. Each call
+    /// A function that waits until this node has applied every write that any node has acknowledged, or times out. Each call
     /// takes a round trip.
     pub(crate) fn catch_up(&self) -> impl Fn() -> BoxFuture<'static, ()> + Send + Sync + use<> {
         let node = self.node.clone();

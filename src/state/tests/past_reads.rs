@@ -1,5 +1,6 @@
 //! Reads that happen before a write is proposed: its ranges at past revisions, and the size of its response.
 
+use super::super::responses::RESPONSE_BYTES_MAX;
 use super::super::txn::KEYS_MAX;
 use super::super::*;
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
@@ -38,19 +39,35 @@ fn choose(succeeds: bool, used: Vec<TxnOp>, unused: Vec<TxnOp>) -> Txn {
 }
 
 /// Runs a write as the service does. Also returns the rows that `apply` has read.
-fn run_with_past_reads(harness: &mut Harness, mut txn: Txn) -> (Outcome, u64) {
-    let caller = (&Principal::Anonymous, WallTime::ZERO);
-    let reads = harness.machine.reader().read_past_ranges(&mut txn, caller, &mut || true).unwrap().unwrap();
+fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<RequestId>) -> (Outcome, u64) {
+    let (reader, caller) = (harness.machine.reader(), (&Principal::Anonymous, WallTime::ZERO));
+    let reads = reader.read_past_ranges(&mut txn, request.is_some(), caller, &mut || true).unwrap().unwrap();
+    let request = request.map(|request| reads.attach(request));
+    let reads = if request.is_some() { PastReads::default() } else { reads };
     let before = harness.engine.rows_read();
-    let outcome = harness.run(command(txn)).map_err(PastReads::explain).map(|reply| match reply {
-        Reply::Txn(reply) => Reply::Txn(reads.complete(reply)),
-        Reply::Target => reply,
-    });
+    let outcome =
+        harness.run(Command { request, ..command(txn) }).map_err(PastReads::explain).map(|reply| match reply {
+            Reply::Txn(reply) => Reply::Txn(reads.complete(reply)),
+            Reply::Target => reply,
+        });
     (outcome, harness.engine.rows_read() - before)
+}
+
+fn request(name: impl ToString) -> Option<RequestId> {
+    Some(RequestId { key: name.to_string(), fingerprint: 7 })
 }
 
 #[test]
 fn apply_passes_no_deleted_key_for_past_ranges_and_the_outcome_is_the_same() {
+    past_ranges_are_read_before_apply(|_| None);
+}
+
+#[test]
+fn apply_passes_no_deleted_key_with_an_idempotency_key_and_stores_the_same_response() {
+    past_ranges_are_read_before_apply(request);
+}
+
+fn past_ranges_are_read_before_apply(request: fn(usize) -> Option<RequestId>) {
     let ((mut plain, past), (mut split, _)) = (churned(), churned());
     let counts: Vec<_> = (1..=3).map(|at| read(query(Revision::new(at), 0))).collect();
     let sorted = read(Query { sort: SortBy::Value, descending: true, ..query(past, 2) });
@@ -68,8 +85,10 @@ fn apply_passes_no_deleted_key_for_past_ranges_and_the_outcome_is_the_same() {
     ];
     for (number, (used, unused)) in cases.into_iter().enumerate() {
         let txn = choose(number % 2 == 0, [vec![put_op("q/new", "v")], used].concat(), unused);
-        let (outcome, rows) = run_with_past_reads(&mut split, txn.clone());
-        assert_eq!(outcome, plain.run(command(txn)), "case {number}");
+        let (outcome, rows) = run_with_past_reads(&mut split, txn.clone(), request(number));
+        assert_eq!(outcome, plain.run(Command { request: request(number), ..command(txn) }), "case {number}");
+        let stored = |harness: &Harness| harness.machine.reader().view().stored_response(&number.to_string()).unwrap();
+        assert_eq!(stored(&split), stored(&plain), "case {number}");
         assert_eq!(outcome.is_ok(), number < 3, "case {number}: {outcome:?}");
         assert!(rows < DELETED / 4, "case {number}: {rows} rows");
     }
@@ -82,7 +101,46 @@ fn a_past_range_with_too_large_a_response_rejects_the_write() {
     let large = read(query(harness.machine.reader().applied().revision, 9));
     let txn = Txn { success: vec![large.clone(), large, put_op("k", "v")], ..Txn::default() };
     let limit_bytes = TXN_REPLY_BYTES_MAX as u64;
-    assert_eq!(run_with_past_reads(&mut harness, txn).0, Err(Rejection::ReplyTooLarge { limit_bytes }));
+    assert_eq!(run_with_past_reads(&mut harness, txn, None).0, Err(Rejection::ReplyTooLarge { limit_bytes }));
+}
+
+#[test]
+fn a_past_range_that_is_too_large_to_store_rejects_the_write_only_if_its_branch_runs() {
+    let (mut harness, past) = churned();
+    harness.done(put("q/large", vec![0; RESPONSE_BYTES_MAX]));
+    let large = || vec![read(query(harness.machine.reader().applied().revision, 9))];
+    let (runs, does_not_run) = (choose(true, large(), Vec::new()), choose(true, vec![read(query(past, 1))], large()));
+    let too_large = Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 };
+    assert_eq!(run_with_past_reads(&mut harness, runs, request(1)).0, Err(too_large));
+    assert!(run_with_past_reads(&mut harness, does_not_run, request(2)).0.is_ok());
+}
+
+#[test]
+fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
+    let (mut harness, past) = churned();
+    let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };
+    let first = run_with_past_reads(&mut harness, txn.clone(), request("once")).0;
+    let Ok(Reply::Txn(TxnReply { responses, revision, .. })) = &first else { panic!("{first:?}") };
+    assert!(matches!(&responses[1], OpReply::Found { records, count: 3, .. } if records.len() == 3), "{responses:?}");
+    harness.done(operation(Operation::Compact(*revision)));
+    assert_eq!(run_with_past_reads(&mut harness, txn, request("once")).0, first);
+}
+
+#[test]
+fn the_bytes_of_carried_results_stay_readable_and_mean_nothing_below_their_level() {
+    // An applied operation, a count of 5, and a nested transaction with one applied operation in its second branch.
+    let carrying = request("\0past reads\0AwABBAAFAAACAAEAAA==\0name").unwrap();
+    let (sent, reads) = PastReads::detach(&carrying, Level::CARRIED_READS).unwrap();
+    assert_eq!((Some(sent.clone().into_owned()), reads.attach(sent.into_owned())), (request("name"), carrying.clone()));
+    let placeholder = || OpReply::Delete { deleted: 0 };
+    let reply = TxnReply { succeeded: true, revision: Revision::ZERO, responses: vec![placeholder(); 2] };
+    let count = OpReply::Found { records: Vec::new(), count: 5, more: false, keys_only: false };
+    assert_eq!(reads.complete(reply).responses, [placeholder(), count]);
+
+    let (sent, reads) = PastReads::detach(&carrying, Level::CHECKED_APPLY).unwrap();
+    assert_eq!((&*sent, reads), (&carrying, PastReads::default()));
+    let cut = request("\0past reads\0AwAB\0name").unwrap();
+    assert!(matches!(PastReads::detach(&cut, Level::CARRIED_READS), Err(Rejection::Malformed(_))));
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(super) fn run<T: Send + 'static>(
     let open = move || {
         own.thread.store(clock::own_thread().unwrap_or_default(), Ordering::Relaxed);
         let result = catch_unwind(AssertUnwindSafe(|| work(&|| own.has_advanced.store(true, Ordering::Relaxed))));
-        // If the receiver has given up, the result is dropped here.
+        // If the receiver has stopped waiting, the result is dropped here.
         let _ = result_in.send(result.map_err(|panic| Failure::Panicked(panic_text(&*panic))));
     };
     std::thread::Builder::new().name("sled-open".to_owned()).spawn(open).map_err(Failure::NoThread)?;

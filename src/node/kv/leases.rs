@@ -11,6 +11,8 @@ mod expiry;
 mod messages;
 mod remaining;
 mod rounds;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -385,58 +387,5 @@ impl LeaseManager {
                 Ok(Some(_)) | Err(_) => table.retry_expiry(lease, clock::now()),
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn lease(seconds: u64) -> Lease {
-        Lease { ttl_ms: seconds * 1_000, ..Lease::default() }
-    }
-
-    fn id(id: u64) -> LeaseId {
-        LeaseId::new(id)
-    }
-
-    #[test]
-    fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
-        let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
-        assert_eq!(table.take_due(start + 9 * SECOND), []);
-        assert!(table.ask(id(1), true, start + 9 * SECOND).is_some());
-        // What was asked earlier takes nothing away.
-        assert!(table.ask(id(1), true, start + 5 * SECOND).is_some());
-        assert_eq!(table.take_due(start + 18 * SECOND), []);
-        assert_eq!(table.take_due(start + 19 * SECOND), [id(1)]);
-        assert_eq!(table.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
-        table.retry_expiry(id(1), start + 20 * SECOND);
-        assert_eq!(table.take_due(start + 20 * SECOND), [id(1), id(2)]);
-        table.forget(id(1));
-        table.retry_expiry(id(1), start);
-        assert_eq!(table.take_due(start + 99 * SECOND), []);
-    }
-
-    #[test]
-    fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
-        let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
-        assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
-        table.set(id(1), &lease(10), start + 10 * SECOND);
-        table.retry_expiry(id(1), start + 11 * SECOND);
-        assert_eq!(table.take_due(start + 19 * SECOND), []);
-        assert_eq!(table.take_due(start + 20 * SECOND), [id(1)]);
-    }
-
-    #[test]
-    fn time_in_which_the_leader_stood_still_does_not_count() {
-        let (mut table, start) = (LeaseTable::default(), clock::now());
-        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
-        table.delay(5 * SECOND);
-        assert_eq!(table.take_due(start + 14 * SECOND), []);
-        assert_eq!(table.take_due(start + 15 * SECOND), [id(1)]);
     }
 }

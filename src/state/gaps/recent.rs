@@ -19,6 +19,9 @@ const BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 16 * 1024 * 1024 };
 const DELETES_MIN: usize = if cfg!(test) { 4 } else { 256 };
 const DELETES_PER_ROW: usize = 8;
 
+/// The most deletes for one chunk of a scan. The writer waits meanwhile, and later readers wait behind it.
+const DELETES_PER_STEP: usize = if cfg!(test) { 8 } else { 4_096 };
+
 /// The newest deletes, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct RecentDeletes {
@@ -76,6 +79,7 @@ impl DeletedSince {
     }
 
     /// Collects the keys of `rest` that were deleted up to `until`. `false` if some are not kept any more, or they are too many yet.
+    /// A later call continues.
     pub(super) fn catch_up(&mut self, recent: &RecentDeletes, until: Revision, rest: &Interval, rows: usize) -> bool {
         if until <= self.revision {
             return true;
@@ -88,9 +92,26 @@ impl DeletedSince {
         if to - from > DELETES_MIN + rows.saturating_mul(DELETES_PER_ROW) {
             return false;
         }
-        let keys = recent.deletes.range(from..to).map(|(_, key)| key);
+        let step_end = to.min(from + DELETES_PER_STEP);
+        let keys = recent.deletes.range(from..step_end).map(|(_, key)| key);
         self.keys.extend(keys.filter(|key| rest.contains(key)).cloned());
-        self.seen = recent.dropped + to;
-        true
+        self.seen = recent.dropped + step_end;
+        step_end == to
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_deletes_are_collected_in_steps() {
+        let (mut recent, deleted) = (RecentDeletes::default(), Revision::new(2));
+        for key in 0..=DELETES_PER_STEP as u8 {
+            recent.push(deleted, &[key]);
+        }
+        let (mut since, all) = (DeletedSince::new(Revision::new(1)), Interval { start: Bytes::new(), end: None });
+        let steps = [(); 2].map(|()| (since.catch_up(&recent, deleted, &all, usize::MAX / 16), since.keys().len()));
+        assert_eq!(steps, [(false, DELETES_PER_STEP), (true, DELETES_PER_STEP + 1)]);
     }
 }

@@ -19,6 +19,7 @@ use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ServeConfig};
 use crate::host::files::{self, RAISE_LIMIT};
+use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
 use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{Server, ServerConfig, ServerError, ServerOptions};
@@ -297,8 +298,12 @@ const READY_PAUSE: Duration = Duration::from_millis(50);
 
 fn block_on<T>(threads: usize, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime: io::Result<Runtime> = match threads {
-        0 | 1 => Builder::new_current_thread().enable_all().build(),
-        _ => Builder::new_multi_thread().worker_threads(threads).enable_all().build(),
+        0 | 1 => Builder::new_current_thread().global_queue_interval(GLOBAL_QUEUE_INTERVAL).enable_all().build(),
+        _ => Builder::new_multi_thread()
+            .worker_threads(threads)
+            .global_queue_interval(GLOBAL_QUEUE_INTERVAL)
+            .enable_all()
+            .build(),
     };
     let runtime = runtime.map_err(|error| Failure::unavailable(format!("can't start the runtime: {error}")))?;
     let result = runtime.block_on(work);

@@ -37,6 +37,10 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// The memory of a queued request beside its keys, by estimate.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
+/// What a request uses of Tokio's budget of 128 for one turn of a task. Many streams may each create hundreds of watches
+/// at the same time. `yield_now` would not end the turn, because the stream is polled again after each response.
+const REQUEST_BUDGET: usize = 16;
+
 /// Changes up to this size are sent without any wait.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 
@@ -210,6 +214,9 @@ impl Session {
             Ok(()) => {}
             Err(Refusal::Reason(reason)) => self.send_canceled(NO_WATCH, true, reason),
             Err(Refusal::EndsStream(error)) => return Err(error),
+        }
+        for _ in 0..REQUEST_BUDGET {
+            tokio::task::consume_budget().await;
         }
         Ok(())
     }

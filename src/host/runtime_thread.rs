@@ -12,6 +12,10 @@ use tokio_util::task::AbortOnDropHandle;
 /// How long the thread and its blocking work may take to end. A disk that hangs must not keep the process from exiting.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A runtime alternates between the tasks that it has woken itself, and those that other threads have woken. By default
+/// the latter get one turn in 31, so on a busy node the results from Raft's thread and from the disk would wait for long.
+pub(crate) const GLOBAL_QUEUE_INTERVAL: u32 = 2;
+
 /// Owns the thread. Dropping it cancels the runtime's tasks, and blocks until they have released their resources.
 pub(crate) struct RuntimeThread {
     handle: Handle,
@@ -27,7 +31,8 @@ impl RuntimeThread {
         let (stopped, (built, handle)) = (stop.clone().cancelled_owned(), mpsc::sync_channel(1));
         // Built there, because Tokio panics if a runtime is dropped inside another one.
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
-            let runtime = Builder::new_current_thread().enable_all().build();
+            let runtime =
+                Builder::new_current_thread().global_queue_interval(GLOBAL_QUEUE_INTERVAL).enable_all().build();
             match runtime {
                 Ok(runtime) => {
                     let _ = built.send(Ok(runtime.handle().clone()));

@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// The most reads in one poll of the connection. Request bodies are taken from `h2` between two polls, and other tasks run.
-const READS_PER_POLL_MAX: usize = 8;
+/// One read can start hundreds of calls, and the requests of other connections wait behind those.
+const READS_PER_POLL_MAX: usize = 2;
 
 /// A stream whose writes are sent by [`Self::drive`]. Clones share the stream; all of them are used by one task.
 pub(in crate::listener) struct BatchingStream<S>(Arc<Mutex<Batch<S>>>);

@@ -20,7 +20,7 @@ use tonic::Code;
 
 use super::dispatch::{FrontEnd, Reply};
 use super::error::Error;
-use super::json_writer::JsonWriter;
+use super::json_writer::{JsonWriter, load_descriptors};
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
 use super::{VERSION, json};
@@ -77,6 +77,7 @@ pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) ->
 }
 
 async fn call(front_end: &FrontEnd, method: &'static Method, request: Request, ip: IpAddr) -> Result<Response, Error> {
+    load_descriptors().await;
     let output = json::descriptor(method.path)?.output();
     let body = match front_end.call(method, Protocol::Gateway, request, ip).await? {
         Reply::Unary(message) => parts(JsonWriter::new(&output, message)?)?,

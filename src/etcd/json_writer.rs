@@ -11,10 +11,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
+use tokio::sync::OnceCell;
 use tonic::Code;
 
 use super::error::Error;
 use super::json::POOL;
+use crate::host;
 
 /// The most bytes that are converted to base64 in one step. A multiple of three, so that only the last step is padded.
 const BASE64_STEP_BYTES: usize = 3 * 1024;
@@ -31,6 +33,13 @@ static LAYOUTS: LazyLock<Vec<Layout>> = LazyLock::new(|| {
     };
     messages.iter().map(layout).collect()
 });
+
+/// Builds [`POOL`] and [`LAYOUTS`] on another thread the first time. That takes long, and most nodes never need them.
+pub(super) async fn load_descriptors() {
+    static LOADED: OnceCell<()> = OnceCell::const_new();
+    // After a failure, their first user builds them.
+    LOADED.get_or_init(async || drop(host::blocking(|| LazyLock::force(&LAYOUTS).len()).await)).await;
+}
 
 struct Layout {
     name: String,

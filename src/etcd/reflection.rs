@@ -19,6 +19,7 @@ use tonic_reflection::pb::v1::{
 use super::call::Call;
 use super::error::Error;
 use super::json::POOL;
+use super::json_writer::load_descriptors;
 use super::methods::{Messages, Method, encode};
 use crate::service::RequestKind;
 
@@ -31,6 +32,7 @@ pub(super) fn methods() -> Vec<Method> {
 }
 
 async fn info(call: Arc<Call>, requests: Messages<ServerReflectionRequest>) -> Result<Messages<Bytes>, Error> {
+    load_descriptors().await;
     let responses = requests.and_then(move |request| {
         let response = ServerReflectionResponse {
             message_response: Some(request.message_request.as_ref().and_then(look_up).unwrap_or_else(not_found)),

@@ -54,8 +54,10 @@ class Task:
 @dataclasses.dataclass
 class Observations:
     findings: list[Finding] = dataclasses.field(default_factory=list)
-    # By member: the longest wait for /healthz, which the serving thread answers without any other work.
+    # By member: the longest wait for /healthz, which needs one turn of the serving thread and one of Raft's.
     stall_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
+    # The longest of those waits on any member, without the time in which its main thread waited for a core.
+    net_stall_seconds: float = 0
     # The longest time until a small put was acknowledged, with its retries.
     write_seconds: float = 0
     refusals: list[str] = dataclasses.field(default_factory=list)
@@ -69,6 +71,13 @@ def memory_bytes(pid: int, field: str) -> int:
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith(field):
                 return int(line.split()[1]) << 10
+    return 0
+
+
+def core_wait_seconds(pid: int) -> float:
+    """How long the main thread of a process has been ready to run without running; 0 if the kernel does not report it."""
+    with contextlib.suppress(OSError):
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     return 0
 
 
@@ -94,11 +103,13 @@ class Probes:
 
     async def health(self) -> None:
         while await self.pause(HEALTH_SECONDS):
-            started = time.monotonic()
+            core_wait, started = core_wait_seconds(self.target.pid), time.monotonic()
             with contextlib.closing(await self.patient.open("GET", "/healthz")) as response:
                 await response.read_all()
-            stalls, name = self.seen.stall_seconds, self.target.name
-            stalls[name] = max(stalls.get(name, 0), time.monotonic() - started)
+            stalls, name, took = self.seen.stall_seconds, self.target.name, time.monotonic() - started
+            stalls[name] = max(stalls.get(name, 0), took)
+            net = took - max(0, core_wait_seconds(self.target.pid) - core_wait)
+            self.seen.net_stall_seconds = max(self.seen.net_stall_seconds, net)
 
     async def write(self) -> None:
         apis = itertools.cycle(self.apis)

@@ -37,7 +37,8 @@ def row(name: str, outcome: Outcome) -> list[str]:
     stalls = sorted(outcome.seen.stall_seconds.items(), key=lambda member: (member[0] != outcome.leader, member[0]))
     return [
         name, ", ".join(dict.fromkeys(finding.check.value for finding in outcome.findings)) or "passed",
-        " / ".join(stall(seconds) for _, seconds in stalls) or "–", stall(outcome.seen.write_seconds),
+        " / ".join(stall(seconds) for _, seconds in stalls) or "–",
+        stall(outcome.seen.net_stall_seconds), stall(outcome.seen.write_seconds),
         f"{outcome.peak_bytes // MIB:,} / {outcome.bound_bytes // MIB:,}", f"{outcome.seconds:.1f}",
         " / ".join(f"{seconds:.1f}" for seconds in outcome.cpu_seconds),
     ]
@@ -55,10 +56,10 @@ def run(names: list[str], binary: Path, is_short: bool, seed: int) -> list[str]:
         say(f"{name}: {'FAILED' if outcome.findings else 'passed'} in {outcome.seconds:.1f} s")
         for check, text in outcome.findings:
             say(f"    {check.value}: {text}")
-    head = ["load", "result", "longest stall, ms: leader / followers", "longest small put, ms", "memory, MiB: peak / bound"]
-    head += ["seconds", "CPU seconds: members / clients"]
+    head = ["load", "result", "longest stall, ms: leader / followers", "without waits for a core", "longest small put, ms"]
+    head += ["memory, MiB: peak / bound", "seconds", "CPU seconds: members / clients"]
     print(report.table(head, [row(name, outcome) for name, outcome in outcomes.items() if name != PLANTED]))
-    print(f"\nTimes above the goal of {STALL_GOAL_MS} ms are bold. They include the time that a member waited for a core.")
+    print(f"\nTimes above the goal of {STALL_GOAL_MS} ms are bold.")
     failed = [name for name, outcome in outcomes.items() if outcome.findings]
     print(f"load-test: {len(outcomes) - len(failed)} passed, {len(failed)} failed", flush=True)
     return failed

@@ -52,7 +52,8 @@ def changed_bodies(files: Files, patched: Files) -> dict[Body, list[str]] | None
             if tag == "equal":
                 continue
             body = next((body for body in functions if body.start <= start and end <= body.end), None)
-            if body is None:
+            # A function that is added after another looks like a longer body of that one.
+            if body is None or old[body.end] in new[new_start:new_end]:
                 return None
             lines = changed.setdefault(body, old[body.start : body.end])
             lines[start - body.start : end - body.start] = new[new_start:new_end]

@@ -16,8 +16,13 @@ use crate::raft::types::LogId;
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::NodeId;
 
-/// How long no notice is sent after a slow commit.
-const SUSPENSION: Duration = Duration::from_secs(30);
+/// How long no notice is sent after a slow commit. It is short at first, because it doubles the latency of writes at
+/// followers, and one lost packet or slow fsync says little about the next commit.
+const SUSPENSION_MIN: Duration = Duration::from_secs(1);
+const SUSPENSION_MAX: Duration = Duration::from_secs(30);
+
+/// A suspension that begins within [`SUSPENSION_MAX`] after the last is this many times as long.
+const SUSPENSION_GROWTH: u32 = 4;
 
 /// The follower that has forwarded commands, and its ticket for them.
 #[derive(Debug, Clone, Copy)]
@@ -39,12 +44,28 @@ pub(in crate::raft) struct ForwardedCommands {
 pub(super) struct Offers {
     newest: latest_value::Sender<Option<LogId>>,
     /// A read waits for every entry with a notice, so none is sent while commits are slow.
-    suspended_until: Mutex<Option<Instant>>,
+    suspension: Mutex<Option<Suspension>>,
+}
+
+#[derive(Clone, Copy)]
+struct Suspension {
+    until: Instant,
+    length: Duration,
 }
 
 impl Offers {
     fn is_suspended(&self) -> bool {
-        self.suspended_until.lock().is_some_and(|until| clock::now() < until)
+        self.suspension.lock().is_some_and(|suspension| clock::now() < suspension.until)
+    }
+
+    fn suspend(&self) {
+        let (now, mut suspension) = (clock::now(), self.suspension.lock());
+        let length = match *suspension {
+            Some(current) if now < current.until => current.length,
+            Some(last) if now < last.until + SUSPENSION_MAX => (last.length * SUSPENSION_GROWTH).min(SUSPENSION_MAX),
+            _ => SUSPENSION_MIN,
+        };
+        *suspension = Some(Suspension { until: now + length, length });
     }
 }
 
@@ -71,7 +92,7 @@ impl EarlyCommit {
         }
         loop {
             tokio::time::sleep(shared.timers.heartbeat).await;
-            *shared.offers.suspended_until.lock() = Some(clock::now() + SUSPENSION);
+            shared.offers.suspend();
         }
     }
 
@@ -101,5 +122,26 @@ impl EarlyCommit {
         // A later leader's first entry covers those of earlier leaders that were committed. The others may be gone.
         let floor = self.0.read_floor.lock().filter(|floor| floor.leader_id == status.vote.leader_id);
         status.committed = status.committed.max(floor);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspension_grows_only_while_slow_commits_recur() {
+        let offers = Offers::default();
+        for (calm_seconds, suspended_seconds) in [(0, 1), (0, 4), (29, 16), (5, 30), (5, 30), (30, 1)] {
+            tokio::time::sleep(Duration::from_secs(calm_seconds)).await;
+            // Several entries are slow at once.
+            offers.suspend();
+            offers.suspend();
+            let began = clock::now();
+            while offers.is_suspended() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            assert_eq!(began.elapsed().as_secs(), suspended_seconds);
+        }
     }
 }

@@ -15,6 +15,7 @@ pub mod listener;
 pub mod memory;
 pub mod metrics;
 mod pipe;
+mod pool;
 pub mod tcp;
 #[cfg(test)]
 mod tests;

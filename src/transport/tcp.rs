@@ -5,19 +5,19 @@
 //! or is dropped closes its connection.
 //!
 //! Connecting takes two round trips. If a call times out before that, the next call continues the attempt. If it times
-//! out just after, the next call discards the late response and uses the connection ([`FirstResponse`]). Otherwise calls
+//! out just after, the next call discards the late response and uses the connection (`FirstResponse`). Otherwise calls
 //! with short deadlines could never reach a distant peer.
 //!
 //! A firewall can drop old connections, which shows only when they are used. So once a connection breaks, the idle
-//! ones to that peer are closed too. A timeout closes no other connection. After two in a row without any response
-//! from the peer, calls use new connections until it responds.
+//! ones to that peer are closed too. After two timeouts in a row without any response from the peer, calls use new
+//! connections until it responds. A timeout closes other connections only on [`Channel::Forward`], where each dead one
+//! would cost a client's whole timeout: those of its pool that were idle throughout a long call.
 //!
 //! [`CallError::Unreachable`] means that no byte of the request was sent. After the first byte, the result is a
 //! response or [`CallError::NoAnswer`]. Nothing is retried. With TLS, the peer's certificate must name the member
 //! expected at that address.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, ThreadId};
@@ -26,13 +26,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use super::dial::{Dialer, PeerTls};
 use super::frames::{FramedConnection, WriteError};
-use super::metrics::{ChannelMetrics, TransportMetrics};
+use super::metrics::TransportMetrics;
 use super::pipe::TcpPipe;
+use super::pool::{ChannelPool, Connection, FirstResponse, receive};
 use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use crate::clock::{self, Instant};
 use crate::tls::NodeTls;
@@ -43,15 +43,14 @@ pub const CONNECTIONS_PER_CHANNEL_MAX: usize = 8;
 /// The most peers whose connections and metrics are kept. Beyond that, the one that was silent longest is dropped.
 pub const PEERS_MAX: usize = 256;
 
-/// A connection that idled for longer is not used again. Well below the listener's own limit, so that it is this side
-/// that ends an idle connection, never both at once.
-const POOL_IDLE_MAX: Duration = Duration::from_secs(60);
-
 /// Time to open a connection, hello included, unless set otherwise.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The connect timeout covers at least this many round trips. TCP, TLS and the hello take three or four.
 const CONNECT_ROUND_TRIPS: u32 = 6;
+
+/// A forwarded call that times out sooner says nothing about other connections: its client has chosen that timeout.
+pub(super) const FORWARD_SILENCE_MIN: Duration = Duration::from_millis(700);
 
 /// The least time after which a TCP connect is repeated.
 const REDIAL_MIN: Duration = Duration::from_millis(100);
@@ -100,13 +99,6 @@ enum Silence {
     Repeated,
 }
 
-/// Which connection a call may use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Connection {
-    Any,
-    Fresh,
-}
-
 /// One call. If it is dropped between its request and its response, it counts towards the peer's [`Silence`].
 struct Call<'a> {
     peer: &'a Peer,
@@ -127,96 +119,6 @@ impl Drop for Call<'_> {
             unchanged => unchanged,
         };
     }
-}
-
-/// The connections to one peer for one channel. Idle ones stay until the peer is dropped; the peer's listener closes
-/// its side of them.
-pub(super) struct ChannelPool {
-    channel: Channel,
-    slots: Arc<Semaphore>,
-    /// The most recently used at the end.
-    idle: Mutex<Vec<IdleConnection>>,
-    /// A connection attempt that outlasted the call which started it.
-    pending: Mutex<Option<PendingConnection>>,
-    pub(super) metrics: ChannelMetrics,
-}
-
-impl fmt::Debug for ChannelPool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lane").field("channel", &self.channel).finish_non_exhaustive()
-    }
-}
-
-/// A connection attempt in progress.
-struct PendingConnection {
-    opened: BoxFuture<'static, Result<FramedConnection, String>>,
-    since: Instant,
-}
-
-/// A connection attempt that a call waits for. If the call is cancelled, the next call continues it.
-struct PendingConnectionGuard<'a> {
-    pool: &'a ChannelPool,
-    opening: Option<PendingConnection>,
-}
-
-impl Drop for PendingConnectionGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(opening) = self.opening.take() {
-            self.pool.pending.lock().get_or_insert(opening);
-        }
-    }
-}
-
-/// A connection, and the result of reading a response from it.
-type Received = (FramedConnection, Result<Bytes, String>);
-
-/// The wait for the first response on a new connection. If it is cancelled, the connection becomes the pool's pending one.
-struct FirstResponse<'a> {
-    pool: &'a ChannelPool,
-    response: Option<BoxFuture<'static, Received>>,
-    /// Opens another connection, in case that response never arrives.
-    dialer: Option<Dialer>,
-}
-
-impl FirstResponse<'_> {
-    async fn wait(pool: &ChannelPool, frames: FramedConnection, dialer: Dialer) -> Received {
-        let mut guard = FirstResponse { pool, response: None, dialer: Some(dialer) };
-        let received = guard.response.insert(Box::pin(receive(frames))).await;
-        guard.response = None;
-        received
-    }
-}
-
-impl Drop for FirstResponse<'_> {
-    fn drop(&mut self) {
-        let (Some(response), Some(dialer)) = (self.response.take(), self.dialer.take()) else { return };
-        let drained = async {
-            let (mut frames, response) = response.await;
-            (response.is_ok() && frames.is_alive()).then_some(frames)
-        };
-        let opened = async move {
-            tokio::select! {
-                biased;
-                Some(frames) = drained => Ok(frames),
-                opened = dialer.open() => opened,
-            }
-        };
-        self.pool.pending.lock().get_or_insert(PendingConnection { opened: Box::pin(opened), since: clock::now() });
-    }
-}
-
-async fn receive(mut frames: FramedConnection) -> Received {
-    let response = match frames.next().await {
-        Ok(response) => response.ok_or_else(|| "it closed the connection without a response".to_owned()),
-        Err(error) => Err(error.to_string()),
-    };
-    (frames, response)
-}
-
-#[derive(Debug)]
-struct IdleConnection {
-    frames: FramedConnection,
-    since: Instant,
 }
 
 /// Why an exchange failed, and whether the peer may have seen the request.
@@ -384,7 +286,13 @@ impl TcpTransport {
             match timeout_at(deadline, self.exchange(call, request)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(failure)) => failure,
-                Err(_elapsed) if call.sent.is_some() => ExchangeError::Sent("the deadline passed".to_owned()),
+                Err(_elapsed) if call.sent.is_some() => {
+                    let patience = FORWARD_SILENCE_MIN.max(self.configured_rtt * CONNECT_ROUND_TRIPS);
+                    if call.channel == Channel::Forward && call.sent.is_some_and(|sent| sent.elapsed() >= patience) {
+                        call.peer.pool(call.channel).close_idle_since(started);
+                    }
+                    ExchangeError::Sent("the deadline passed".to_owned())
+                }
                 Err(_elapsed) => ExchangeError::NotSent("no connection by the deadline".to_owned()),
             }
         };
@@ -398,6 +306,7 @@ impl TcpTransport {
             return Err(ExchangeError::NotSent("the transport is closed".to_owned()));
         };
         let mut idle = peer.take_idle(call.channel, call.connection);
+        let dialer = || self.member_dialer(call.address, call.channel);
         let broken = |reason: String| {
             peer.close_idle();
             ExchangeError::Sent(reason)
@@ -406,7 +315,7 @@ impl TcpTransport {
             let pooled = idle.is_some();
             let mut frames = match idle.take() {
                 Some(frames) => frames,
-                None => self.connect(pool, call.address, call.connection).await.map_err(ExchangeError::NotSent)?,
+                None => pool.connect(dialer(), call.connection).await.map_err(ExchangeError::NotSent)?,
             };
             call.sent = Some(clock::now());
             match frames.write(request).await {
@@ -421,35 +330,13 @@ impl TcpTransport {
         };
         // Only these channels have deadlines of a few round trips, and their responses are small.
         let (frames, response) = if !pooled && matches!(call.channel, Channel::Heartbeat | Channel::Control) {
-            Box::pin(FirstResponse::wait(pool, frames, self.member_dialer(call.address, call.channel))).await
+            Box::pin(FirstResponse::wait(pool, frames, dialer())).await
         } else {
             receive(frames).await
         };
         let response = response.map_err(broken)?;
         pool.put_back(frames);
         Ok(response)
-    }
-
-    /// Opens a connection for a pool within the connect timeout, or continues an earlier call's attempt.
-    async fn connect(
-        &self,
-        pool: &ChannelPool,
-        address: &str,
-        connection: Connection,
-    ) -> Result<FramedConnection, String> {
-        let (limit, now) = (self.connect_timeout(), clock::now());
-        let pending = pool.pending.lock().take_if(|_| connection == Connection::Any);
-        let pending = pending.filter(|pending| now.saturating_duration_since(pending.since) < limit);
-        let opening = pending.unwrap_or_else(|| PendingConnection {
-            opened: Box::pin(self.member_dialer(address, pool.channel).open()),
-            since: now,
-        });
-        let mut awaited = PendingConnectionGuard { pool, opening: Some(opening) };
-        let Some(opening) = awaited.opening.as_mut() else { return Err("no connection is being opened".to_owned()) };
-        let opened = opening.opened.as_mut().await;
-        awaited.opening = None;
-        pool.metrics.connects.inc();
-        opened
     }
 
     /// Calls any member at an address, on a separate connection.
@@ -486,7 +373,7 @@ impl TcpTransport {
             let slot = Arc::clone(&pool.slots).acquire_owned().await.map_err(|error| error.to_string())?;
             let frames = match peer.take_idle(channel, connection) {
                 Some(frames) => frames,
-                None => self.connect(pool, address, connection).await?,
+                None => pool.connect(self.member_dialer(address, channel), connection).await?,
             };
             Ok((slot, frames))
         };
@@ -514,13 +401,7 @@ impl ExchangeError {
 
 impl Peer {
     fn new(address: &str, metrics: &TransportMetrics, reserved_thread: Option<ThreadId>) -> Self {
-        let pool = |channel| ChannelPool {
-            channel,
-            slots: Arc::new(Semaphore::new(CONNECTIONS_PER_CHANNEL_MAX)),
-            idle: Mutex::default(),
-            pending: Mutex::default(),
-            metrics: metrics.pool(address, channel),
-        };
+        let pool = |channel| ChannelPool::new(channel, CONNECTIONS_PER_CHANNEL_MAX, metrics.pool(address, channel));
         Self {
             pools: [Channel::ALL.map(pool), Channel::ALL.map(pool)],
             reserved_thread,
@@ -550,7 +431,7 @@ impl Peer {
     /// Closes the calling thread's idle connections of all channels, after one has broken. A peer also closes a
     /// connection for a query that it does not know, and Raft must not lose its connections for that.
     pub(super) fn close_idle(&self) {
-        self.own_pools().iter().for_each(|pool| pool.idle.lock().clear());
+        self.own_pools().iter().for_each(ChannelPool::close_idle);
     }
 
     /// Keeps the time of an answer and, for a heartbeat, how long it took. Two at once may lose one sample.
@@ -565,40 +446,6 @@ impl Peer {
             self.rtt_nanos.store(smoothed.max(1), Ordering::Relaxed);
             self.round_trip.set(Duration::from_nanos(smoothed).as_secs_f64());
         }
-    }
-}
-
-impl ChannelPool {
-    /// The most recently used idle connection that is still usable. Closes the dead ones.
-    fn take_idle(&self) -> Option<FramedConnection> {
-        let now = clock::now();
-        let mut idle = self.idle.lock();
-        while let Some(IdleConnection { mut frames, since }) = idle.pop() {
-            if now.saturating_duration_since(since) > POOL_IDLE_MAX {
-                // All below it idled even longer.
-                idle.clear();
-                return None;
-            }
-            if frames.is_alive() {
-                return Some(frames);
-            }
-        }
-        None
-    }
-
-    /// Keeps a connection for the next call. In a full pool it replaces the oldest.
-    pub(super) fn put_back(&self, frames: FramedConnection) {
-        // Bytes behind the answer belong to no call: the two sides are out of step.
-        if frames.has_unread() {
-            return;
-        }
-        let since = clock::now();
-        let mut idle = self.idle.lock();
-        idle.retain(|old| since.saturating_duration_since(old.since) <= POOL_IDLE_MAX);
-        if idle.len() >= CONNECTIONS_PER_CHANNEL_MAX {
-            idle.remove(0);
-        }
-        idle.push(IdleConnection { frames, since });
     }
 }
 

@@ -504,7 +504,8 @@ async fn calls_too_short_to_open_a_connection_open_it_together() {
         }
     })
     .await;
-    let transport = TcpTransport::new(TransportMetrics::default());
+    // Without its round trip, the transport would take so slow a handshake for a lost one, and repeat it.
+    let transport = TcpTransport::new(TransportMetrics::default()).with_rtt(BRIEF);
     let (mut failed, mut late) = (0, 0);
     let started = clock::now();
     while let Err(error) = transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + BRIEF).await {
@@ -643,7 +644,7 @@ async fn the_peer_that_was_silent_longest_is_forgotten_first() {
     assert_eq!(wire.transport.peers_known(), PEERS_MAX);
 }
 
-/// An echoing member behind a firewall, with `idle` pooled connections on each of two channels. All of these are old:
+/// An echoing member behind a firewall, with `idle` pooled connections on each of three channels. All of these are old:
 /// at its next request, each is reset, or silently dropped. Returns the transport and the member's address.
 async fn behind_a_firewall(idle: usize, resets: bool) -> (TcpTransport, String) {
     let epoch = Arc::new(AtomicUsize::new(0));
@@ -665,7 +666,7 @@ async fn behind_a_firewall(idle: usize, resets: bool) -> (TcpTransport, String) 
     })
     .await;
     let transport = TcpTransport::new(TransportMetrics::default());
-    for channel in [Channel::Control, Channel::Heartbeat] {
+    for channel in [Channel::Control, Channel::Heartbeat, Channel::Forward] {
         let calls = (0..idle).map(|_| transport.call_fresh(&address, channel, Bytes::new(), clock::now() + AMPLE));
         assert!(join_all(calls).await.iter().all(Result::is_ok));
     }
@@ -701,6 +702,14 @@ async fn a_firewall_that_silently_drops_old_connections_fails_two_heartbeats() {
             .push(transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + patience).await.is_ok());
     }
     assert_eq!(answered, [false, false, true, true]);
+}
+
+#[tokio::test]
+async fn a_firewall_that_silently_drops_old_connections_fails_one_forwarded_call() {
+    let (transport, address) = behind_a_firewall(CONNECTIONS_PER_CHANNEL_MAX, false).await;
+    let forward = |patience| transport.call(&address, Channel::Forward, Bytes::new(), clock::now() + patience);
+    forward(3 * crate::transport::tcp::FORWARD_SILENCE_MIN).await.unwrap_err();
+    forward(AMPLE).await.unwrap();
 }
 
 #[tokio::test]

@@ -156,6 +156,9 @@ impl Context {
 
     /// Adds the likely cause to a reason for not being ready: the leader can't reach this node, or a member rejects it.
     pub(super) fn explain_not_ready(&self, reason: String) -> String {
+        if self.started().is_some_and(RaftNode::rejects_data) {
+            return format!("{reason}; this node's disk is too full for the leader's entries: free disk space");
+        }
         let unreached = self.unreached.lock().clone();
         match unreached.or_else(|| self.started().and_then(RaftNode::refusal)) {
             Some(why) => format!("{reason}; {why}"),

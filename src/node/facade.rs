@@ -340,14 +340,14 @@ impl Node {
         target: NodeId,
         deadline: Instant,
     ) -> Result<TransferOutcome, TransferError> {
-        let transfers = Transfers::of(&self.0.context).map_err(TransferError::NotReady)?;
+        let transfers = Transfers::of(&self.0.context, &self.0.prober).map_err(TransferError::NotReady)?;
         transfers.transfer(target, deadline).await
     }
 
     /// If this node is the leader, transfers the leadership to another voter and waits until the members know. Call it
     /// before [`Self::stop`], while clients and peers are still served.
     pub async fn step_down(&self) {
-        if let Ok(transfers) = Transfers::of(&self.0.context) {
+        if let Ok(transfers) = Transfers::of(&self.0.context, &self.0.prober) {
             transfers.step_down().await;
         }
     }

@@ -6,7 +6,8 @@
 //!
 //! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a new term.
 //! With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member that
-//! is cut off lets no request wait for a leader, so that its clients try another member.
+//! is cut off lets no request wait for a leader, so that its clients try another member. A member whose disk is too
+//! full for the leader's entries is cut off too, because its watches would stop without an error.
 //!
 //! The result is a hint, not a proof: another member may be the leader by now.
 
@@ -57,6 +58,9 @@ impl Outage {
 /// It has not happened yet.
 const NEVER: u64 = u64::MAX;
 
+/// A leader repeats rejected data sooner than this. Otherwise that data was a duplicate, or from a deposed leader.
+const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// A leader has lost its quorum after this many consecutive checks without one. A leader that was suspended thus has
 /// time to hear from the others before it rejects requests.
 const LOST_LOOKS: u32 = 2;
@@ -80,6 +84,8 @@ pub(super) struct Leadership {
     leader_lacks_quorum: Arc<AtomicBool>,
     /// Whether this node's last probe of the leader got no response.
     leader_is_unreachable: Arc<AtomicBool>,
+    /// When this node rejected the leader's last entries or snapshot for lack of disk space.
+    rejected_ms: Arc<AtomicU64>,
     /// What [`Self::watch_quorum`] found.
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
@@ -98,6 +104,7 @@ impl Leadership {
             contacts,
             leader_lacks_quorum,
             leader_is_unreachable: Arc::default(),
+            rejected_ms: Arc::new(AtomicU64::new(NEVER)),
             outage,
             detector: FailureDetector::default(),
         }
@@ -108,7 +115,8 @@ impl Leadership {
         self.note(&self.heard_ms);
         self.detector.contact();
         // An older leader in a minority still sends heartbeats now and then, and a link can fail in one direction.
-        if self.leader_lacks_quorum.load(Ordering::Relaxed) || self.leader_is_unreachable.load(Ordering::Relaxed) {
+        let faults = [&self.leader_lacks_quorum, &self.leader_is_unreachable];
+        if faults.iter().any(|fault| fault.load(Ordering::Relaxed)) || self.rejects_data() {
             return;
         }
         self.contacts.fetch_add(1, Ordering::SeqCst);
@@ -124,6 +132,18 @@ impl Leadership {
 
     pub(super) fn set_leader_unreachable(&self, is_unreachable: bool) {
         self.leader_is_unreachable.store(is_unreachable, Ordering::Relaxed);
+    }
+
+    /// Records whether entries or a snapshot from the leader fit on the disk, and passes that result on.
+    pub(super) fn note_disk_check<E>(&self, check: Result<(), E>) -> Result<(), E> {
+        check
+            .inspect(|()| self.rejected_ms.store(NEVER, Ordering::Relaxed))
+            .inspect_err(|_| self.note(&self.rejected_ms))
+    }
+
+    /// Whether the disk is too full for what the leader sends.
+    pub(super) fn rejects_data(&self) -> bool {
+        self.since(&self.rejected_ms).is_some_and(|age| age < REJECTION_AGE_MAX)
     }
 
     /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.
@@ -195,7 +215,11 @@ impl Leadership {
         if found.lost_quorum && !before.lost_quorum {
             tracing::warn!("the leader lost its quorum; rejecting requests until a quorum responds");
         } else if found.cut_off && !before.is_active() {
-            tracing::warn!("no leader and no election; rejecting requests until a leader responds");
+            if self.rejects_data() {
+                tracing::warn!("the disk is too full for the leader's entries; rejecting requests until space is free");
+            } else {
+                tracing::warn!("no leader and no election; rejecting requests until a leader responds");
+            }
         }
     }
 

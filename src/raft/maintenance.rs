@@ -103,8 +103,8 @@ struct LogKeeper {
 struct DiskCheck {
     usage: DiskUsage,
     sizes: DataSizes,
-    /// The bytes that had been appended to the log before it.
-    appended: u64,
+    /// The bytes that had been appended to the log or copied by `apply` before it.
+    added: u64,
 }
 
 impl LogKeeper {
@@ -117,7 +117,7 @@ impl LogKeeper {
         let mut position = self.state.snapshots.newest().map(|file| file.meta().position);
         let (mut asked_at, mut looked_at) = (None, clock::now());
         let found = self.log.size_on_disk();
-        let written = || found + self.log.metrics().appended_bytes.get();
+        let written = || found + self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
         let mut written_at_check = written();
         let mut activity = LogActivity { at: clock::now(), written: written() };
         let (mut newest_since, mut was_freeing) = (clock::now(), false);
@@ -151,12 +151,15 @@ impl LogKeeper {
                 }
                 self.holds.removed(index);
             }
-            if let Some(DiskCheck { usage, sizes, appended }) = disk {
+            if let Some(DiskCheck { usage, sizes, added }) = disk {
                 // Space that is being freed must not reject writes, so such a measurement is repeated once.
                 was_freeing = !was_freeing && usage.is_tight() && removable.is_some();
                 if !was_freeing {
-                    self.state.snapshots.disk.set(usage, sizes, appended);
+                    self.state.snapshots.disk.set(usage, sizes, added);
                 }
+            }
+            if !was_freeing {
+                self.state.snapshots.disk.first_measurement.cancel();
             }
             if pressure > Pressure::None {
                 due_bytes = retention::tight_due_bytes(self.snapshot_log_bytes, newest_bytes);
@@ -186,17 +189,19 @@ impl LogKeeper {
             return None;
         }
         let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
-        let (appended, log) = (self.log.metrics().appended_bytes.get(), self.log.size_on_disk());
+        let (copied, log) = (self.state.copied_bytes(), self.log.size_on_disk());
+        let added = self.log.metrics().appended_bytes.get() + copied;
+        let next_snapshot = newest_bytes + uncovered.min(log + copied);
         let measure = move || {
             let (overlay, state) = (reader.overlay_bytes() as u64, reader.engine_bytes().unwrap_or(0));
             let rows = reader.row_bytes().unwrap_or(state);
-            let sizes = DataSizes { log, state, rows, overlay, next_snapshot: newest_bytes + uncovered.min(log) };
+            let sizes = DataSizes { log, state, rows, overlay, next_snapshot };
             let data_dir = space::data_dir_of(snapshots.dir());
             let mut usage = DiskUsage::measure(&data_dir, sizes)?;
             if usage.is_tight() && snapshots.keep_only_newest() {
                 usage = DiskUsage::measure(&data_dir, sizes)?;
             }
-            Some(DiskCheck { usage, sizes, appended })
+            Some(DiskCheck { usage, sizes, added })
         };
         host::blocking(measure).await.ok()?
     }

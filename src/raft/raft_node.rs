@@ -308,6 +308,11 @@ impl RaftNode {
         self.0.log.metrics().appended_bytes.get()
     }
 
+    /// [`Self::appended_bytes`], and the bytes that `apply` has copied from the state.
+    pub(crate) fn added_bytes(&self) -> u64 {
+        self.appended_bytes() + self.0.state.copied_bytes()
+    }
+
     /// Bytes of the snapshot files on disk.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {

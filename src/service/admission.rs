@@ -54,6 +54,8 @@ pub(crate) struct Admission {
     /// Writes on their way through the log.
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
+    /// Transactions with several ranges at past revisions. They leave half of the scans to other requests.
+    pub(super) history_scans: Arc<Semaphore>,
     /// Writes that read a range to estimate their response. They do not wait for the scans of readers.
     pub(super) estimates: Arc<Semaphore>,
     /// See [`Self::listing`].
@@ -74,6 +76,7 @@ impl Admission {
             waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             writes: WriteLimiter::new(writes_max, limits.write_time_target),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
+            history_scans: Arc::new(Semaphore::new(limits.scans_max.div_ceil(2))),
             estimates: Arc::new(Semaphore::new(limits.scans_max)),
             listings: Limiter::new(limits.scans_max, OverloadReason::Streams),
         }

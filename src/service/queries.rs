@@ -60,9 +60,11 @@ impl Service {
         let operation = Freshness { consistency, ..Freshness::default() };
         let view = self.read(Request { caller: caller.clone(), deadline, operation }, None).await?.view;
         self.check_accesses(&caller, &txn)?;
+        let permit = self.admit_history_reads(&txn, deadline).await?;
         let (revision, is_cheap) = (view.revision(), txn.cost() <= INLINE_COST_MAX);
         let memory = memory.clone();
         let run = move || {
+            let _permit = permit;
             within_budget(
                 &memory,
                 deadline,
@@ -83,7 +85,8 @@ impl Service {
         memory: &ResponseBudget,
     ) -> Result<(), ServiceError> {
         let Request { caller, deadline, operation: txn } = request;
-        if !txn.is_read_only() {
+        // A reader must not take the memory of writes by adding a put that will be denied.
+        if !(txn.is_read_only() || txn.returns_records() && self.is_denied_every_write(&caller, txn)) {
             memory.mark_as_write();
         }
         if !txn.returns_records() {
@@ -102,7 +105,7 @@ impl Service {
             return Ok(());
         };
         let estimate = move |txn: &Txn| {
-            let may_read = &|keys: &Selector| users.check(&caller.principal, Permission::Read, keys.into()).is_ok();
+            let may_read = &|keys: &Selector| read.view.may_get(&users, &caller.principal, keys);
             let (bytes_max, rows_max) = (TXN_RESULT_BYTES_MAX, ESTIMATE_ROWS_MAX);
             read.view.txn_bytes(txn, SizeLimits { bytes_max, rows_max, has_time: &mut || true, may_read })
         };
@@ -115,6 +118,18 @@ impl Service {
             estimating.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
         };
         Ok(memory.require(memory.with_encoding(bytes.map_err(read_error)?))?)
+    }
+
+    /// Whether the transaction writes keys, and the caller has no permission to write or lock any of them.
+    fn is_denied_every_write(&self, caller: &Caller, txn: &Txn) -> bool {
+        let Ok(users) = self.node.applied_users() else { return false };
+        let mut is_denied = None;
+        txn.for_each_access(&mut |permission, keys| {
+            if permission == Permission::Write && is_denied != Some(false) {
+                is_denied = Some(users.check(&caller.principal, Permission::Lock, keys).is_err());
+            }
+        });
+        is_denied == Some(true)
     }
 
     /// Refuses unless the caller has the permission for each access that the transaction may make.

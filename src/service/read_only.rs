@@ -3,6 +3,10 @@
 //! A read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
 //! on a blocking thread, and shares the limit on scans with listings.
 
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+
 use super::queries::read_error;
 use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
@@ -26,6 +30,22 @@ impl Service {
         if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
     }
 
+    /// Waits for a permit if the transaction has several ranges at past revisions. Only its deadline limits their work.
+    /// The scan must own the permit, because it continues when the request is cancelled.
+    pub(super) async fn admit_history_reads(
+        &self,
+        txn: &Txn,
+        deadline: Instant,
+    ) -> Result<Option<OwnedSemaphorePermit>, ServiceError> {
+        if !txn.repeats_history_reads() {
+            return Ok(None);
+        }
+        let permit =
+            Box::pin(tokio::time::timeout_at(deadline, Arc::clone(&self.admission.history_scans).acquire_owned()))
+                .await;
+        permit.map(Result::ok).map_err(|_| ServiceError::DeadlinePassed)
+    }
+
     /// Whether a transaction that goes through the log has ranges at past revisions that `apply` need not read.
     pub(super) fn reads_past_ranges_first(&self, txn: &Txn, is_stored: bool) -> bool {
         txn.reads_past_ranges()
@@ -44,9 +64,10 @@ impl Service {
         stages::enter(Stage::ReadBarrier);
         let reader = self.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
+        let permit = self.admit_history_reads(&txn, deadline).await?;
         let (principal, now) = (caller.principal.clone(), clock::wall());
         let read = move || {
-            let has_time = &mut || clock::now() < deadline;
+            let (_permit, has_time) = (permit, &mut || clock::now() < deadline);
             let reads = reader.read_past_ranges(&mut txn, request.is_some(), (&principal, now), has_time);
             let reads = reads.map_err(read_error)?.map_err(WriteError::Rejected)?;
             Ok(match request {

@@ -23,6 +23,9 @@ const UNCOUNTED_BYTES_MAX: usize = 16 * 1024;
 /// The largest reservation in [`Share::MediumReads`].
 const MEDIUM_BYTES_MAX: usize = 256 * 1024;
 
+/// A part of a stream is small if this many fit into the share for small parts.
+const SMALL_PARTS_MIN: usize = 8;
+
 /// A part of the memory for responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Share {
@@ -38,19 +41,33 @@ pub(super) enum Share {
     Streams,
     /// Messages of a stream as JSON for the gateway. A message holds its part of [`Self::Streams`] while it waits for this.
     GatewayLines,
+    /// Only small parts, so that clients which read large parts slowly do not delay them.
+    SmallParts,
+    /// The same for [`Self::GatewayLines`].
+    SmallGatewayLines,
 }
 
 impl Share {
-    const ALL: [Self; 6] =
-        [Self::MediumReads, Self::Writes, Self::Large, Self::Oversized, Self::Streams, Self::GatewayLines];
+    const ALL: [Self; 8] = [
+        Self::MediumReads,
+        Self::Writes,
+        Self::Large,
+        Self::Oversized,
+        Self::Streams,
+        Self::GatewayLines,
+        Self::SmallParts,
+        Self::SmallGatewayLines,
+    ];
 
     /// Together they are twice the configured limit. One response alone may exceed its share.
     const fn size(self, limit: usize) -> usize {
         match self {
-            Self::MediumReads => limit / 8,
+            Self::MediumReads | Self::SmallParts => limit / 8,
             Self::Large => limit - limit / 8,
-            Self::Streams => limit / 2,
-            Self::Writes | Self::GatewayLines => limit / 4,
+            Self::Streams => limit / 2 - limit / 8,
+            Self::Writes => limit / 4,
+            Self::GatewayLines => limit / 4 - limit / 16,
+            Self::SmallGatewayLines => limit / 16,
             Self::Oversized => 0,
         }
     }
@@ -96,7 +113,13 @@ impl ResponseMemory {
 
     /// Reserves memory for a part of a stream, waiting in arrival order.
     pub(super) async fn reserve(&self, share: Share, bytes: usize) -> ResponseReservation {
-        ResponseReservation(if is_counted(bytes) { Some(self.share(share).wait(bytes).await) } else { None })
+        if !is_counted(bytes) {
+            return ResponseReservation(None);
+        }
+        let small = if share == Share::GatewayLines { Share::SmallGatewayLines } else { Share::SmallParts };
+        let shares = [Some(share), (bytes <= small.size(self.limit) / SMALL_PARTS_MIN).then_some(small)];
+        let waits: Vec<_> = shares.into_iter().flatten().map(|share| Box::pin(self.share(share).wait(bytes))).collect();
+        ResponseReservation(Some(select_all(waits).await.0))
     }
 
     /// The bytes that are reserved or not sent yet.
@@ -341,6 +364,18 @@ mod tests {
         let _event = memory.reserve(Share::Streams, 4 * MIB).await;
         assert!(poll!(pin!(memory.reserve(Share::Streams, MIB))).is_pending());
         assert!(poll!(pin!(memory.reserve(Share::Streams, 100))).is_ready(), "a small message never waits");
+    }
+
+    #[tokio::test]
+    async fn slow_watchers_of_large_revisions_do_not_hold_up_a_small_event() {
+        let memory = memory();
+        for share in [Share::Streams, Share::GatewayLines] {
+            let _unread = memory.reserve(share, 10 * MIB).await;
+            let mut large = pin!(memory.reserve(share, 10 * MIB));
+            assert!(poll!(&mut large).is_pending());
+            let std::task::Poll::Ready(_small) = poll!(pin!(memory.reserve(share, 20_000))) else { panic!("it waits") };
+            assert_eq!(memory.taken(), 10 * MIB + 20_000);
+        }
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use super::command::{Command, CompareOperator, CompareTarget, Operation, Princip
 use super::leases::{KEYS_AT_ONCE, LeaseState};
 use super::level::Level;
 use super::mirrors::{MirrorChange, MirrorRejection};
-use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease};
+use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease, claim_lease_of};
 use super::quotas::QuotaChange;
 use super::rejection::Rejection;
 use super::schema::Applied;
@@ -21,7 +21,7 @@ use super::users::{Denial, LeaseLookup, UserChange, UserEdit, Users};
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
-use crate::types::{Key, KeyRange, LeaseId, UserName, WallTime};
+use crate::types::{Key, KeyRange, LeaseId, Selector, UserName, WallTime};
 
 /// The longest value that the `lock` permission may write. The whole request of an election candidate is no longer.
 pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -339,6 +339,13 @@ impl StateView {
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
         TxnAbort::split(users.check_command(command, Level::NEWEST, now, &self.lease_state()))
+    }
+
+    /// Whether a get may return these keys to the caller: by the `read` permission, or as its own lock claim.
+    pub(crate) fn may_get(&self, users: &Users, principal: &Principal, keys: &Selector) -> bool {
+        let has = |permission| users.check(principal, permission, keys.into()).is_ok();
+        let owner = || self.lease_state().owner(claim_lease_of(keys)?).ok()?;
+        has(Permission::Read) || has(Permission::Lock) && owner().is_some_and(|owner| principal.user() == Some(&owner))
     }
 
     /// Checks that the caller may keep a lease alive, which extends the life of its keys.

@@ -16,6 +16,7 @@ mod command;
 mod compaction;
 mod compare;
 mod compat;
+mod copies;
 mod cost;
 mod counts;
 mod gaps;
@@ -74,6 +75,7 @@ pub use command::{
     RecordMeta, Reply, RequestId, SortBy, Span, Txn, TxnOp, TxnReply,
 };
 pub use compaction::{CompactionReport, RemovedRecords};
+pub(crate) use copies::CopyEstimate;
 pub(crate) use cost::INLINE_COST_MAX;
 pub(crate) use history_hold::HistoryHold;
 pub use internal::{InternalKey, InternalMark};

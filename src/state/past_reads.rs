@@ -40,7 +40,7 @@ const CARRIED: &str = "\0past reads\0";
 /// The most memory for one range while it is read. A sorted range whose response is within the limit takes less.
 const WORKING_BYTES_MAX: usize = 6 * TXN_REPLY_BYTES_MAX;
 
-/// Once the results of all branches take this much, further ranges stay in the transaction.
+/// Once the results of all branches take this much, further ranges that return records stay in the transaction.
 const HELD_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 
 /// The same for results that a command carries.
@@ -181,7 +181,6 @@ impl PastReader<'_> {
             } else if let TxnOp::Query(query) = operation
                 && matches!(query.selector, Selector::Range(_))
                 && query.revision != Revision::ZERO
-                && self.held_bytes < if self.is_stored { CARRIED_BYTES_MAX } else { HELD_BYTES_MAX }
             {
                 self.range(query, usage)
             } else {
@@ -205,6 +204,9 @@ impl PastReader<'_> {
             }
             result => result?,
         };
+        if !records.is_empty() && self.held_bytes >= if self.is_stored { CARRIED_BYTES_MAX } else { HELD_BYTES_MAX } {
+            return Ok(Slot::Applied);
+        }
         let sizes =
             records.iter().map(|record| REPLY_OVERHEAD_BYTES + record.key.as_bytes().len() + record.value.len());
         let bytes = sizes.sum::<usize>();

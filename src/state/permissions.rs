@@ -251,7 +251,7 @@ pub(super) fn claim_lease(key: &[u8]) -> Option<LeaseId> {
     Some(LeaseId::new(lease))
 }
 
-fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
+pub(super) fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
     if let Selector::Key(key) = selector { claim_lease(key.as_ref()) } else { None }
 }
 

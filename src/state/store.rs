@@ -59,6 +59,8 @@ pub(super) struct Store {
     /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared. Separate from
     /// `compaction`, which is held while the engine writes.
     pub(super) log_only_bytes: Mutex<Option<u64>>,
+    /// See `copies`.
+    pub(super) copied_bytes: AtomicU64,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
 }
@@ -191,6 +193,7 @@ impl Store {
             durable: Mutex::new(shared),
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
+            copied_bytes: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
             read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),

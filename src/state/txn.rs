@@ -38,7 +38,7 @@ pub const TXN_REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The most bytes of values that a transaction may read without returning them: to keep, sort or compare them over
 /// ranges.
-const READ_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX;
+pub(super) const READ_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX;
 
 /// The bytes that each put, delete and record adds to a response, in addition to key and value.
 pub const REPLY_OVERHEAD_BYTES: usize = 64;

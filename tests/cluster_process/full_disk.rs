@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
 
 const DISK_BYTES: usize = 24 * 1024 * 1024;
 
@@ -24,6 +24,8 @@ const WRITE_BYTES: usize = 64 * 1024;
 enum Data {
     LongValue,
     LongKeys,
+    /// The value of the first [`Self::LongValue`] again.
+    KeptValue,
 }
 
 /// A cluster whose first `small` members have small disks.
@@ -57,6 +59,7 @@ async fn put(node: &Member, data: Data, number: usize) -> (u16, Value) {
     let put = |key: &str, value: &str| json!({ "put": { "key": format!("data/{number}/{key}"), "value": value } });
     let puts: Vec<Value> = match data {
         Data::LongValue => vec![put("", &text)],
+        Data::KeptValue => vec![json!({ "put": { "key": "data/0/", "keep_value": true } })],
         Data::LongKeys => (0..WRITE_BYTES).step_by(512).map(|at| put(&text[at..at + 512], "")).collect(),
     };
     send(http().post(node.url("/v1/txn")).json(&json!({ "success": puts }))).await
@@ -129,6 +132,69 @@ async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_
     assert!(bytes >= DISK_BYTES / 6, "only {bytes} bytes fit");
 }
 
+/// Such a put adds a few bytes to the log, and the whole value to the state.
+#[apply(concurrent_test!)]
+async fn puts_that_keep_a_long_value_leave_space_for_a_restart_and_a_snapshot() {
+    let mut cluster = start(3).await;
+    write_all(&cluster.nodes[0], Data::LongValue, 1).await;
+    let writes = futures::future::join_all((0..8).map(|_| fill(&cluster.nodes, 3, Data::KeptValue))).await;
+    let bytes = writes.iter().sum::<usize>() * WRITE_BYTES;
+    assert!(bytes >= DISK_BYTES / 6, "only {bytes} bytes fit");
+    assert!(cluster.nodes.iter_mut().all(Member::is_running));
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    cluster.start_all().await;
+    cluster.converged().await;
+    for node in &cluster.nodes {
+        let (status, problem) = send(http().get(node.url("/v1/snapshot"))).await;
+        assert_eq!(status, 200, "{problem}");
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space() {
+    let mut cluster = start(1).await;
+    write_all(&cluster.nodes[1], Data::LongValue, 1).await;
+    // This raises the format level, which needs all members.
+    write_all(&cluster.nodes[1], Data::KeptValue, 1).await;
+    cluster.converged().await;
+    cluster.nodes[0].kill();
+    write_all(&cluster.nodes[1], Data::KeptValue, DISK_BYTES / 4 / WRITE_BYTES).await;
+    let (node, deadline) = (&mut cluster.nodes[0], Instant::now() + PATIENCE);
+    let other = node.dir.join("other");
+    fs::File::create(&other).unwrap().set_len((DISK_BYTES - DISK_BYTES / 6) as u64).unwrap();
+    node.start();
+    while !node.said().contains("too full for the leader's entries") {
+        assert!(node.is_running() && Instant::now() < deadline, "it does not reject the entries");
+        sleep(POLL).await;
+    }
+    fs::remove_file(other).unwrap();
+    write_all(node, Data::LongValue, 1).await;
+    cluster.converged().await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt() {
+    let mut cluster = start(1).await;
+    fill(&cluster.nodes, 1, Data::LongValue).await;
+    cluster.nodes.iter_mut().for_each(Member::kill);
+    let node = &mut cluster.nodes[0];
+    for snapshot in files(&node.dir.join("snapshots")) {
+        let mut bytes = fs::read(&snapshot).unwrap();
+        let middle = bytes.len() / 2;
+        bytes.iter_mut().skip(middle).take(1).for_each(|byte| *byte ^= 1);
+        fs::write(snapshot, bytes).unwrap();
+    }
+    fs::write(node.dir.join("state/1.condemned"), "for the test").unwrap();
+    let used: u64 = files(&node.dir).iter().map(|file| file.metadata().unwrap().len()).sum();
+    let other = (DISK_BYTES as u64).saturating_sub(used + 2 * 1024 * 1024);
+    fs::File::create(node.dir.join("other")).unwrap().set_len(other).unwrap();
+
+    node.start();
+    node.ended().await;
+    assert!(node.said().contains("no intact snapshot"), "{}", node.said());
+    assert!(!files(&node.dir.join("state/1")).is_empty());
+}
+
 #[apply(concurrent_test!)]
 async fn one_voter_whose_disk_is_too_small_for_the_keys_stays_up_too() {
     let bytes = check_full_disks(1, Data::LongKeys).await;
@@ -150,9 +216,23 @@ async fn a_member_whose_disk_other_files_have_filled_stops_leading_and_lags_whil
         assert!(Instant::now() < deadline, "it still leads, or has no alarm");
         sleep(POLL).await;
     }
+    let watch = loop {
+        let request = http().post(node.url("/v3/watch")).header("grpc-metadata-hasleader", "true").timeout(PATIENCE);
+        let response = request.json(&json!({ "create_request": { "key": "aw==" } })).send().await.unwrap();
+        if response.status() == 200 {
+            break response;
+        }
+        assert!(Instant::now() < deadline, "no watch starts");
+        sleep(POLL).await;
+    };
     write_all(&cluster.nodes[1], Data::LongValue, 32).await;
+    let messages = watch.text().await.expect("the watch ends, so that its client moves to another member");
+    assert!(messages.contains("no leader"), "{messages}");
+    let (_, readiness) = send(http().get(node.url("/readyz"))).await;
+    assert!(readiness.to_string().contains("disk is too full"), "{readiness}");
     assert_eq!(send(http().get(node.url("/v1/kv?limit=1&consistency=stale"))).await.0, 200);
     fs::remove_file(other).unwrap();
+    write_all(node, Data::LongValue, 1).await;
     cluster.converged().await;
     assert!(cluster.nodes.iter_mut().all(Member::is_running));
 }

@@ -110,6 +110,8 @@ impl QuorumAlarms {
         let view = View { me, roster, reachable, leader: context.leader().map(|(id, _)| id) };
         // By then it is known who is missing.
         let mut found = self.judge(&view, probes::silence(context.timers));
+        // There is a leader then, and the disk has its own alarm.
+        found.retain(|(_, cause)| cause.name != "no_leader" || !raft.rejects_data());
         found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), forgot(&one))));
         found
     }

@@ -179,7 +179,11 @@ impl Changes {
         loop {
             let newest = applied.borrow_and_update().revision;
             let (is_idle, after, resets) = {
-                let dispatch = self.0.dispatch.lock();
+                let mut dispatch = self.0.dispatch.lock();
+                if dispatch.watchers.is_empty() {
+                    dispatch.newest.clear();
+                    dispatch.older.clear();
+                }
                 (dispatch.watchers.is_empty(), dispatch.to, self.resets())
             };
             if is_idle {

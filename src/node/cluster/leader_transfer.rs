@@ -17,6 +17,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::probes::Prober;
 use super::view;
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
@@ -136,6 +137,7 @@ pub(in crate::node) struct Transfers {
     pub(in crate::node) raft: RaftNode,
     pub(in crate::node) transport: Arc<dyn Transport>,
     pub(in crate::node) timers: Timers,
+    pub(in crate::node) prober: Arc<Prober>,
 }
 
 impl Transfers {
@@ -215,10 +217,11 @@ fn move_error(error: LeaderTransferError) -> TransferError {
 
 impl Transfers {
     /// Fails with the reason if this node can't serve requests.
-    pub(in crate::node) fn of(context: &Context) -> Result<Self, String> {
+    pub(in crate::node) fn of(context: &Context, prober: &Arc<Prober>) -> Result<Self, String> {
         let raft = context.member_raft()?.clone();
         let identity = context.local.identity().ok_or("it has no identity")?;
-        Ok(Self { cluster: identity.cluster, raft, transport: context.transport.clone(), timers: context.timers })
+        let (transport, timers) = (context.transport.clone(), context.timers);
+        Ok(Self { cluster: identity.cluster, raft, transport, timers, prober: Arc::clone(prober) })
     }
 
     /// Transfers the leadership to a voter, from the leader or from a follower.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::format_level::{self, FormatLevel};
 use super::leader_transfer::Transfers;
-use super::probes::{INTERVAL, Prober};
+use super::probes::INTERVAL;
 use crate::clock;
 use crate::node::datadir::DataDir;
 use crate::node::kv::submit::Submitter;
@@ -18,7 +18,6 @@ const QUICK_ROUNDS: u64 = 50;
 /// The dependencies of the task.
 pub(in crate::node) struct Monitor {
     pub(in crate::node) transfers: Transfers,
-    pub(in crate::node) prober: Arc<Prober>,
     pub(in crate::node) level: Arc<FormatLevel>,
     pub(in crate::node) submitter: Submitter,
     pub(in crate::node) datadir: Arc<DataDir>,
@@ -27,14 +26,14 @@ pub(in crate::node) struct Monitor {
 impl Monitor {
     /// Runs until it is dropped.
     pub(in crate::node) async fn run(self) {
-        let Self { transfers, prober, level, submitter, datadir } = self;
-        let raft = transfers.raft.clone();
+        let Self { transfers, level, submitter, datadir } = self;
+        let Transfers { raft, prober, .. } = transfers.clone();
         let (mut warned, mut supported_since) = (false, None);
         for round in 0_u64.. {
             prober.measure_fsyncs(&raft);
             datadir.refresh(&raft);
             prober.probe_all(&raft, None).await;
-            leave_full_disk(&transfers, &prober).await;
+            leave_full_disk(&transfers).await;
             warned = prober.warn_of_short_timers(warned);
             level.raise_when_due(&submitter, &raft, &mut supported_since).await;
             let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
@@ -44,8 +43,8 @@ impl Monitor {
 }
 
 /// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
-async fn leave_full_disk(transfers: &Transfers, prober: &Prober) {
-    let raft = &transfers.raft;
+async fn leave_full_disk(transfers: &Transfers) {
+    let Transfers { raft, prober, .. } = transfers;
     if !raft.disk().usage().is_some_and(|usage| usage.is_exhausted()) || !raft.leads() {
         return;
     }

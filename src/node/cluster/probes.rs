@@ -102,12 +102,12 @@ pub(in crate::node) struct ProbeReply {
 }
 
 impl ProbeReply {
-    /// Reads an answer. The first version sends the question back. `appended` is for [`DiskReport::measured_at`].
-    fn read(answer: &[u8], appended: u64) -> Self {
+    /// Reads an answer. The first version sends the question back. `added` is for [`DiskReport::measured_at`].
+    fn read(answer: &[u8], added: u64) -> Self {
         let said = |answer: &[u8]| {
             let (time, rest) = answer.strip_prefix(&[ECHO, VERSION])?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
-            let mut disk = DiskReport { is_short: is_short != 0, measured_at: appended, ..DiskReport::UNKNOWN };
+            let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
             if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
                 (disk.is_own_data, disk.spare) = (is_own_data != 0, u64::from_le_bytes(*spare));
             }
@@ -206,11 +206,11 @@ impl Prober {
         let mut others = raft.roster().members;
         others.remove(&raft.id());
         let asked = others.iter().map(|(id, member)| async move {
-            let (asked, appended) = (clock::now(), raft.appended_bytes());
+            let (asked, added) = (clock::now(), raft.added_bytes());
             let question = Bytes::from_static(TIME_QUESTION);
             // How far away it is shows in what the transport keeps.
             let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
-            Some((*id, ProbeReply::read(&answer, appended), asked, clock::now()))
+            Some((*id, ProbeReply::read(&answer, added), asked, clock::now()))
         });
         let told: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();

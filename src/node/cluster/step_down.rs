@@ -32,13 +32,15 @@ struct TransferTarget {
     priority: u8,
     /// Entries of the leader's log that it lacks.
     lag: u64,
+    lacks_space: bool,
 }
 
 /// The voter of the greatest priority, among equals the one that lacks least, then the one with the lowest id; `None` if all
-/// lack too much.
+/// lack too much. Voters with a nearly full disk come last.
 fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
     let able = targets.into_iter().filter(|target| target.lag <= LAG_ENTRIES_MAX);
-    able.min_by_key(|target| (Reverse(target.priority), target.lag, target.id)).map(|target| target.id)
+    able.min_by_key(|target| (target.lacks_space, Reverse(target.priority), target.lag, target.id))
+        .map(|target| target.id)
 }
 
 impl Transfers {
@@ -87,6 +89,11 @@ impl Transfers {
         self.choose_target(&others).await
     }
 
+    /// Whether a member's disk is nearly full. As the leader it would transfer the leadership again, or exit.
+    pub(in crate::node) fn lacks_space(&self, id: NodeId) -> bool {
+        self.prober.recent_reply(id).is_some_and(|reply| reply.disk.is_short)
+    }
+
     /// Whether a member answers. A quarantined one does not, and must not be made the leader.
     pub(in crate::node) async fn answers(&self, id: NodeId) -> bool {
         let Some(member) = self.raft.roster().members.remove(&id) else { return false };
@@ -98,7 +105,7 @@ impl Transfers {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let report = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
             let lag = lag(&self.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
-            Some(TransferTarget { id: *id, priority: member.priority, lag })
+            Some(TransferTarget { id: *id, priority: member.priority, lag, lacks_space: self.lacks_space(*id) })
         });
         choose(join_all(asked).await.into_iter().flatten())
     }
@@ -126,10 +133,13 @@ mod tests {
 
     #[test]
     fn the_heir_is_the_one_that_is_preferred_and_then_the_one_that_lacks_least() {
-        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag };
+        let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, lacks_space: false };
+        let full = TransferTarget { lacks_space: true, ..preferred(3, 0, 5) };
         let target = |id, lag| preferred(id, lag, 0);
         for (targets, expected) in [
             (vec![], None),
+            (vec![target(2, 1), full], Some(2)),
+            (vec![full], Some(3)),
             (vec![target(2, 3), target(3, 1)], Some(3)),
             (vec![target(3, 1), target(2, 1)], Some(2)),
             (vec![target(2, LAG_ENTRIES_MAX), target(3, LAG_ENTRIES_MAX + 1)], Some(2)),

@@ -54,6 +54,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A longer wait for `apply` does not count towards any TTL.
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 
+/// Waits for `apply` extend a lease by at most this much between two keepalives. No keepalive waits longer.
+const EXTENSION_MAX: Duration = QUESTION_TIMEOUT_MAX;
+
 /// Pause before another look for who counts, and before leases whose end failed are ended again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -77,6 +80,8 @@ pub struct LeaseTime {
 struct LeaseTimer {
     ttl: Duration,
     ends: Instant,
+    /// What waits for `apply` have added since its TTL was last restarted.
+    extension: Duration,
     /// Its end is proposed.
     is_expiring: bool,
 }
@@ -132,7 +137,7 @@ impl LeaseTable {
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
         self.forget(id);
         let ttl = Duration::from_millis(lease.ttl_ms);
-        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, is_expiring: false });
+        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, extension: Duration::ZERO, is_expiring: false });
         self.due.insert((now + ttl, id));
     }
 
@@ -145,6 +150,9 @@ impl LeaseTable {
     /// How a lease stands that was asked about at a time, and is kept alive from there on if it is to be.
     fn ask(&mut self, id: LeaseId, keep: bool, asked: Instant) -> Option<LeaseTime> {
         let running = self.running.get_mut(&id).filter(|running| !running.is_expiring && !running.ttl.is_zero())?;
+        if keep {
+            running.extension = Duration::ZERO;
+        }
         if keep && asked + running.ttl > running.ends {
             self.due.remove(&(running.ends, id));
             running.ends = asked + running.ttl;
@@ -190,6 +198,18 @@ impl LeaseTable {
         for running in self.running.values_mut() {
             running.ends += by;
         }
+    }
+
+    /// As [`Self::delay`], up to [`EXTENSION_MAX`], so that an abandoned lease also expires under a lasting backlog.
+    fn extend(&mut self, by: Duration) {
+        let due = std::mem::take(&mut self.due).into_iter().filter_map(|(_, id)| {
+            let running = self.running.get_mut(&id)?;
+            let added = by.min(EXTENSION_MAX - running.extension);
+            running.extension += added;
+            running.ends += added;
+            Some((running.ends, id))
+        });
+        self.due = due.collect();
     }
 }
 
@@ -275,8 +295,9 @@ impl LeaseManager {
         })
     }
 
-    /// Starts the timers if this node has become the leader, and returns the leases that have expired.
-    async fn find_expired(&self, looked: &mut Instant) -> Result<Option<ExpiredLeases>, String> {
+    /// Starts the timers if this node has become the leader, and returns the leases that have expired. `revoking` is
+    /// the time that revocations have taken since `looked`.
+    async fn find_expired(&self, looked: &mut Instant, revoking: Duration) -> Result<Option<ExpiredLeases>, String> {
         let (raft, term) = (&self.raft, self.raft.term());
         if !raft.leads() || raft.reader().applied().level < Level::LEASES {
             // A leader that gets its quorum back goes on with what it has: an end that it has proposed may still come about.
@@ -316,12 +337,14 @@ impl LeaseManager {
         }
         let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));
-        if apart.saturating_sub(waited) > PAUSE_MIN {
+        if apart.saturating_sub(EXTENSION_MAX.min(waited + revoking)) > PAUSE_MIN {
             // Those who kept them alive meanwhile may not have been heard.
             table.delay(apart);
+        } else if revoking > PAUSE_MIN {
+            table.extend(apart);
         } else if waited > APPLY_WAIT_MAX {
             // Keepalives have waited for `apply` too, some of them before they reached the table.
-            table.delay(waited);
+            table.extend(waited);
         }
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
         let (leases, turn) = (table.take_due(now), table.turn);
@@ -347,12 +370,14 @@ impl LeaseManager {
         let manager = self.clone();
         let work = async move {
             let (mut turns, mut looked) = (manager.raft.internal_revisions(), clock::now());
+            let mut revoking = Duration::ZERO;
             loop {
                 turns.borrow_and_update();
-                let next = match manager.find_expired(&mut looked).await {
+                let next = match manager.find_expired(&mut looked, std::mem::take(&mut revoking)).await {
                     Ok(None) => manager.next(),
                     Ok(Some(ended)) => {
                         manager.revoke_expired(&submitter, ended).await;
+                        revoking = looked.elapsed();
                         continue;
                     }
                     Err(error) => {

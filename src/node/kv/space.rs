@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::node::cluster::probes::{INTERVAL, Prober};
 use crate::node::request::WriteError;
 use crate::raft::{DiskReport, RaftNode};
-use crate::state::{Command, MirrorChange, MirrorStep, Operation, TxnOp};
+use crate::state::{Command, CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, Operation, TxnOp};
 use crate::types::NodeId;
 
 /// Data takes this multiple of its size: in the log, in the state, and twice in the reserve.
@@ -44,13 +45,13 @@ enum Fit {
 struct Demand {
     own: u64,
     in_flight: u64,
-    /// What has been appended to the log of this node.
-    appended: u64,
+    /// See [`RaftNode::added_bytes`].
+    added: u64,
 }
 
 impl Demand {
     fn fit(self, report: DiskReport) -> Fit {
-        let unmeasured = self.in_flight + self.appended.saturating_sub(report.measured_at);
+        let unmeasured = self.in_flight + self.added.saturating_sub(report.measured_at);
         if report.is_short || self.own * COPIES > report.spare {
             Fit::No
         } else if (self.own + unmeasured) * COPIES > report.spare {
@@ -86,13 +87,23 @@ fn added_bytes(command: &Command) -> Option<u64> {
                 TxnOp::Delete { .. } | TxnOp::Revoke { .. } | TxnOp::Txn(_) => false,
             };
             let size = txn.has(&adds).then(|| txn.size())?;
-            size.bytes + size.parts * OPERATION_BYTES
+            size.bytes + size.parts * OPERATION_BYTES + command.request.as_ref().map_or(0, |request| request.key.len())
         }
         Operation::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().map(of_step).sum(),
         Operation::Mirror(MirrorChange::TakeLeased { steps, .. }) => steps.iter().map(|one| of_step(&one.step)).sum(),
         _ => 0,
     };
     (bytes > 0).then_some(bytes as u64)
+}
+
+/// The bytes that a command adds from the state. A local read error must not fail a write, so it counts as none.
+async fn bytes_to_copy(raft: &RaftNode, command: &Command) -> CopyEstimate {
+    let reader = raft.reader();
+    if !command.keeps_values() || command.cost() <= INLINE_COST_MAX {
+        return reader.bytes_to_copy(command).unwrap_or_default();
+    }
+    let command = command.clone();
+    host::blocking(move || reader.bytes_to_copy(&command).unwrap_or_default()).await.unwrap_or_default()
 }
 
 /// Checks commands against the free disk space of this node and of the other voters.
@@ -127,14 +138,17 @@ impl SpaceCheck {
         deadline: Instant,
     ) -> Result<Option<InFlight<'_>>, WriteError> {
         let Some(bytes) = added_bytes(command) else { return Ok(None) };
-        let mut waited = Duration::ZERO;
-        while !self.fits(raft, bytes)? {
+        let (mut copies, mut waited) = (bytes_to_copy(raft, command).await, Duration::ZERO);
+        while !self.fits(raft, bytes + copies.current)? {
             waited += WAIT_INTERVAL;
             if clock::now() + waited + WAIT_INTERVAL >= deadline {
                 return Err(WriteError::Overloaded { retry_after: INTERVAL });
             }
             Box::pin(tokio::time::sleep(WAIT_INTERVAL)).await;
+            copies = bytes_to_copy(raft, command).await;
         }
+        // Only later commands reckon with the largest values, so that this one still fits on a small disk.
+        let bytes = bytes + copies.max;
         self.in_flight.fetch_add(bytes, Ordering::Relaxed);
         Ok(Some(InFlight { total: &self.in_flight, bytes }))
     }
@@ -144,7 +158,7 @@ impl SpaceCheck {
         let (own, others) = (raft.disk().report(), self.prober.disk_reports());
         // Every member admits writes, and the others may have as many in flight.
         let in_flight = self.in_flight.load(Ordering::Relaxed) * (others.len() as u64 + 1);
-        let demand = Demand { own: bytes, in_flight, appended: raft.appended_bytes() };
+        let demand = Demand { own: bytes, in_flight, added: raft.added_bytes() };
         let worst = others.into_iter().map(|report| demand.fit(report)).fold(demand.fit(own), Fit::max);
         if worst == Fit::Yes {
             return Ok(true);
@@ -171,12 +185,12 @@ mod tests {
     use crate::types::WallTime;
 
     const FREE: DiskReport = DiskReport { is_short: false, is_own_data: true, spare: 1_000, measured_at: 500 };
-    const DEMAND: Demand = Demand { own: 100, in_flight: 0, appended: 500 };
+    const DEMAND: Demand = Demand { own: 100, in_flight: 0, added: 500 };
 
     #[test]
     fn what_was_written_since_a_report_counts_against_it() {
-        assert_eq!(Demand { in_flight: 50, appended: 600, ..DEMAND }.fit(FREE), Fit::Yes);
-        assert_eq!(Demand { in_flight: 51, appended: 600, ..DEMAND }.fit(FREE), Fit::Unknown);
+        assert_eq!(Demand { in_flight: 50, added: 600, ..DEMAND }.fit(FREE), Fit::Yes);
+        assert_eq!(Demand { in_flight: 51, added: 600, ..DEMAND }.fit(FREE), Fit::Unknown);
         assert_eq!(Demand { own: 251, ..DEMAND }.fit(FREE), Fit::No);
         assert_eq!(DEMAND.fit(DiskReport { is_short: true, ..FREE }), Fit::No);
     }

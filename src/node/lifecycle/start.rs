@@ -222,11 +222,15 @@ impl Node {
         Ok(())
     }
 
+    fn new_transfers(&self, identity: &Identity, raft: &RaftNode) -> Transfers {
+        let (transport, timers) = (self.0.context.transport.clone(), self.0.context.timers);
+        Transfers { cluster: identity.cluster, raft: raft.clone(), transport, timers, prober: self.0.prober.clone() }
+    }
+
     /// Creates the verifier. It fences a quarantined replica, so it comes before Raft is available to anything else.
     fn open_verifier(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode, metrics: &Metrics) {
         let parts = &*self.0;
-        let (transport, timers) = (parts.context.transport.clone(), config.raft.timers);
-        let transfers = Transfers { cluster: identity.cluster, raft: raft.clone(), transport, timers };
+        let transfers = self.new_transfers(identity, raft);
         let settings = parts.verify_config.get().copied().unwrap_or_default();
         let verifier = parts.verifier.get_or_init(|| Verifier::open(settings, config, transfers, metrics));
         parts.peer_router.set_verifier(verifier.clone());
@@ -243,10 +247,8 @@ impl Node {
         let parts = &*self.0;
         let (cluster, timers, transport) = (identity.cluster, config.raft.timers, &parts.context.transport);
         let view = ViewHandler::new(cluster, raft.clone(), transport.clone(), timers.leader_silence());
-        let transfers = Transfers { cluster, raft: raft.clone(), transport: transport.clone(), timers };
-        let membership = parts
-            .membership
-            .get_or_init(|| Membership::new(transfers, parts.context.unreached.clone(), parts.prober.clone()));
+        let transfers = self.new_transfers(identity, raft);
+        let membership = parts.membership.get_or_init(|| Membership::new(transfers, parts.context.unreached.clone()));
         let archiving = parts.archiving.get_or_init(|| {
             let board = parts.alarms.clone();
             Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
@@ -288,13 +290,7 @@ impl Node {
         parts.changes.get_or_init(|| Changes::start(tasks, raft));
         parts.verifier.get().iter().for_each(|verifier| verifier.spawn(tasks, parts.alarms.clone()));
         let monitor = Monitor {
-            transfers: Transfers {
-                cluster: identity.cluster,
-                raft: raft.clone(),
-                transport: context.transport.clone(),
-                timers: context.timers,
-            },
-            prober: parts.prober.clone(),
+            transfers: self.new_transfers(identity, raft),
             level: parts.level.clone(),
             submitter: submitter.clone(),
             datadir: parts.datadir.clone(),

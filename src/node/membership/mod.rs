@@ -38,7 +38,6 @@ pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
 use crate::clock::{self, Instant};
-use crate::node::cluster::probes::Prober;
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
@@ -169,12 +168,11 @@ pub(super) struct Membership {
     /// The last term in which this node led, and since when that was known.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
     unreached: Unreached,
-    prober: Arc<Prober>,
 }
 
 impl Membership {
-    pub(super) fn new(transfers: Transfers, unreached: Unreached, prober: Arc<Prober>) -> Self {
-        Self { transfers, turn: Arc::default(), since: Arc::default(), unreached, prober }
+    pub(super) fn new(transfers: Transfers, unreached: Unreached) -> Self {
+        Self { transfers, turn: Arc::default(), since: Arc::default(), unreached }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.

@@ -96,7 +96,8 @@ impl Membership {
             let silent = now.saturating_duration_since(*last);
             let reachable = status.heard_from(id).is_some_and(|age| age < silence);
             let leaving = if leaves(&id) { memory.leaving.entry(id).or_insert(now).elapsed() } else { Duration::ZERO };
-            MemberProgress { reachable, silent, matched: status.matched(id), leaving }
+            let lacks_space = self.transfers.lacks_space(id);
+            MemberProgress { reachable, silent, matched: status.matched(id), leaving, lacks_space }
         };
         let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, seen(*id))).collect();
         LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence }
@@ -113,9 +114,7 @@ impl Membership {
         let election = self.transfers.timers.election_max;
         let urgent = replaces_leader(roster, facts);
         let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, facts) };
-        // A leader with a full disk would transfer the leadership back, or exit.
-        let has_space = |id: &NodeId| self.prober.recent_reply(*id).is_none_or(|reply| !reply.disk.is_short);
-        let Some(wanted) = wanted.filter(|id| urgent || has_space(id)) else {
+        let Some(wanted) = wanted else {
             memory.preferred = None;
             return;
         };

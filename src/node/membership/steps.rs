@@ -56,6 +56,8 @@ pub(super) struct MemberProgress {
     pub(super) matched: Option<LogPosition>,
     /// For how long this leader has known that it leaves.
     pub(super) leaving: Duration,
+    /// Whether its disk is nearly full.
+    pub(super) lacks_space: bool,
 }
 
 impl LeaderView {
@@ -198,7 +200,8 @@ pub(super) fn preferred_leader(roster: &Roster, facts: &LeaderView) -> Option<No
     let replaced =
         |id: NodeId| roster.members.values().any(|other| other.wish == DesiredRole::Vote { replaces: Some(id) });
     let others = roster.voters.iter().filter(|id| **id != facts.me && facts.is_up_to_date(**id) && !replaced(**id));
-    let best = others.max_by_key(|id| (priority(id), std::cmp::Reverse(**id)))?;
+    let best =
+        others.filter(|id| !facts.seen(**id).lacks_space).max_by_key(|id| (priority(id), std::cmp::Reverse(**id)))?;
     (Some(priority(best)) > mine).then_some(*best)
 }
 

@@ -1,5 +1,7 @@
 //! Lets requests stop waiting when this node is cut off, or the leader that they were forwarded to is.
 
+use std::time::Duration;
+
 use super::RaftNode;
 use crate::clock::{self, Instant};
 use crate::raft::leader_probe::LeaderProbe;
@@ -11,6 +13,11 @@ impl RaftNode {
     /// Whether this node has had no leader with a quorum, and seen no election, for several election timeouts.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.0.leadership.is_cut_off()
+    }
+
+    /// Whether this node's disk is too full for what the leader sends. That cuts it off, although there is a leader.
+    pub(crate) fn rejects_data(&self) -> bool {
+        self.0.leadership.rejects_data()
     }
 
     /// Returns once [`Self::is_cut_off`] holds.
@@ -30,6 +37,11 @@ impl RaftNode {
             tokio::time::sleep_until(next).await;
         }
         true
+    }
+
+    /// How long a healthy leader takes at most to respond.
+    pub(crate) fn failover_silence(&self) -> Duration {
+        self.0.server.read_index.timers.failover_silence()
     }
 
     /// Completes once the leader at `address` does not respond. For a request that was just forwarded there.

@@ -4,6 +4,7 @@ pub(super) mod address_book;
 pub(super) mod commit_notices;
 pub(super) mod compression;
 pub(super) mod contacts;
+mod disk_check;
 pub(super) mod heartbeat;
 pub(super) mod lost_entries;
 pub(super) mod messages;

@@ -32,7 +32,7 @@ use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
 use crate::raft::read::barrier::ReadIndexSource;
 use crate::raft::store::state_store::{StateAccess, StateStore};
-use crate::raft::types::{Entry, TypeConfig};
+use crate::raft::types::TypeConfig;
 use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
@@ -125,7 +125,7 @@ impl PeerServer {
         let detector = self.leadership.detector();
         Ok(match request {
             Request::Append(mut rpc) => {
-                self.check_disk_space(&rpc.entries)?;
+                self.check_disk_space(&rpc).await?;
                 // A stale replication stream can send a later leader's commit index (openraft#2245).
                 rpc.leader_commit.take_if(|commit| commit.leader_id > rpc.vote.leader_id);
                 let response = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
@@ -190,15 +190,6 @@ impl PeerServer {
                 Response::Forward(self.propose(commands, timeout_ms, origin).await)
             }
         })
-    }
-
-    /// A member without disk space lags, which is better than exiting. The leader sends the entries again.
-    fn check_disk_space(&self, entries: &[Entry]) -> io::Result<()> {
-        let bytes = entries.iter().map(|entry| match &entry.payload {
-            openraft::EntryPayload::Normal(batch) => batch.as_bytes().len() as u64,
-            openraft::EntryPayload::Blank | openraft::EntryPayload::Membership(_) => 0,
-        });
-        self.state.snapshots.disk.check_entries(bytes.sum(), self.log.metrics().appended_bytes.get())
     }
 
     async fn status_after(&self, hold: Duration) -> Response {

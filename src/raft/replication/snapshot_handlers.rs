@@ -29,7 +29,8 @@ impl PeerServer {
         if self.has_applied(&offer) {
             return Ok(Response::SnapshotProgress { received: offer.file_bytes });
         }
-        self.state.snapshots.disk.check_incoming(self.state.snapshots.dir(), offer.file_bytes)?;
+        let snapshots = &self.state.snapshots;
+        self.leadership.note_disk_check(snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes))?;
         let received = self.receiver.lock().await.begin(offer).await.map_err(io::Error::other)?;
         Ok(Response::SnapshotProgress { received })
     }

@@ -191,9 +191,13 @@ impl Generations {
         }
     }
 
+    pub(super) fn lacks_space_for_rebuild(&self) -> bool {
+        super::space::lacks_space_for_rebuild(&self.dir)
+    }
+
     /// Removes all generations if a new one may not fit beside them. None of them may be trusted or open.
     pub(super) fn free_space_for_rebuild(&self) {
-        if super::space::lacks_space_for_rebuild(&self.dir) {
+        if self.lacks_space_for_rebuild() {
             tracing::warn!("little disk space is free; removing the old state store before it is rebuilt");
             for number in self.numbers().unwrap_or_default() {
                 remove(&self.dir.join(number.to_string()), &self.engines);

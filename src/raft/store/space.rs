@@ -16,11 +16,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use crate::host::{self, DiskSpace};
 use crate::raft::config::RaftConfig;
+use crate::state::StateReader;
 
 /// The margin is the size of the disk divided by this, up to a limit.
 const MARGIN_DIVISOR: u64 = 16;
@@ -179,7 +182,7 @@ pub(crate) struct DiskReport {
     pub(crate) is_own_data: bool,
     /// The bytes that writes may take until the next report.
     pub(crate) spare: u64,
-    /// The bytes that had been appended to the log of *this* node by then.
+    /// The bytes that *this* node had added by then (`RaftNode::added_bytes`).
     pub(crate) measured_at: u64,
 }
 
@@ -190,7 +193,13 @@ impl DiskReport {
 
 /// The latest measurement of this node's disks. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DiskGauge(Arc<Mutex<Option<Measurement>>>);
+pub(crate) struct DiskGauge {
+    latest: Arc<Mutex<Option<Measurement>>>,
+    /// Kept here, because a snapshot can replace the state that counts them.
+    copied_bytes: Arc<AtomicU64>,
+    /// Cancelled once the first measurement has ended, with or without a result.
+    pub(in crate::raft) first_measurement: CancellationToken,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Measurement {
@@ -202,22 +211,28 @@ struct Measurement {
 impl DiskGauge {
     pub(in crate::raft) fn set(&self, usage: DiskUsage, sizes: DataSizes, measured_at: u64) {
         let report = usage.report(self.report().is_short, measured_at);
-        *self.0.lock() = Some(Measurement { usage, report, sizes });
+        *self.latest.lock() = Some(Measurement { usage, report, sizes });
+    }
+
+    pub(super) fn copied_bytes(&self, reader: &StateReader) -> u64 {
+        let new = reader.take_copied_bytes();
+        self.copied_bytes.fetch_add(new, Ordering::Relaxed) + new
     }
 
     pub(crate) fn report(&self) -> DiskReport {
-        self.0.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report)
+        self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report)
     }
 
     pub(crate) fn usage(&self) -> Option<DiskUsage> {
-        self.0.lock().map(|measurement| measurement.usage)
+        self.latest.lock().map(|measurement| measurement.usage)
     }
 
-    /// Fails if entries of `bytes` from the leader may not fit. `appended` is what has been appended to the log so far.
-    pub(in crate::raft) fn check_entries(&self, bytes: u64, appended: u64) -> io::Result<()> {
-        let Some(Measurement { usage, report, sizes }) = *self.0.lock() else { return Ok(()) };
+    /// Fails if entries of `bytes` from the leader may not fit, with the `kept` bytes that they copy from the state.
+    /// `added` is what this node has added so far.
+    pub(in crate::raft) fn check_entries(&self, bytes: u64, kept: u64, added: u64) -> io::Result<()> {
+        let Some(Measurement { usage, report, sizes }) = *self.latest.lock() else { return Ok(()) };
         // Once in the log, and once in the state.
-        let needed = 2 * (bytes + appended.saturating_sub(report.measured_at));
+        let needed = 2 * (bytes + added.saturating_sub(report.measured_at)) + kept;
         if bytes > 0 && usage.space.free < floor(usage.space, sizes.overlay) + needed {
             Err(no_space())
         } else {
@@ -227,7 +242,7 @@ impl DiskGauge {
 
     /// Fails if a snapshot in this folder must not grow by `bytes`.
     pub(in crate::raft) fn check_snapshot(&self, folder: &Path, bytes: u64) -> io::Result<()> {
-        let Some(Measurement { sizes, .. }) = *self.0.lock() else { return Ok(()) };
+        let Some(Measurement { sizes, .. }) = *self.latest.lock() else { return Ok(()) };
         match disk_of(folder) {
             Some(disk) if disk.free < floor(disk, sizes.overlay).saturating_add(bytes) => Err(no_space()),
             _ => Ok(()),
@@ -236,7 +251,7 @@ impl DiskGauge {
 
     /// Fails unless a snapshot from the leader fits, and so does the state store that it is loaded into.
     pub(in crate::raft) fn check_incoming(&self, folder: &Path, file_bytes: u64) -> io::Result<()> {
-        let Some(Measurement { sizes, .. }) = *self.0.lock() else { return Ok(()) };
+        let Some(Measurement { sizes, .. }) = *self.latest.lock() else { return Ok(()) };
         let (file, state) = (file_bytes.saturating_sub(snapshot_bytes(folder).1), data_dir_of(folder).join(STATE));
         let store = file_bytes.max(sizes.rows.min(file_bytes.saturating_mul(ROWS_TIMES_MAX)));
         let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());

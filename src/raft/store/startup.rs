@@ -236,8 +236,15 @@ fn rebuild(
         if snapshot.raft_meta().last_log_id < extent.purged {
             break;
         }
-        home.free_space_for_rebuild();
-        match load_snapshot(home, &snapshot, config) {
+        let load = || {
+            if home.lacks_space_for_rebuild() {
+                // If the snapshot is corrupt, the old state may be the only copy of the data.
+                state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
+                home.free_space_for_rebuild();
+            }
+            load_snapshot(home, &snapshot, config)
+        };
+        match load() {
             Ok(started) => return Ok(started),
             Err(LoadError::Engine(error)) => return Err(error.into()),
             Err(error) => {

@@ -82,6 +82,11 @@ impl StateAccess {
         self.reader.load_full()
     }
 
+    /// The bytes that `apply` has stored since startup, although the log lacks them.
+    pub(in crate::raft) fn copied_bytes(&self) -> u64 {
+        self.snapshots.disk.copied_bytes(&self.reader.load())
+    }
+
     pub(in crate::raft) fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.applied.clone()
     }

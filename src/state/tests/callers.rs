@@ -451,6 +451,8 @@ fn without_the_read_permission_only_the_callers_own_claim_is_readable() {
             ] {
                 let allowed = reads_of(claim).map(|read| !is_forbidden(&cluster.run(&user, read)));
                 assert_eq!(allowed, expected, "{claim} with {permission}");
+                let is_reserved = cluster.view().may_get(&cluster.applied().users, &user, &Selector::Key(key(claim)));
+                assert_eq!(is_reserved, claim == own, "memory for {claim} with {permission}");
             }
         }
     });

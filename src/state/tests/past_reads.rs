@@ -116,6 +116,49 @@ fn a_past_range_that_is_too_large_to_store_rejects_the_write_only_if_its_branch_
 }
 
 #[test]
+fn results_of_branches_that_do_not_run_leave_no_count_to_apply() {
+    let (mut harness, past) = churned();
+    harness.done(put("q/large", vec![0; RESPONSE_BYTES_MAX * 3 / 4]));
+    let large = read(query(harness.machine.reader().applied().revision, 9));
+    let unused = vec![TxnOp::Txn(Box::new(choose(true, Vec::new(), vec![large]))); 3];
+    let txn = Txn { success: [unused, vec![read(query(past, 0))]].concat(), ..Txn::default() };
+    let (outcome, rows) = run_with_past_reads(&mut harness, txn, request(1));
+    assert!(outcome.is_ok() && rows < DELETED / 4, "{rows} rows: {outcome:?}");
+}
+
+#[test]
+fn kept_values_and_stored_records_count_as_copies_before_and_after_apply() {
+    let (mut harness, _) = churned();
+    harness.done(put("k", vec![0; 200]));
+    let keep = TxnOp::Update { key: key("k"), value: None, lease: None, previous: false };
+    let get = TxnOp::Get { selector: Selector::Key(key("k")), limit: 1, keys_only: false };
+    for (operation, request, expected) in [
+        (TxnOp::Txn(Box::new(choose(false, vec![keep], Vec::new()))), None, 200..500),
+        (get.clone(), request(1), 200..500),
+        (get, None, 0..1),
+        (put_op("k", "v"), request(2), 0..1),
+    ] {
+        let command = Command { request, ..command(Txn { success: vec![operation], ..Txn::default() }) };
+        let before = harness.machine.reader().bytes_to_copy(&command).unwrap().current;
+        harness.done(command);
+        let after = harness.machine.reader().take_copied_bytes();
+        assert!(expected.contains(&before) && expected.contains(&after), "{before}, {after}: {expected:?}");
+    }
+}
+
+#[test]
+fn a_kept_value_counts_with_the_length_that_an_unapplied_put_gives_it() {
+    let (mut harness, _) = churned();
+    harness.done(put("k", "v"));
+    let single = |operation| command(Txn { success: vec![operation], ..Txn::default() });
+    let keep = single(TxnOp::Update { key: key("k"), value: None, lease: None, previous: false });
+    let reader = harness.machine.reader();
+    assert_eq!(reader.bytes_to_copy(&keep).unwrap().max, crate::types::limits::VALUE_BYTES_MAX as u64);
+    let commands = [keep.clone(), single(put_op("k", "ten bytes.")), keep.clone(), keep];
+    assert_eq!(reader.bytes_kept_by(&commands).unwrap(), 21);
+}
+
+#[test]
 fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
     let (mut harness, past) = churned();
     let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };

@@ -25,6 +25,8 @@ struct Setup {
     http: Http,
     /// Takes little of a response until the test reads it.
     slow: reqwest::Client,
+    /// For the metrics, once authentication is enabled.
+    token: String,
 }
 
 impl Setup {
@@ -37,7 +39,7 @@ impl Setup {
         .await;
         put(&connect(&node.url), "large", &"x".repeat(VALUE_BYTES)).await.unwrap();
         let slow = http2().http2_initial_stream_window_size(16 * 1024).build().unwrap();
-        Self { http: Http::new(&node.url), node, slow }
+        Self { http: Http::new(&node.url), node, slow, token: "none".to_owned() }
     }
 
     fn grpc(&self, method: &str, request: &impl Message) -> RequestBuilder {
@@ -54,7 +56,9 @@ impl Setup {
     }
 
     async fn metric(&self, name: &str) -> usize {
-        let text = self.http.get("/metrics").await.text().await.unwrap();
+        let authorization = format!("Bearer {}", self.token);
+        let text =
+            self.http.send("GET", "/metrics", &[("authorization", &authorization)], "").await.text().await.unwrap();
         text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
     }
 
@@ -185,6 +189,24 @@ async fn slow_readers_delay_no_write_lease_small_read_event_or_health_check() {
     assert_eq!(health.await.unwrap().status(), ServingStatus::Serving);
     assert_eq!(setup.metric("quorate_http_requests_waiting_for_memory ").await, 4);
     Unread { responses: Vec::new(), waiting }.read_all("slow reader").await;
+}
+
+#[tokio::test]
+async fn a_put_that_will_be_denied_gives_a_reader_none_of_the_memory_for_writes() {
+    let setup = Setup::start(2_048).await;
+    let root = crate::watch::enable_auth(&setup.http).await;
+    let reader = crate::watch::add_user(&setup.http, &root, "reader", &[("read", "large")]).await;
+    let setup = Setup { token: root.clone(), ..setup };
+    let unread = setup.send((0..REQUESTS).map(|_| setup.grpc("Range", &range("")).bearer_auth(&reader))).await;
+    let write = Request::RequestPut(PutRequest { key: bytes("a"), ..PutRequest::default() });
+    let request = txn([write, Request::RequestRange(range(""))]);
+    let denied = tokio::spawn(setup.grpc("Txn", &request).bearer_auth(&reader).send());
+    let waits = async || setup.metric("quorate_http_requests_waiting_for_memory ").await > unread.waiting.len();
+    eventually("it waits with the other reads", waits).await;
+    let allowed = setup.grpc("Txn", &request).bearer_auth(&root).send().await.unwrap();
+    assert!(allowed.bytes().await.unwrap().len() >= VALUE_BYTES);
+    unread.read_all("slow reader").await;
+    assert_eq!(denied.await.unwrap().unwrap().headers()["grpc-status"], "7");
 }
 
 #[tokio::test]

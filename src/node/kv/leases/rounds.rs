@@ -6,6 +6,8 @@
 //! A leader of 0.2.0 or earlier answers one query per request. Under such a leader a round takes a few queries of one
 //! caller, so that each round ends soon and every caller makes progress.
 
+use std::time::Duration;
+
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use tokio::sync::{mpsc, oneshot};
@@ -132,7 +134,8 @@ impl LeaseManager {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
                 let (transport, address) = (&*self.transport, leader.peer_addr.as_str());
-                let leader = RemoteLeader { transport, address, recipient: (self.cluster, id), deadline };
+                let (recipient, patience) = ((self.cluster, id), self.raft.failover_silence());
+                let leader = RemoteLeader { transport, address, recipient, patience, deadline };
                 tokio::select! {
                     biased;
                     results = leader.ask(queries, mode) => results,
@@ -176,6 +179,8 @@ struct RemoteLeader<'a> {
     transport: &'a dyn Transport,
     address: &'a str,
     recipient: Recipient,
+    /// After this time a request is also sent on a new connection. A firewall may drop the old one silently.
+    patience: Duration,
     deadline: Instant,
 }
 
@@ -193,7 +198,18 @@ impl RemoteLeader<'_> {
     async fn call(&self, queries: &[LeaseQuery]) -> LeaseResults {
         let timeout = self.deadline.saturating_duration_since(clock::now());
         let Some(request) = messages::encode_request(self.recipient, queries, timeout) else { return Ok(Vec::new()) };
-        let response = self.transport.call(self.address, Channel::Forward, request, self.deadline).await;
+        let first = self.transport.call(self.address, Channel::Forward, request.clone(), self.deadline);
+        let second = async {
+            tokio::time::sleep(self.patience).await;
+            // Briefly, so that a slow leader does not take the connections of other calls for long.
+            let deadline = self.deadline.min(clock::now() + self.patience);
+            self.transport.call_fresh(self.address, Channel::Forward, request, deadline).await
+        };
+        let response = tokio::select! {
+            biased;
+            response = first => response,
+            Ok(response) = second => Ok(response),
+        };
         response.ok().and_then(|response| messages::decode_response(&response)).unwrap_or(Err(Refusal::NotLeader))
     }
 }
@@ -201,7 +217,6 @@ impl RemoteLeader<'_> {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
 
     use bytes::Bytes;
 
@@ -239,14 +254,44 @@ mod tests {
         (1..=count as u64).map(|id| LeaseQuery { lease: LeaseId::new(id), keep: true }).collect()
     }
 
+    fn remote(transport: &dyn Transport) -> RemoteLeader<'_> {
+        let (recipient, patience) = ((ClusterId::new(1), NodeId::new(1)), Duration::from_secs(1));
+        RemoteLeader { transport, address: "n1", recipient, patience, deadline: clock::now() + 10 * patience }
+    }
+
+    /// Drops everything on old connections.
+    struct Firewall(FakeLeader);
+
+    impl Transport for Firewall {
+        fn call<'a>(&'a self, _: &'a str, _: Channel, _: Bytes, _: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
+            Box::pin(std::future::pending())
+        }
+
+        fn call_fresh<'a>(
+            &'a self,
+            peer: &'a str,
+            channel: Channel,
+            request: Bytes,
+            deadline: Instant,
+        ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+            self.0.call(peer, channel, request, deadline)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_round_passes_a_firewall_that_silently_drops_old_connections() {
+        let transport = Firewall(FakeLeader { answers_max: usize::MAX, calls: AtomicUsize::new(0) });
+        let (leader, queries) = (remote(&transport), queries(3));
+        let results = tokio::time::timeout(2 * leader.patience, leader.ask(&queries, Mode::Merged)).await;
+        assert_eq!(results, Ok(Ok(queries.iter().map(time_of).collect())));
+    }
+
     #[tokio::test]
     async fn a_round_is_one_call_unless_the_leader_is_of_an_earlier_release() {
         let cases = [(usize::MAX, Mode::Merged, 100, 1), (1, Mode::Merged, 1, 1), (1, Mode::Single, 8, 8)];
         for (answers_max, mode, answered, calls) in cases {
             let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
-            let recipient = (ClusterId::new(1), NodeId::new(1));
-            let leader = RemoteLeader { transport: &transport, address: "n1", recipient, deadline: clock::now() };
-            let queries = queries(100);
+            let (leader, queries) = (remote(&transport), queries(100));
             assert_eq!(leader.ask(&queries, mode).await, Ok(queries[..answered].iter().map(time_of).collect()));
             assert_eq!(transport.calls.load(Ordering::Relaxed), calls);
         }

@@ -64,6 +64,19 @@ fn time_in_which_the_leader_stood_still_does_not_count() {
     assert_eq!(table.take_due(start + 15 * SECOND), [id(1)]);
 }
 
+#[test]
+fn an_abandoned_lease_expires_although_apply_never_catches_up() {
+    let (mut table, start) = (LeaseTable::default(), clock::now());
+    table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(3)), (id(2), lease(3))], start);
+    let mut expired = Vec::new();
+    for second in (5..200).step_by(5) {
+        table.extend(5 * SECOND);
+        expired.extend(table.take_due(start + second * SECOND).into_iter().map(|lease| (lease, second)));
+        table.ask(id(2), true, start + second * SECOND);
+    }
+    assert_eq!(expired, [(id(1), 65)]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_their_ttl() {
     let (host, dir) = (SimulatedHost::new(1), tempfile::tempdir().unwrap());

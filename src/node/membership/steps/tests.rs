@@ -170,6 +170,8 @@ fn a_voter_of_greater_priority_shall_lead_if_it_can() {
     assert_eq!(preferred_leader(&priorities(&[(4, 5)]), &facts()), None, "a learner can't lead");
     let behind = MemberProgress { matched: Some(at(100)), ..facts().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, behind)), None, "it lacks entries");
+    let full = MemberProgress { lacks_space: true, ..facts().others[&id(3)] };
+    assert_eq!(preferred_leader(&priorities(&[(2, 1), (3, 5)]), &with(3, full)), Some(id(2)), "its disk is full");
     let mut replaced = priorities(&[(3, 5)]);
     replaced.members.get_mut(&id(4)).unwrap().wish = DesiredRole::Vote { replaces: Some(id(3)) };
     assert_eq!(preferred_leader(&replaced, &facts()), None, "it is on its way out");

@@ -1,0 +1,122 @@
+//! The data that a transaction stores although its log entry lacks it: the values that it keeps, and the records in a
+//! stored response. The disk reserve must count these too. No outcome depends on them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::command::{Command, OpReply, Operation, Txn, TxnOp};
+use super::permissions::{KeySpan, Permission};
+use super::reader::StateReader;
+use super::record::VersionedRecord;
+use super::responses::RESPONSE_BYTES_MAX;
+use super::store::Store;
+use super::txn::{READ_BYTES_MAX, TxnEffects};
+use crate::storage::Error;
+use crate::types::Key;
+use crate::types::limits::VALUE_BYTES_MAX;
+
+/// The bytes that a command is expected to copy.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CopyEstimate {
+    /// With the values that are applied now.
+    pub(crate) current: u64,
+    /// With the largest values, because writes in flight may enlarge them first.
+    pub(crate) max: u64,
+}
+
+impl Txn {
+    /// Visits the keys that it puts in any branch, each with the length of its new value unless that is kept.
+    fn for_each_put<'a>(&'a self, visit: &mut impl FnMut(&'a Key, Option<usize>)) {
+        for operation in self.success.iter().chain(&self.failure) {
+            if let TxnOp::Update { key, value, .. } = operation {
+                visit(key, value.as_ref().map(Bytes::len));
+            } else if let TxnOp::Put { key, value, .. } | TxnOp::PutFor { key, value, .. } = operation {
+                visit(key, Some(value.len()));
+            } else if let TxnOp::Txn(inner) = operation {
+                inner.for_each_put(visit);
+            }
+        }
+    }
+
+    /// The keys whose values it writes again.
+    fn kept_keys(&self) -> Vec<&Key> {
+        let mut keys = Vec::new();
+        self.for_each_put(&mut |key, length| keys.extend(length.is_none().then_some(key)));
+        keys
+    }
+}
+
+impl Command {
+    fn stores_records(&self) -> bool {
+        self.request.is_some() && matches!(&self.operation, Operation::Txn(txn) if txn.returns_records())
+    }
+
+    /// Whether [`StateReader::bytes_to_copy`] has to look up keys.
+    pub(crate) fn keeps_values(&self) -> bool {
+        matches!(&self.operation, Operation::Txn(txn) if !txn.kept_keys().is_empty())
+    }
+}
+
+impl Store {
+    /// Counts the copies of a command that is being applied, by an upper estimate.
+    pub(super) fn count_copies(&self, command: &Command, effects: &TxnEffects) {
+        if command.keeps_values() {
+            let bytes: usize = effects.records.iter().map(VersionedRecord::payload_len).sum();
+            self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        if command.stores_records() {
+            let bytes: usize = effects.reply.responses.iter().map(OpReply::memory_bytes).sum();
+            self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+    }
+}
+
+impl StateReader {
+    /// The bytes that `apply` has copied since the last call.
+    pub(crate) fn take_copied_bytes(&self) -> u64 {
+        self.store.copied_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    /// What a command would copy. Blocks on the disk.
+    pub(crate) fn bytes_to_copy(&self, command: &Command) -> Result<CopyEstimate, Error> {
+        let kept = self.kept_bytes(command, &BTreeMap::new())?;
+        let stored = if command.stores_records() { RESPONSE_BYTES_MAX as u64 } else { 0 };
+        Ok(CopyEstimate { current: kept.current + stored, max: kept.max + stored })
+    }
+
+    /// The most bytes of values that these commands keep, if they are applied next. Blocks on the disk.
+    pub(crate) fn bytes_kept_by(&self, commands: &[Command]) -> Result<u64, Error> {
+        let (mut written, mut total) = (BTreeMap::new(), 0);
+        for command in commands {
+            total += self.kept_bytes(command, &written)?.current;
+            let Operation::Txn(txn) = &command.operation else { continue };
+            txn.for_each_put(&mut |key, length| {
+                let longest = written.entry(key).or_default();
+                *longest = length.unwrap_or(0).max(*longest);
+            });
+        }
+        Ok(total)
+    }
+
+    /// `written` has the longest value that earlier commands, which are not applied yet, put into each key.
+    fn kept_bytes(&self, command: &Command, written: &BTreeMap<&Key, usize>) -> Result<CopyEstimate, Error> {
+        let Operation::Txn(txn) = &command.operation else { return Ok(CopyEstimate::default()) };
+        let (mut current, mut max) = (0, 0);
+        for key in txn.kept_keys() {
+            let (pending, key, view) = (written.get(key).copied().unwrap_or(0), key.as_ref(), self.view());
+            let has =
+                |permission| self.applied().users.check(&command.principal, permission, KeySpan::one(key)).is_ok();
+            // Otherwise `apply` denies the command, and a rejection for its size would reveal that size.
+            if has(Permission::Read) && has(Permission::Write) {
+                let live = self.store.users.find(key, view.revision())?;
+                let applied = live.map(|live| self.store.users.value_len(key, &live)).transpose()?;
+                current += pending.max(applied.unwrap_or(0) as usize);
+                max += VALUE_BYTES_MAX;
+            }
+        }
+        let [current, max] = [current, max.max(current)].map(|bytes| bytes.min(READ_BYTES_MAX) as u64);
+        Ok(CopyEstimate { current, max })
+    }
+}

@@ -31,7 +31,6 @@ enum Habit {
     /// Any operation to any machine.
     Random,
     Writer(MachineIndex),
-    /// Linearizable reads.
     Reader(MachineIndex),
 }
 
@@ -112,7 +111,7 @@ impl World {
             let what = match client.habit {
                 Habit::Random => clients::draw(&mut self.random, self.ops, self.plan.keys, floor, self.checks.lease()),
                 Habit::Writer(_) => clients::put(self.ops),
-                Habit::Reader(_) => clients::linearizable_read(),
+                Habit::Reader(_) => clients::get(self.plan.reader_consistency),
             };
             let suspended = self.machines[place].suspended;
             let (called, is_named) = (self.now, self.checks.keeps_answers());

@@ -143,8 +143,8 @@ pub(crate) fn put(id: u64) -> OpKind {
 }
 
 /// The operation of a client that only reads. Its revision must cover the writes to other keys too.
-pub(crate) fn linearizable_read() -> OpKind {
-    OpKind::Read { consistency: Consistency::Linearizable, at: None, of: ReadScope::Key(key(1)) }
+pub(crate) fn get(consistency: Consistency) -> OpKind {
+    OpKind::Read { consistency, at: None, of: ReadScope::Key(key(1)) }
 }
 
 /// Draws an operation.

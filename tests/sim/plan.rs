@@ -7,6 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate::node::Consistency;
 use quorate::raft::Timers;
 use quorate::state::Level;
 use rand::rngs::SmallRng;
@@ -204,6 +205,7 @@ pub(crate) struct Plan {
     /// The machines of further clients that only write, and of those that only read.
     pub(crate) writers: Vec<MachineIndex>,
     pub(crate) readers: Vec<MachineIndex>,
+    pub(crate) reader_consistency: Consistency,
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
     pub(crate) keys: usize,
@@ -314,6 +316,7 @@ impl Plan {
             clients,
             writers,
             readers,
+            reader_consistency: Consistency::Linearizable,
             clients_from,
             keys,
             kinds,

@@ -3,16 +3,19 @@
 //! The invariants check their safety. The assertions here check their speed, and that each run has reached the state
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
+mod stale_reads;
+
 use std::time::Duration;
 
 use quorate::raft::Timers;
+use quorate::state::Level;
 
 use crate::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
 use crate::geography::{Geography, RATE_MAX, TRUE_RATE};
 use crate::machine::{DiskBehaviour, Settings};
 use crate::measures::{Measures, Sample, latency};
 use crate::network::{LinkConditions, MachineIndex};
-use crate::plan::{Fault, LEADER, Plan};
+use crate::plan::{Access, Fault, LEADER, Plan};
 use crate::{run_through, staged};
 
 /// The round trip between two zones, in steps.
@@ -70,10 +73,10 @@ impl Scenario {
         Self { settings: Settings { read_leases: false, ..self.settings }, ..self }
     }
 
-    fn run(self, steps: u64, faults: Schedule) -> Measures {
+    fn plan(self, steps: u64, faults: Schedule) -> Plan {
         let Self { settings, writers, readers } = self;
         let setup = [(1_200, Fault::FirstRevision { place: 0 }), (READY - 500, Fault::Transfer { to: 0 })];
-        let plan = Plan {
+        Plan {
             settings,
             weather: LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 },
             mood: DiskBehaviour { sync: (0, 1), work: 0 },
@@ -82,8 +85,11 @@ impl Scenario {
             writers,
             readers,
             ..staged(steps, setup.into_iter().chain(faults))
-        };
-        let report = run_through(&plan);
+        }
+    }
+
+    fn run(self, steps: u64, faults: Schedule) -> Measures {
+        let report = run_through(&self.plan(steps, faults));
         let measures = report.measures.clone();
         println!("{report}\nelections: {:?}\nvoters: {:?}", measures.elections, measures.voters);
         assert_eq!(measures.leader_at(READY), Some(0));
@@ -97,6 +103,14 @@ fn a_write_at_a_follower_takes_one_round_trip_and_so_does_a_read_at_the_other() 
     let measures = Scenario::far(3, &[1, 1, 1], &[2]).without_leases().run(calm.end, Vec::new());
     assert!(latency(&measures.writes, 1, calm.clone(), 50) < ONE_ROUND_TRIP);
     assert!(latency(&measures.reads, 2, calm, 75) < ONE_ROUND_TRIP);
+}
+
+#[test]
+fn a_write_at_a_follower_takes_one_round_trip_again_soon_after_a_slow_commit() {
+    let calm = READY + 1_700..READY + 2_400;
+    let measures = Scenario::far(3, &[1], &[]).without_leases().run(calm.end, slow_disks(READY, [1, 2], 300, 100));
+    assert!(latency(&measures.writes, 1, READY + 400..READY + 1_200, 50) > ONE_ROUND_TRIP);
+    assert!(latency(&measures.writes, 1, calm, 50) < ONE_ROUND_TRIP);
 }
 
 #[test]
@@ -145,6 +159,27 @@ fn early_commit_counts_the_voters_of_the_current_membership() {
     let measures = Scenario::far(3, &[1, 3], &[0]).run(shrunk + 400, [changes, disks.concat()].concat());
     assert_eq!((measures.voters_at(grown), measures.voters_at(shrunk)), (Some(5), Some(3)));
     assert!(measures.leader_at(shrunk) == Some(0) && measures.fast_paths.early_commits >= 10);
+}
+
+#[test]
+fn an_admin_command_waits_for_the_leaders_response() {
+    let quota = |prefix| Fault::Quota { place: 1, prefix, limit: Some(1_000), force: true };
+    let faults = (0..3).map(|prefix| (READY + 300 * prefix as u64, quota(prefix))).collect();
+    let (idle, with_quotas) = (Scenario::far(3, &[], &[]), Scenario::far(3, &[], &[]));
+    let report = run_through(&with_quotas.plan(READY + 1_200, faults));
+    assert_eq!(report.came_about.quotas.0, 3, "{report}");
+    // The setup has a transaction.
+    assert_eq!(report.measures.fast_paths.early_commits, idle.run(READY, Vec::new()).fast_paths.early_commits);
+}
+
+/// At that level a member may restart as a version that knows neither protocol.
+#[test]
+fn nothing_is_committed_early_or_read_under_a_lease_at_level_8() {
+    let access = Some(Access { level: Level::LINKED_VALUES, upgrade_at: None });
+    let plan = Scenario::far(3, &[0, 1, 2], &[0, 1, 2]).plan(READY + 700, Vec::new());
+    let Measures { fast_paths, reads, writes, .. } = run_through(&Plan { access, ..plan }).measures;
+    assert!(reads.len() >= 10 && writes.len() >= 10);
+    assert_eq!((fast_paths.early_commits, fast_paths.lease_reads), (0, 0));
 }
 
 #[test]
@@ -236,6 +271,15 @@ fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
     assert!(measures.longest_outage(READY..end) < 3 * RTT);
 }
 
+/// As when their common host is paused. The leader resumes last.
+#[test]
+fn a_pause_of_all_members_deposes_no_leader() {
+    let pause = |at, place, steps| (READY + at, Fault::Pause { place, steps });
+    let faults = vec![pause(300, 0, 1_000), pause(320, 1, 880), pause(320, 2, 880)];
+    let measures = Scenario::local(&[], &[]).without_leases().run(READY + 1_800, faults);
+    assert_eq!(measures.elections_in(READY..u64::MAX), 0);
+}
+
 #[test]
 fn a_firewall_that_resets_old_connections_deposes_no_leader() {
     for scenario in [Scenario::local(&[], &[]), Scenario::far(3, &[], &[])] {
@@ -251,8 +295,9 @@ fn writes_resume_after(measures: &Measures, at: u64, places: &[MachineIndex]) ->
     places.iter().map(|place| first(*place).map_or(u64::MAX, |write| write.answered - at)).collect()
 }
 
-/// Applies cuts of these lengths one after the other. Every writer must succeed within a second of each.
-fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Schedule) {
+/// Applies cuts of these lengths one after the other. Every writer must succeed within a second of each. Returns
+/// the steps that the slowest writer took after each.
+fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Schedule) -> Vec<u64> {
     let (mut faults, mut healed, mut at) = (Schedule::new(), Vec::new(), READY + 200);
     for steps in lengths {
         faults.extend(cut(at, *steps));
@@ -263,6 +308,7 @@ fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Sch
     let resumed: Vec<_> = healed.iter().map(|at| writes_resume_after(&measures, *at, &writers)).collect();
     println!("after cuts of {lengths:?} steps, writes resumed within {resumed:?}");
     assert!(resumed.iter().flatten().all(|steps| *steps < 1_000), "{lengths:?}: {resumed:?}");
+    resumed.into_iter().filter_map(|steps| steps.into_iter().max()).collect()
 }
 
 /// Each is just longer than the time to a retransmission, so TCP's next one is as late as possible.
@@ -291,7 +337,19 @@ fn writes_resume_within_a_second_if_only_the_old_leader_can_lead() {
         let away = Fault::Partition { side: vec![2], steps: steps + 1_200 };
         vec![(at, away), (at, Fault::Partition { side: vec![0], steps })]
     };
-    check_cuts(Scenario::local(&[0, 1], &[]), &[1_450, 3_100], cut);
+    let resumed = check_cuts(Scenario::local(&[0, 1], &[]), &[1_450, 3_100], cut);
+    assert!(resumed[0] < 400, "an append that the cut has stranded waits for its timeout: {resumed:?}");
+}
+
+/// No entry is in flight, and no follower can call another member, so only pings can end the outage.
+#[test]
+fn an_idle_leader_resumes_after_a_cut_without_an_election() {
+    let (cut, healed) = (READY + 200, READY + 1_650);
+    let mute = [(1, 0), (1, 2), (2, 0), (2, 1)].map(|(from, to)| (cut, Fault::BlockCalls { from, to, steps: 3_000 }));
+    let faults = [all_links_cut(cut, 3, healed - cut), mute.to_vec()].concat();
+    let plan = Scenario::local(&[0], &[]).without_leases().plan(healed + 1_000, faults);
+    let measures = run_through(&Plan { clients_from: healed + 400, ..plan }).measures;
+    assert!(writes_resume_after(&measures, healed, &[0])[0] < 500 && measures.elections_in(cut..healed + 500) == 0);
 }
 
 /// Machine 1 wins the pre-vote of machine 2, which then hears the leader again and refuses its vote.
@@ -347,7 +405,9 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
     let links = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to);
     let slow = links.map(|(from, to)| (READY, Fault::SlowLink { from, to, delay: (rtt - LOCAL_RTT) / 2, steps: end }));
     let tcp = [(FORMED, Fault::ModelTcp { round_trip: LOCAL_RTT }), (READY, Fault::ModelTcp { round_trip: rtt })];
-    let measures = scenario.run(end, slow.chain(tcp).collect());
+    // A read follows each write, so slower writes leave the connections of reads idle for others to take.
+    let disks = slow_disks(READY, (0..3).filter(|_| rtt >= 500), 400, end);
+    let measures = scenario.run(end, slow.chain(tcp).chain(disks).collect());
     assert_eq!(measures.elections_in(READY..u64::MAX), 0);
     let of = |samples: &[Sample], place| [50, 100].map(|rank| latency(samples, place, measured.clone(), rank));
     let reads = [0, 1].map(|place| of(&measures.reads, place));
@@ -371,9 +431,12 @@ fn read_leases_slow_down_no_read_and_no_write() {
 fn a_distant_failover_opens_no_connection_between_the_followers() {
     let killed = READY + 600;
     let faults = vec![(killed, Fault::Kill { place: 0, back_after: 1_200 })];
-    let measures = Scenario::far(3, &[], &[]).without_leases().run_over_tcp(killed + 1_200, faults);
+    let measures = Scenario::far(3, &[1, 2], &[]).without_leases().run_over_tcp(killed + 1_200, faults);
     let elected = measures.elections.iter().find(|(at, _)| *at > killed).expect("no election").0 - killed;
     println!("elected after {elected} steps");
     // Three round trips for the call on a new connection, one for the pre-vote, and one for the vote.
     assert!(elected < 7 * RTT, "{elected} steps");
+    let resumed = writes_resume_after(&measures, killed + elected, &[1, 2]);
+    println!("writes resumed after another {resumed:?}");
+    assert!(resumed.iter().all(|steps| *steps < 4 * RTT), "{resumed:?}");
 }

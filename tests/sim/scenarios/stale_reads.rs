@@ -1,0 +1,78 @@
+//! Directed runs in which a member serves reads while it lacks acknowledged writes. The invariants reject a stale read.
+
+use std::time::Duration;
+
+use quorate::node::Consistency;
+
+use super::{READY, Scenario};
+use crate::episodes::{Schedule, resets, slow_disks};
+use crate::geography::Geography;
+use crate::network::MachineIndex;
+use crate::plan::{Fault, Plan};
+use crate::run_through;
+
+/// The step at which machine 0 loses its connections, and for how long.
+const RESET: u64 = READY + 1_800;
+const RESET_STEPS: u64 = 700;
+
+/// Lets `majority` replace machine 0, and write, before machine 0 notices that it has no quorum.
+fn check_unnoticed_failover(scenario: Scenario, majority: &[MachineIndex], faults: Schedule) {
+    let mut scenario = scenario.without_leases();
+    scenario.settings.geography = Geography::LOCAL;
+    let faults = [faults, resets(RESET, 0, majority.iter().copied(), RESET_STEPS)].concat();
+    let measures = scenario.run(RESET + RESET_STEPS, faults);
+    assert!(measures.leader_at(RESET) == Some(0) && measures.voters_at(RESET) == Some(2 * majority.len() - 1));
+    assert!(measures.reads.iter().any(|read| (RESET - 100..RESET).contains(&read.answered)));
+    assert!(measures.writes.iter().any(|write| write.sent > RESET && write.answered < RESET + 400));
+}
+
+#[test]
+fn a_replaced_leader_serves_no_read() {
+    check_unnoticed_failover(Scenario::local(&[1, 2], &[0]), &[1, 2], Vec::new());
+    check_unnoticed_failover(Scenario::far(3, &[1, 2], &[0]), &[1, 2], Vec::new());
+}
+
+#[test]
+fn a_learner_does_not_confirm_a_replaced_leader() {
+    let learner = vec![(READY, Fault::Join { place: 3 }), (READY + 1_200, Fault::Vote { place: 3, votes: false })];
+    let faults = [learner, resets(RESET, 3, [1, 2], RESET_STEPS)].concat();
+    check_unnoticed_failover(Scenario::local(&[1, 2], &[3]), &[1, 2], faults);
+}
+
+/// Machine 1 can call all members, but only the replaced leader can call it.
+#[test]
+fn a_voter_of_the_new_leader_does_not_confirm_the_replaced_one() {
+    let faults = (2..5).map(|from| (RESET, Fault::Reset { from, to: 1, steps: RESET_STEPS })).collect();
+    let mut scenario = Scenario::local(&[2, 3, 4], &[1]);
+    scenario.settings.founders = 5;
+    check_unnoticed_failover(scenario, &[2, 3, 4], faults);
+}
+
+/// The followers miss the last commits of the old leader, and slow disks delay the first commit of the new one.
+#[test]
+fn a_new_leader_serves_no_read_before_it_has_committed_an_entry() {
+    let (cut, steps) = (READY + 500, 2_400);
+    let faults = [vec![(cut, Fault::Partition { side: vec![0], steps })], slow_disks(cut, [1, 2], 200, steps)];
+    let measures = Scenario::far(3, &[0; 6], &[1, 2]).run(cut + steps, faults.concat());
+    assert!(measures.reads.iter().any(|read| read.sent > cut && read.answered < cut + steps));
+}
+
+#[test]
+fn a_bounded_read_counts_the_delay_of_the_leaders_response() {
+    let reader_consistency = Consistency::Bounded { max_staleness: Duration::from_millis(10) };
+    let slow = Fault::SlowLink { from: 0, to: 1, delay: 40, steps: 1_000 };
+    let plan = Scenario::far(3, &[0; 6], &[1]).without_leases().plan(READY + 1_000, vec![(READY, slow)]);
+    assert!(run_through(&Plan { reader_consistency, ..plan }).measures.reads.len() >= 5);
+}
+
+#[test]
+fn a_clock_that_is_set_back_does_not_extend_the_bound_of_a_read() {
+    let (cut, reader_consistency) = (READY + 300, Consistency::Bounded { max_staleness: Duration::from_millis(100) });
+    let faults = vec![
+        (cut, Fault::Partition { side: vec![1], steps: 500 }),
+        (cut + 5, Fault::Clock { place: 1, by_ms: -60_000 }),
+    ];
+    let plan = Scenario::local(&[0], &[1]).without_leases().plan(cut + 500, faults);
+    let reads = run_through(&Plan { reader_consistency, ..plan }).measures.reads;
+    assert!(reads.iter().any(|read| read.sent > cut + 5 && read.answered < cut + 100));
+}

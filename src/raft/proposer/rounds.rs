@@ -84,6 +84,16 @@ enum Destination {
     Other(NodeId),
 }
 
+impl Destination {
+    fn of(leader: &Leader) -> Option<Self> {
+        match leader {
+            Leader::Me => Some(Self::Own),
+            Leader::Other(id, _) => Some(Self::Other(*id)),
+            Leader::None => None,
+        }
+    }
+}
+
 /// How many rounds may be in flight, and after which pause a further one needs not be full.
 #[derive(Debug, Clone, Copy)]
 struct RoundLimits {
@@ -312,11 +322,13 @@ impl ProposerLoop {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
             let leader = self.leadership.leader_heard(self.silence);
-            match &leader {
-                Leader::Me => self.in_flight.set_destination(Destination::Own),
-                Leader::Other(id, _) => self.in_flight.set_destination(Destination::Other(*id)),
-                Leader::None => {}
-            }
+            // Also for a new leader that has not been heard yet. Hearing it wakes nobody, so rounds that are stuck at the
+            // old one would hold up all later commands.
+            let destination = match &leader {
+                Leader::None => Destination::of(&self.leadership.leader()),
+                heard => Destination::of(heard),
+            };
+            destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
             if self.pause.is_none() && self.in_flight.has_capacity(self.queue.weight()) {
                 let groups = self.queue.take();
                 if !groups.is_empty() {

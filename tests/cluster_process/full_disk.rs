@@ -173,6 +173,26 @@ async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space(
 }
 
 #[apply(concurrent_test!)]
+async fn a_follower_catches_up_on_transactions_whose_unused_branches_would_fill_its_disk() {
+    let mut cluster = start(1).await;
+    write_all(&cluster.nodes[1], Data::LongValue, 8).await;
+    write_all(&cluster.nodes[1], Data::KeptValue, 1).await;
+    cluster.converged().await;
+    cluster.nodes[0].kill();
+    let unused: Vec<_> =
+        (0..8).map(|at| json!({ "put": { "key": format!("data/{at}/"), "keep_value": true } })).collect();
+    let txn = json!({ "success": [{ "put": { "key": "small", "value": "" } }], "failure": unused });
+    for _ in 0..3 * DISK_BYTES / (8 * WRITE_BYTES) {
+        let (status, problem) = send(http().post(cluster.nodes[1].url("/v1/txn")).json(&txn)).await;
+        // The member that was killed may have been the leader.
+        assert!(matches!(status, 200 | 503 | 504), "{problem}");
+    }
+    cluster.nodes[0].start();
+    cluster.nodes[0].ready().await;
+    cluster.converged().await;
+}
+
+#[apply(concurrent_test!)]
 async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt() {
     let mut cluster = start(1).await;
     fill(&cluster.nodes, 1, Data::LongValue).await;

@@ -340,7 +340,7 @@ impl LeaseManager {
         if apart.saturating_sub(EXTENSION_MAX.min(waited + revoking)) > PAUSE_MIN {
             // Those who kept them alive meanwhile may not have been heard.
             table.delay(apart);
-        } else if revoking > PAUSE_MIN {
+        } else if apart.saturating_sub(waited) > PAUSE_MIN {
             table.extend(apart);
         } else if waited > APPLY_WAIT_MAX {
             // Keepalives have waited for `apply` too, some of them before they reached the table.

@@ -326,7 +326,7 @@ proptest! {
         rounds in prop::collection::vec((selectors(), 0..5_u64, any::<bool>(), 0..9_u8), 1..8),
         puts_back: bool,
     ) {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
             let (mut source, mut log) = (Source::new(), SetLog::default());
             let changes = source.changes();
             let mut set = WatchSet::new(changes.clone());

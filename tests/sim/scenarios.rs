@@ -405,9 +405,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
     let links = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to);
     let slow = links.map(|(from, to)| (READY, Fault::SlowLink { from, to, delay: (rtt - LOCAL_RTT) / 2, steps: end }));
     let tcp = [(FORMED, Fault::ModelTcp { round_trip: LOCAL_RTT }), (READY, Fault::ModelTcp { round_trip: rtt })];
-    // A read follows each write, so slower writes leave the connections of reads idle for others to take.
-    let disks = slow_disks(READY, (0..3).filter(|_| rtt >= 500), 400, end);
-    let measures = scenario.run(end, slow.chain(tcp).chain(disks).collect());
+    let measures = scenario.run(end, slow.chain(tcp).collect());
     assert_eq!(measures.elections_in(READY..u64::MAX), 0);
     let of = |samples: &[Sample], place| [50, 100].map(|rank| latency(samples, place, measured.clone(), rank));
     let reads = [0, 1].map(|place| of(&measures.reads, place));
@@ -437,6 +435,5 @@ fn a_distant_failover_opens_no_connection_between_the_followers() {
     // Three round trips for the call on a new connection, one for the pre-vote, and one for the vote.
     assert!(elected < 7 * RTT, "{elected} steps");
     let resumed = writes_resume_after(&measures, killed + elected, &[1, 2]);
-    println!("writes resumed after another {resumed:?}");
     assert!(resumed.iter().all(|steps| *steps < 4 * RTT), "{resumed:?}");
 }

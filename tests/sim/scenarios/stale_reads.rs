@@ -65,14 +65,18 @@ fn a_bounded_read_counts_the_delay_of_the_leaders_response() {
     assert!(run_through(&Plan { reader_consistency, ..plan }).measures.reads.len() >= 5);
 }
 
+/// It takes many readers, because each is stuck at its first read that names a minimum revision.
 #[test]
 fn a_clock_that_is_set_back_does_not_extend_the_bound_of_a_read() {
-    let (cut, reader_consistency) = (READY + 300, Consistency::Bounded { max_staleness: Duration::from_millis(100) });
-    let faults = vec![
-        (cut, Fault::Partition { side: vec![1], steps: 500 }),
-        (cut + 5, Fault::Clock { place: 1, by_ms: -60_000 }),
-    ];
-    let plan = Scenario::local(&[0], &[1]).without_leases().plan(cut + 500, faults);
-    let reads = run_through(&Plan { reader_consistency, ..plan }).measures.reads;
-    assert!(reads.iter().any(|read| read.sent > cut + 5 && read.answered < cut + 100));
+    let reader_consistency = Consistency::Bounded { max_staleness: Duration::from_millis(15) };
+    for cut in [READY, READY + 7, READY + 14] {
+        let faults = vec![
+            (cut, Fault::Partition { side: vec![1], steps: 200 }),
+            (cut + 2, Fault::Clock { place: 1, by_ms: -60_000 }),
+        ];
+        let plan = Scenario::local(&[0], &[1; 48]).without_leases().plan(cut + 200, faults);
+        let measures = run_through(&Plan { reader_consistency, ..plan }).measures;
+        assert!(measures.reads.iter().any(|read| (cut - 30..cut).contains(&read.answered)));
+        assert!(measures.writes.iter().any(|write| write.sent > cut && write.answered < cut + 50));
+    }
 }

@@ -1,8 +1,10 @@
-//! Access to named objects under one prefix of an object store. All object store requests go through this file.
+//! Access to named objects under one prefix of an object store. All object store requests go through this module.
 //!
 //! [`Repository::create`] never overwrites an object. After an ambiguous error it inspects the object to determine the
 //! outcome. Errors are classified by what the operator must do. Reads have size limits, and requests time out, also in
 //! mid-transfer. A cancelled multipart upload is aborted in the store.
+
+mod resume;
 
 use std::fmt;
 use std::io::{self, SeekFrom};
@@ -16,13 +18,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{
     GetOptions, GetResult, GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
-    PutOptions, PutPayload,
+    PutMultipartOptions, PutOptions, PutPayload,
 };
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::runtime::Handle;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
+use self::resume::{Download, PartRetries};
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{WallTime, redact_urls};
 
@@ -408,9 +411,11 @@ impl Repository {
     /// [`StoreError`].
     pub async fn upload(&self, name: &str) -> Result<Upload, StoreError> {
         let path = self.path(name);
-        let upload = answered(ANSWER_TIMEOUT, self.store.put_multipart(&path)).await?;
+        let retries = Arc::new(PartRetries::default());
+        let options = PutMultipartOptions::default().with_retry_policy(retries.clone());
+        let upload = answered(ANSWER_TIMEOUT, self.store.put_multipart_opts(&path, options)).await?;
         let upload = upload.map_err(|error| StoreError::of(name, &error))?;
-        Ok(Upload { upload: Some(upload), sent: 0, name: name.to_owned(), aborts: self.aborts.clone() })
+        Ok(Upload { upload: Some(upload), retries, sent: 0, name: name.to_owned(), aborts: self.aborts.clone() })
     }
 
     /// Reads a small object.
@@ -446,9 +451,11 @@ impl Repository {
         let bytes = found.meta.size;
         if bytes <= RANGE_BYTES {
             self.reading.charge(bytes);
-            return Ok((bytes, content(name, found)));
+            let mut download = Download::new(Arc::clone(&self.store), path, name.to_owned(), 0..bytes);
+            download.read_from(found);
+            return Ok((bytes, download.into_stream()));
         }
-        // One request has a bounded time, whatever it asks for, and is begun anew if it breaks.
+        // One request has a bounded time, whatever it asks for.
         drop(found);
         let begins = (0..bytes.div_ceil(RANGE_BYTES)).map(|at| at * RANGE_BYTES);
         let (store, reading, name) = (Arc::clone(&self.store), Arc::clone(&self.reading), name.to_owned());
@@ -457,11 +464,8 @@ impl Repository {
             async move {
                 let end = bytes.min(begin + RANGE_BYTES);
                 reading.turn(end - begin).await;
-                let options = GetOptions { range: Some((begin..end).into()), ..GetOptions::default() };
-                let found = answered(ANSWER_TIMEOUT, store.get_opts(&path, options)).await?;
-                let found = found.map_err(|error| StoreError::of(&name, &error))?;
                 let mut read = BytesMut::with_capacity((end - begin) as usize);
-                let mut pieces = content(&name, found);
+                let mut pieces = Download::new(store, path, name, begin..end).into_stream();
                 while let Some(piece) = pieces.try_next().await? {
                     read.extend_from_slice(&piece);
                 }
@@ -560,6 +564,7 @@ impl Repository {
 pub struct Upload {
     /// Nothing once it is complete, or given up.
     upload: Option<Box<dyn MultipartUpload>>,
+    retries: Arc<PartRetries>,
     /// Bytes of parts.
     sent: u64,
     name: String,
@@ -576,7 +581,7 @@ impl Upload {
         let limit = sending(content.len());
         self.sent += content.len() as u64;
         let part = upload.put_part(PutPayload::from_bytes(content));
-        answered(limit, part).await?.map_err(|error| StoreError::of(&self.name, &error))
+        self.retries.wait(limit, part).await?.map_err(|error| StoreError::of(&self.name, &error))
     }
 
     /// Makes the object appear.
@@ -719,6 +724,19 @@ mod tests {
                 assert!(pieces.concat() == content);
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_download_continues_where_each_response_has_broken_off() {
+        let (repository, faults) = Faults::repository();
+        faults.set(Fault::BreakAfter(1_000));
+        for length in [0, 1_000, RANGE_BYTES, 3 * RANGE_BYTES + 7] {
+            let content: Bytes = (0..length).map(|at| u8::try_from(at % 251).unwrap()).collect();
+            repository.create(&length.to_string(), content.clone()).await.unwrap();
+            assert!(repository.get(&length.to_string(), content.len()).await.unwrap() == content, "{length} bytes");
+        }
+        faults.set(Fault::BreakAfter(0));
+        assert!(repository.get("1000", 1_000).await.unwrap_err().is_transient(), "no progress ends it");
     }
 
     #[tokio::test(start_paused = true)]

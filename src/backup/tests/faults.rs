@@ -38,6 +38,8 @@ pub(crate) enum Fault {
     Flip(&'static str),
     /// Reading what ends in this breaks off in the middle with an error.
     Break(&'static str),
+    /// Every response breaks off with an error, after at most this many bytes.
+    BreakAfter(usize),
     /// Reading what ends in this gives less, and says so.
     Cut(&'static str),
     /// What ends in this is not there, though it is listed.
@@ -247,6 +249,10 @@ impl ObjectStore for Faults {
             Some(Fault::Break(end)) if hit(end) => {
                 let bytes = found.bytes().await?;
                 vec![Ok(bytes.slice(..bytes.len() / 2)), Err(failed("connection reset"))]
+            }
+            Some(Fault::BreakAfter(length)) => {
+                let bytes = found.bytes().await?;
+                vec![Ok(bytes.slice(..bytes.len().min(length))), Err(failed("connection reset"))]
             }
             Some(Fault::Cut(end)) if hit(end) => {
                 let bytes = found.bytes().await?;

@@ -256,3 +256,18 @@ async fn azure_and_google_are_understood_alike() {
     assert!(!error.to_string().contains("hunter2"), "{error}");
     serving.abort();
 }
+
+#[tokio::test]
+async fn a_part_is_sent_again_after_the_stores_client_has_given_up_unless_it_is_forbidden() {
+    let xml = |status, body: &str| answer(status, "application/xml", body);
+    let begun = xml("200 OK", "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>");
+    let busy = vec![xml("503 Service Unavailable", &page("SlowDown", "Later")); 6];
+    let rest = vec![xml("200 OK", ""), xml("403 Forbidden", &page("AccessDenied", "No"))];
+    let (address, serving, requests) = store_in_turn([vec![begun], busy, rest].concat()).await;
+    let mut upload = bucket(&address).upload("large").await.unwrap();
+    upload.part("first".into()).await.unwrap();
+    assert!(matches!(upload.part("second".into()).await, Err(StoreError::Forbidden { .. })));
+    let sent = |part| requests.lock().iter().filter(|request| request.contains(&format!("partNumber={part}"))).count();
+    assert_eq!([sent(1), sent(2)], [7, 1]);
+    serving.abort();
+}

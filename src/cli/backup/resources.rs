@@ -1,16 +1,17 @@
 //! Disk and memory checks for a drill.
 //!
 //! A drill that would not fit on the disk is rejected before any download. A drill that a node started leaves a tenth
-//! of the disk free, does not start when memory is low, is the OOM killer's first choice, and exits with the node.
-//! Concurrent writers and cgroup memory limits are not considered.
+//! of the disk free, is the OOM killer's first choice, and exits with the node. It does not start, or exits, when
+//! memory is low on the machine or in its container. Concurrent writers to the disk are not considered.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::backup::plan::Plan;
 use crate::cli::Failure;
-#[cfg(target_os = "linux")]
-use crate::cli::failure;
+use crate::cli::failure::{self, Exit};
 use crate::cli::fields::size;
+use crate::host::memory;
 use crate::raft::lower_thread_priority;
 
 /// What is restored takes this many times its size unpacked: as it was fetched, in the state that is built, and in the
@@ -24,8 +25,12 @@ const OVERHEAD_BYTES: u64 = 64 * 1024 * 1024;
 const SPARED_PART: u64 = 10;
 
 /// Beside a node a drill is begun only where so much memory is left, in bytes: more than twice what it sets aside.
-#[cfg(target_os = "linux")]
 const MEMORY_NEEDED: u64 = 512 * 1024 * 1024;
+
+/// A drill beside a node exits once less memory than this is left, in bytes.
+const MEMORY_SPARED: u64 = 128 * 1024 * 1024;
+
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Of all processes this one is to be ended first where memory is short: the greatest value there is.
 #[cfg(target_os = "linux")]
@@ -72,40 +77,40 @@ pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
         if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
             failure::note(&format!("can't raise the OOM score of this process: {error}"));
         }
-        let memory = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available(&text));
-        if let Some(bytes) = memory.filter(|bytes| *bytes < MEMORY_NEEDED) {
-            return Err(Failure::unavailable(format!(
-                "not enough memory: {} is available, and a drill on a node needs {}; it will run again at its next \
-                 scheduled time",
-                size(bytes),
-                size(MEMORY_NEEDED)
-            )));
-        }
     }
+    if let Some(bytes) = memory::available_bytes().filter(|bytes| *bytes < MEMORY_NEEDED) {
+        return Err(Failure::unavailable(lacks_memory(bytes, &format!("needs {}", size(MEMORY_NEEDED)))));
+    }
+    let watching = std::thread::Builder::new().name("memory-watch".to_owned()).spawn(exit_when_memory_is_low);
+    watching.map_err(|error| Failure::unavailable(format!("can't start a thread: {error}")))?;
     // The threads that are begun from here on have the same priority.
     lower_thread_priority();
     Ok(())
 }
 
-/// The memory that can be had without swapping, in bytes, as `/proc/meminfo` tells it.
-#[cfg(target_os = "linux")]
-fn available(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
+/// The OOM killer must not get its turn: with cgroup v2, Kubernetes has it kill the whole container.
+#[expect(clippy::exit, reason = "other threads would go on allocating; the node removes the drill's folder")]
+fn exit_when_memory_is_low() {
+    while let Some(bytes) = memory::available_bytes() {
+        if bytes < MEMORY_SPARED {
+            failure::note(&lacks_memory(bytes, &format!("leaves {} to the node", size(MEMORY_SPARED))));
+            std::process::exit(Exit::Unavailable as i32);
+        }
+        std::thread::sleep(MEMORY_CHECK_INTERVAL);
+    }
+}
+
+fn lacks_memory(available: u64, rule: &str) -> String {
+    format!(
+        "not enough memory: {} is available, and a drill on a node {rule}; raise the node's memory limit, or run the \
+         drill on another machine. It will run again at its next scheduled time",
+        size(available)
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    #[cfg(target_os = "linux")]
-    fn the_memory_that_is_left_is_read_as_the_system_tells_it() {
-        assert_eq!(available("MemTotal:   7 kB\nMemAvailable:     1024 kB\n"), Some(1024 * 1024));
-        assert_eq!(available("MemTotal: 7 kB\n"), None);
-        assert!(available(&std::fs::read_to_string("/proc/meminfo").unwrap()).unwrap() > 0);
-    }
 
     #[test]
     #[cfg(target_os = "linux")]

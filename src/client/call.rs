@@ -123,6 +123,15 @@ impl AttemptError {
         }
     }
 
+    /// How much it says about the cause of a failure.
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Unsent(_) | Self::Lost(_) => 0,
+            Self::CertificateRejected(_) | Self::Foreign(..) => 1,
+            Self::Problem(..) => 2,
+        }
+    }
+
     /// Whether a write may have been done.
     fn is_outcome_unknown(&self) -> bool {
         match self {
@@ -285,6 +294,7 @@ impl Client {
         let first = endpoints.preferred();
         let mut authorization = self.authorization(call).await;
         let (mut attempts, mut rejections, mut unknown) = (0, 0, None);
+        let mut reported: Option<(&str, AttemptError)> = None;
         loop {
             let place = first + attempts as usize;
             let endpoint = endpoints.at(place);
@@ -339,10 +349,14 @@ impl Client {
             // One round over all endpoints goes without a wait: the trouble is likely that of a single node.
             let round_is_over = (attempts as usize).is_multiple_of(endpoints.len());
             let wait = if round_is_over { waits.next().unwrap_or(BACKOFF_MAX).max(pause) } else { Duration::ZERO };
+            // A node that responds says more about the cluster than another that is down.
+            let is_better = |(other, known): &(&str, AttemptError)| *other != endpoint && known.rank() > miss.rank();
+            let best = reported.take().filter(is_better).unwrap_or((endpoint, miss));
+            let (endpoint, miss) = reported.insert(best);
             if attempts >= self.shared.attempts_max || clock::now() + wait >= deadline {
                 // One of the attempts may have done it, whatever the last one met.
                 let unknown = unknown.map(|(why, problem)| Error::OutcomeUnknown { why, problem });
-                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, &miss, attempts)).into());
+                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, miss, attempts)).into());
             }
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;

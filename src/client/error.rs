@@ -21,7 +21,7 @@ pub enum Error {
     Unavailable {
         /// How many requests were tried.
         attempts: u32,
-        /// The error of the last attempt.
+        /// The error of the last attempt, or of another endpoint that has responded.
         last: String,
         /// The last problem document that came back, if any.
         problem: Option<Box<Problem>>,

@@ -57,6 +57,13 @@ async fn a_write_that_was_never_sent_goes_to_the_next_endpoint() {
 }
 
 #[tokio::test]
+async fn the_error_of_a_node_that_responds_is_reported_rather_than_that_of_one_that_is_down() {
+    let survivor = Server::start(|_, _| problem(503, "no_quorum", true, "not_applied"));
+    let error = get(&client(&[&nobody(), &survivor.url, &nobody()])).await.unwrap_err();
+    assert!(error.to_string().contains(&format!("{}: because of no_quorum", survivor.url)), "{error}");
+}
+
+#[tokio::test]
 async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
     for breaking in [Reaction::HangUp, half(put_done())] {
         let (broken, other) = (Server::script([breaking]), Server::script([put_done()]));

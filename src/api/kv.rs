@@ -192,7 +192,7 @@ fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
 #[utoipa::path(put, path = "/v1/kv/{key}", tag = "keys", params(
     ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
     ("lease" = Option<String>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),
-    ("ttl" = Option<String>, Query, description = "time to live, such as 30s; 1s to 90days"),
+    ("ttl" = Option<String>, Query, description = "time to live, such as 30s; 1s to 285years"),
     ("durability" = Option<String>, Query,
         description = "quorum (default), or offsite: respond only once the write is archived off-site"),
     ("If-Match" = Option<String>, Header,

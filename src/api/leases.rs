@@ -15,6 +15,7 @@ use super::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::node::WriteError;
 use crate::service::{ListedLease, ServiceError, new_lease_id};
 use crate::state::{Lease, OpReply, Txn, TxnOp};
+use crate::types::limits::TTL_SECONDS_MAX;
 use crate::types::{Key, LeaseId};
 use crate::wire::{
     AnyLeasesPage, DeleteReply, GrantLeaseRequest, Invalid, LeaseDetails, LeaseDetailsPage, LeaseInfo, LeaseReply,
@@ -32,7 +33,7 @@ const EXAMPLE: &str = "{\"ttl_seconds\": 30}";
 
 /// The shortest and the longest time of a lease.
 pub(super) const TTL_MIN: Duration = Duration::from_secs(1);
-pub(super) const TTL_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
+pub(super) const TTL_MAX: Duration = Duration::from_secs(TTL_SECONDS_MAX);
 
 /// The most leases in a page, and keys that are told of one.
 const PAGE_MAX: usize = 10_000;
@@ -46,7 +47,7 @@ const DETAILS_DEFAULT: u64 = 100;
 pub(super) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
         let shown = humantime::format_duration(ttl);
-        return Err(Invalid::request(format!("a lease of {shown} is not possible; 1s to 90days are allowed")));
+        return Err(Invalid::request(format!("a lease of {shown} is not possible; 1s to 285years are allowed")));
     }
     Ok(ttl.as_millis() as u64)
 }

@@ -198,6 +198,14 @@ impl Plan {
         let left_out = seconds.saturating_mul(REVISIONS_A_SECOND_MAX).max(REVISIONS_LEFT_OUT_MIN);
         Revision::new(self.revision_archived_max.get().saturating_add(left_out))
     }
+
+    /// The revision at which a restore continues. Unlike [`Self::revision_unseen`], it is also above those of clusters
+    /// that have succeeded the archived one.
+    pub(crate) fn new_revision(&self, now: WallTime) -> Revision {
+        let revision = self.revision_archived_max.above_unseen(now.max(self.archived_until));
+        let is_ahead_of_clock = self.revision_archived_max >= Revision::at_time(now);
+        if is_ahead_of_clock { revision.max(self.revision_unseen(now)) } else { revision }
+    }
 }
 
 /// A part of the archive without a gap: snapshots, and the log after the first of them.
@@ -386,7 +394,7 @@ fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec
 }
 
 /// A revision that no archived command is above: the newest that is known, and what the pieces behind it can have made.
-fn revision_max_of(catalogue: &Catalogue) -> Revision {
+pub(crate) fn revision_max_of(catalogue: &Catalogue) -> Revision {
     let marked = catalogue.objects().filter_map(|object| Some((object.last.index, revision(object)?)));
     let (index, newest) = marked.max().unwrap_or_default();
     let behind = catalogue.segments().into_iter().filter(|object| object.last.index > index);

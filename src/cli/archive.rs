@@ -153,7 +153,7 @@ pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<ClusterArc
     Ok(found)
 }
 
-async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, Failure> {
+pub(super) async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, Failure> {
     marker::clusters(repository).await.map_err(|error| marker_failure(repository, &error))
 }
 

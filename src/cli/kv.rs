@@ -37,7 +37,7 @@ pub(super) struct Put {
     /// Attach the key to this lease; it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = super::lease::lease_id, allow_negative_numbers = true)]
     lease: Option<LeaseId>,
-    /// Delete the key after this time, unless it is written again; 1s to 90days
+    /// Delete the key after this time, unless it is written again; 1s to 285years
     #[arg(long, value_name = "DURATION", value_parser = wait, conflicts_with = "lease")]
     ttl: Option<Span>,
     /// Wait until the write is archived off-site. If that exceeds --timeout, the write stays committed and the exit

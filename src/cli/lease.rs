@@ -33,7 +33,7 @@ pub(super) enum LeaseCommand {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate lease grant 30s")]
 pub(super) struct Grant {
-    /// Time to live without a keepalive, 1s to 90days
+    /// Time to live without a keepalive, 1s to 285years
     #[arg(value_name = "TTL", value_parser = wait)]
     ttl: Span,
 }

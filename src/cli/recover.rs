@@ -13,15 +13,12 @@ use super::connect::Global;
 use super::encryption_key::EncryptionArg;
 use super::fields::{self, Field, object, time};
 use super::output::Format;
+use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::encryption;
 use crate::node::{NewCluster, RecoverOptions, RecoverySource, Survivor};
 use crate::raft::LogConfig;
-use crate::types::{ClusterId, LogPosition, Member, NodeId};
-
-/// Revisions that are left out where no number is given, as etcd's documents advise: more than a week of 1,500 writes a
-/// second, and nine million such recoveries before revisions reach 2^53.
-pub(super) const SKIPPED_REVISIONS_DEFAULT: u64 = 1_000_000_000;
+use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
@@ -65,9 +62,9 @@ pub(super) struct Recover {
     /// Advertised client URL of the node [default: the surviving node's]
     #[arg(long, value_name = "URL")]
     pub(super) client_url: Option<BaseUrl>,
-    /// Skip this many revisions, more than can have been lost, and compact the history; 0 does neither
-    #[arg(long, value_name = "COUNT", default_value_t = SKIPPED_REVISIONS_DEFAULT)]
-    pub(super) bump_revision: u64,
+    /// Skip this many revisions, instead of all that clients may have seen, and compact the history; 0 does neither
+    #[arg(long, value_name = "COUNT")]
+    pub(super) bump_revision: Option<u64>,
     #[command(flatten)]
     pub(super) encryption: EncryptionArg,
     /// Do not ask for confirmation
@@ -112,7 +109,7 @@ impl Recover {
             name: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
             peer_addr: self.peer_addr.as_ref().map(ToString::to_string),
             client_url: self.client_url.as_ref().map(ToString::to_string),
-            skipped_revisions: self.bump_revision,
+            skipped_revisions: self.bump_revision.unwrap_or_default(),
             accept_lost_end: self.accept_lost_end,
         };
         survivor.permits(&options).map_err(Failure::of_recovery)?;
@@ -128,7 +125,7 @@ impl Recover {
             out.finish()?;
         }
         encryption.begin()?;
-        let created = survivor.recover(&options).await.map_err(Failure::of_recovery)?;
+        let created = survivor.recover_with(&options, self.bump_revision).await.map_err(Failure::of_recovery)?;
         self.print(global, report, &created)
     }
 
@@ -339,6 +336,10 @@ pub(super) fn next_steps(created: &NewCluster, dir: &str) -> String {
     );
     if encryption::keyring_of(dir.as_ref()).is_some() {
         text += "The directory is encrypted: 'quorate serve' needs the same --encryption-key-from.\n";
+    }
+    if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
+        text += "Warning: the new revision is ahead of this machine's clock, so a later recovery from other data may reuse \
+                 revisions. Check the clock; see docs/recovery.md#revisions-after-a-recovery.\n";
     }
     if let Some(aside) = &created.aside {
         text += &format!("Keep {} until you have checked the data; then you can remove it.\n", aside.display());

@@ -17,7 +17,7 @@ use super::fields::{self, Field, size, time};
 use super::interrupt::interruptible;
 use super::output::Format;
 use super::prompt::ask;
-use super::recover::{self, Recover, SKIPPED_REVISIONS_DEFAULT};
+use super::recover::{self, Recover};
 use super::restore_prefix::PrefixArgs;
 use super::scratch::{Scratch, scratch};
 use super::{Failure, failure};
@@ -153,7 +153,10 @@ impl Restore {
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
-        let plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
+        let mut plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
+        if !self.subtree.is_given() {
+            self.include_other_clusters(&repository, &mut plan).await?;
+        }
         if self.step == Step::Plan {
             return self.print_plan(global, &repository, &catalogue, &plan);
         }
@@ -224,7 +227,7 @@ impl Restore {
             name: self.name,
             peer_addr: self.peer_addr,
             client_url: self.client_url,
-            bump_revision: self.bump_revision.unwrap_or(SKIPPED_REVISIONS_DEFAULT),
+            bump_revision: self.bump_revision,
             encryption: self.encryption,
             yes: self.yes,
         })
@@ -245,8 +248,33 @@ impl Restore {
         Ok(NewNode { data_dir: data_dir.clone(), member })
     }
 
+    /// Raises the plan's highest archived revision to that of the whole repository. Other clusters in it are usually
+    /// successors of this one, with the same clients.
+    async fn include_other_clusters(&self, repository: &Repository, plan: &mut Plan) -> Result<(), Failure> {
+        for cluster in archive::clusters(repository).await?.into_iter().filter(|cluster| *cluster != plan.cluster) {
+            let name = cluster_name(cluster);
+            let highest = match archive::read(repository, cluster).await {
+                Ok(catalogue) => plan::revision_max_of(&catalogue),
+                // Another cluster's archive must not prevent this restore.
+                Err(error) => {
+                    failure::note(&format!("the revisions of cluster {name} are not considered: {error}"));
+                    continue;
+                }
+            };
+            if self.bump_revision.is_some_and(|skipped| plan.revision_min.get().saturating_add(skipped) < highest.get())
+            {
+                failure::note(&format!(
+                    "warning: cluster {name} in this repository has reached revision {highest}, so revisions and \
+                     fencing tokens go back for its clients; omit --bump-revision to prevent that"
+                ));
+            }
+            plan.revision_archived_max = plan.revision_archived_max.max(highest);
+        }
+        Ok(())
+    }
+
     fn raise(&self, plan: &Plan) -> RevisionBump {
-        let unseen = || RevisionBump::To(plan.revision_unseen(clock::wall()));
+        let unseen = || RevisionBump::To(plan.new_revision(clock::wall()));
         self.bump_revision.map_or_else(unseen, RevisionBump::By)
     }
 

@@ -21,10 +21,11 @@ use crate::node::WriteError;
 use crate::service::{LEASE_KEYS_EXAMINED_MAX, RequestKind, ServiceError, new_lease_id};
 use crate::state::{Rejection, Txn, TxnOp};
 use crate::types::LeaseId;
+use crate::types::limits::TTL_SECONDS_MAX;
 
 /// etcd's bounds in seconds, with its default timers. A shorter TTL is raised, and a longer one is refused.
 const TTL_MIN: i64 = 2;
-const TTL_MAX: i64 = 9_000_000_000;
+const TTL_MAX: i64 = TTL_SECONDS_MAX.cast_signed();
 
 const TTL_TOO_LARGE: Error = Error::fixed(Code::OutOfRange, "etcdserver: too large lease TTL");
 

@@ -45,6 +45,7 @@ pub use proposer::ProposeError;
 pub use proposer::clocks::{ClockError, ClockReading, Clocks};
 pub use raft_node::{CommittedError, OpenError, RaftIdentity, RaftNode, RaftRole, RaftStatus};
 pub use read::barrier::BarrierError;
+pub(crate) use recover::recover_with;
 #[cfg(test)]
 pub(crate) use recover::tests::fixture;
 pub use recover::{

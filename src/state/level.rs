@@ -56,6 +56,8 @@ impl Level {
     pub const OWN_CLAIMS: Self = Self(10);
     /// The first whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
+    /// A promotion keeps TTLs above 90 days, and takes its next revision from the clock if the source is lost.
+    pub(crate) const EXACT_PROMOTION: Self = Self(10);
     /// The newest that this program knows.
     pub const NEWEST: Self = Self(10);
 

@@ -103,6 +103,11 @@ impl LeaseId {
         let sign = if self.signed() < 0 { "-" } else { "" };
         format!("{sign}{:x}", self.signed().unsigned_abs())
     }
+
+    /// Whether `key` has the form of this lease's claim to a lock or an election.
+    pub(crate) fn is_claim(self, key: &[u8]) -> bool {
+        key.strip_suffix(self.to_hex().as_bytes()).is_some_and(|name| name.ends_with(b"/"))
+    }
 }
 
 /// Parses a decimal id, signed or unsigned.

@@ -28,6 +28,9 @@ pub const PAGE_RECORDS_DEFAULT: usize = 1_000;
 /// A page ends early once it holds this many bytes of keys and values.
 pub const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// The longest TTL of a lease, in every API. It is etcd's: about 285 years.
+pub(crate) const TTL_SECONDS_MAX: u64 = 9_000_000_000;
+
 /// First members have the ids from 1 up, at most this many; later ones get ids above.
 pub(crate) const FIRST_IDS: u64 = 1_000;
 

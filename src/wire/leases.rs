@@ -14,7 +14,7 @@ use super::txn_reply::TxnReply;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GrantLeaseRequest {
-    /// The TTL in seconds, 1 to 7,776,000 (90 days).
+    /// The TTL in seconds, 1 to 9,000,000,000 (285 years).
     #[serde(deserialize_with = "number")]
     pub ttl_seconds: u64,
     /// Its id; chosen at random where this is left out.

@@ -11,7 +11,7 @@ use super::lease_id;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LockRequest {
-    /// How long the lock lasts unless its lease is kept alive, 1 to 7,776,000; not with `lease`.
+    /// How long the lock lasts unless its lease is kept alive, 1 to 9,000,000,000; not with `lease`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number_if_any")]
     pub ttl_seconds: Option<u64>,
     /// The existing lease to hold the lock with; not with `ttl_seconds`.

@@ -12,6 +12,7 @@ mod harness;
 
 mod access;
 mod alarms;
+mod any_data;
 mod archive;
 mod authorization;
 mod bundle;

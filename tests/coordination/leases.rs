@@ -91,7 +91,7 @@ async fn what_a_lease_can_not_be_is_refused_and_changes_nothing() {
         ("/v1/kv/a?lease=0", 400, "bad_request"),
         ("/v1/kv/a?lease=1&ttl=5s", 400, "bad_request"),
         ("/v1/kv/a?ttl=0s", 400, "bad_request"),
-        ("/v1/kv/a?ttl=1year", 400, "bad_request"),
+        ("/v1/kv/a?ttl=286years", 400, "bad_request"),
         (&format!("/v1/kv/a?lease={own}"), 409, "conflict"),
     ] {
         http.refused(&refused("PUT", path, status, code)).await;

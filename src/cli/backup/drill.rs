@@ -28,7 +28,7 @@ use crate::cli::connect::Global;
 use crate::cli::failure::Exit;
 use crate::cli::fields::{self, Field};
 use crate::cli::restore::PointArgs;
-use crate::client::{Client, ListOptions, ReadOptions, WriteOptions};
+use crate::client::{self, Client, ListOptions, ReadOptions, WriteOptions};
 use crate::clock::{self, Instant};
 use crate::node::{
     ArchiveConfig, BuildMemory, DrillSettings, MemberPolicy, NodeConfig, NodeStatus, Origin, Restorable,
@@ -155,7 +155,7 @@ impl Drill {
         let staged = fetch(repository, plan, identities, &emptied.stage()).await?;
         let fetched_at = clock::now();
         let member = Member { name: NAME.to_owned(), peer_addr: "127.0.0.1:1".to_owned(), ..Member::default() };
-        let raise = RevisionBump::To(plan.revision_unseen(clock::wall()));
+        let raise = RevisionBump::To(plan.new_revision(clock::wall()));
         let restored = emptied.restore_within(memory, staged, plan.target, member.clone(), raise, |_| {}).await;
         let restored = restored.map_err(restore_failure)?;
         let built_at = clock::now();
@@ -302,7 +302,11 @@ async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Failure
     }
     for record in &page.items {
         let key = Key::new(record.key.clone()).map_err(|error| mismatch(&format!("lists an invalid key: {error}")))?;
-        let found = client.get(&key, read()).await?.value;
+        let found = match client.get(&key, read()).await {
+            // No URL can name the keys `.` and `..`.
+            Err(client::Error::Usage(_)) => continue,
+            found => found?.value,
+        };
         if found.is_none_or(|found| (found.value, found.mod_revision) != (record.value.clone(), record.mod_revision)) {
             return Err(mismatch(&format!("returns different values for {key} in a get and in a listing")));
         }

@@ -70,7 +70,7 @@ impl LockLease {
     /// From now on, each renewal also checks that this lock is still held.
     pub(super) fn monitor(&self, name: &Key, fencing_token: u64) {
         // Not the key in the response, which is inexact for a name that is not UTF-8.
-        let key = [name.as_ref(), format!("/{:x}", self.id.get()).as_bytes()].concat().into();
+        let key = [name.as_ref(), format!("/{}", self.id.to_hex()).as_bytes()].concat().into();
         let compare = Compare { key, target: CompareTarget::CreateRevision(fencing_token), op: CompareOperator::Equal };
         self.held_check.get_or_init(|| TxnRequest { compare: vec![compare], success: Vec::new(), failure: Vec::new() });
     }

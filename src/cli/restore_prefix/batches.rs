@@ -43,7 +43,7 @@ impl Batch {
             if id != LeaseId::ZERO
                 && let Some(lease) = view.lease(id)?
             {
-                if record.key.as_bytes().ends_with(format!("/{:x}", id.get()).as_bytes()) {
+                if id.is_claim(record.key.as_bytes()) {
                     self.skipped_claims += 1;
                     continue;
                 }

@@ -239,7 +239,16 @@ impl Survivor {
     /// [`RecoverError`]. With [`RecoverError::Directory`] the exchange may have begun; opening the directory again
     /// tells.
     pub async fn recover(&self, founding: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        let (founder, made, exchange) = self.prepare(founding).await?;
+        self.recover_with(founding, Some(founding.skipped_revisions)).await
+    }
+
+    /// Like [`Self::recover`], with `skipped` in place of the option. `None` skips all revisions that clients can have seen.
+    pub(crate) async fn recover_with(
+        &self,
+        founding: &RecoverOptions,
+        skipped: Option<u64>,
+    ) -> Result<NewCluster, RecoverError> {
+        let (founder, made, exchange) = self.prepare(founding, skipped).await?;
         exchange.finish()?;
         Ok(NewCluster { founder, made: Some(made), aside: put_aside(&exchange) })
     }
@@ -253,12 +262,16 @@ impl Survivor {
     }
 
     /// Makes all that is new, without touching what is there.
-    async fn prepare(&self, founding: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
+    async fn prepare(
+        &self,
+        founding: &RecoverOptions,
+        skipped: Option<u64>,
+    ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(founding)?;
         let founder = self.founder(founding)?;
         let preparation = swap::begin(self.directory.path())?;
         let place = preparation.path();
-        let made = raft::recover(&self.survey, &founder, founding.skipped_revisions, &place, self.log.clone());
+        let made = raft::recover_with(&self.survey, &founder, skipped, &place, self.log.clone());
         let made = made.await.inspect_err(|_| {
             // Only to free the space: the next attempt does it, too.
             let _ = std::fs::remove_dir_all(&place);

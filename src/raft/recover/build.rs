@@ -54,6 +54,17 @@ pub async fn recover(
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
+    recover_with(survey, initial_member, Some(skipped), into, config).await
+}
+
+/// Like [`recover`]. Without `skipped`, revisions continue above all that clients can have seen.
+pub(crate) async fn recover_with(
+    survey: &Survey,
+    initial_member: &InitialMember,
+    skipped: Option<u64>,
+    into: &Path,
+    config: LogConfig,
+) -> Result<Recovered, RecoverError> {
     // The survey has verified the snapshot, and loading verifies it again.
     let verified = survey.snapshot.as_ref().map(|file| file.path.clone());
     let source = OpenSource::open(&survey.source, verified, config.clone()).await?;
@@ -64,7 +75,10 @@ pub async fn recover(
     source.each_entry(|entry| replay(&mut machine, entry)).await?;
     drop(source);
     let position = LogPosition { term: survey.term.next(), leader: initial_member.id, index: survey.last.index.next() };
-    establish(machine, draft, position, initial_member, RevisionBump::By(skipped), into, config).await
+    // This machine's clock may be behind the last leader's.
+    let now = clock::wall().max(survey.last_command_at.unwrap_or_default());
+    let raise = skipped.map_or(RevisionBump::To(machine.applied().revision.above_unseen(now)), RevisionBump::By);
+    establish(machine, draft, position, initial_member, raise, into, config).await
 }
 
 /// Where the engine of a member must be built that is made in the folder `into`: in there. The folder around it is made.

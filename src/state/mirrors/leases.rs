@@ -1,4 +1,4 @@
-//! Carries leases and fencing tokens across a promotion, from [`Level::CHECKED_APPLY`](crate::state::Level::CHECKED_APPLY) on.
+//! Carries leases and fencing tokens across a promotion, from [`Level::CHECKED_APPLY`] on.
 //!
 //! A mirrored key has no lease, because only the source knows when it expires. An internal record next to the key holds its lease at
 //! the source. Promotion turns these records into real leases with their full TTL, restores the fencing tokens of lock claims, and
@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{ComparisonProgress, Mirror, MirrorStep};
 use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
+use crate::state::level::Level;
 use crate::state::machine::commit_effects;
 use crate::state::permissions::{KeySpan, Permission};
 use crate::state::record::Change;
@@ -19,7 +20,8 @@ use crate::state::store::Store;
 use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::state::view::StateView;
 use crate::storage::Error;
-use crate::types::limits::JSON_INTEGER_MAX;
+use crate::types::fencing::UNSEEN_REVISIONS;
+use crate::types::limits::{JSON_INTEGER_MAX, TTL_SECONDS_MAX};
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
 /// The kinds of internal records of this module: the first byte of their keys on disk.
@@ -30,14 +32,11 @@ const META: u8 = 21;
 const KEYS_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_000 };
 const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 
-/// How many revisions a lost source may have written that the mirror never saw.
-const UNSEEN_REVISIONS: u64 = 1_000_000_000;
-
 /// A promotion leaves at least half of all revisions unused, whatever the source reports.
 const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
 
-/// The longest TTL. A key whose TTL is unknown gets it, so that it never expires early.
-const TTL_MAX_MS: u64 = 90 * 24 * 60 * 60 * 1_000;
+/// The TTL of a key whose source does not reveal it. Such a source allows no longer one.
+const UNKNOWN_TTL_MS: u64 = 90 * 24 * 60 * 60 * 1_000;
 
 /// The TTL of a lock claim whose TTL is unknown. A live holder keeps the lease alive.
 const CLAIM_TTL_MS: u64 = 60_000;
@@ -145,8 +144,13 @@ pub(super) fn promote(
     // A copy, so that a rejection leaves the floor unchanged.
     let mut next = applied.clone();
     if !mirror.is_feed() && mirror.progress.source.is_some() {
-        let unseen = if promotion == Promotion::SourceLost { UNSEEN_REVISIONS } else { 0 };
-        let floor = mirror.progress.revision.get().saturating_add(unseen).saturating_add(1).min(REVISION_FLOOR_MAX);
+        let copied = mirror.progress.revision;
+        let highest = match promotion == Promotion::SourceLost {
+            true if applied.level >= Level::EXACT_PROMOTION => copied.above_unseen(at).get(),
+            true => copied.get().saturating_add(UNSEEN_REVISIONS),
+            false => copied.get(),
+        };
+        let floor = highest.saturating_add(1).min(REVISION_FLOOR_MAX);
         let meta = next.mirrors.meta_mut();
         meta.revision_floor = meta.revision_floor.max(Revision::new(floor));
     }
@@ -203,7 +207,7 @@ fn attach(
     value: &Bytes,
     lease: SourceLease,
 ) -> Result<(), TxnAbort> {
-    let is_claim = key.as_bytes().ends_with(format!("/{}", lease.id.to_hex()).as_bytes());
+    let is_claim = lease.id.is_claim(key.as_bytes());
     let Some(id) = local_lease(context, applied, key, lease, is_claim)? else { return Ok(()) };
     context.put(key, value, id)?;
     // The holder keeps its fencing token, and the waiters keep their order.
@@ -229,8 +233,9 @@ fn local_lease(
 ) -> Result<Option<LeaseId>, TxnAbort> {
     let ttl_ms = match source.ttl_ms {
         0 if is_claim => CLAIM_TTL_MS,
-        0 => TTL_MAX_MS,
-        ttl_ms => ttl_ms.min(TTL_MAX_MS),
+        0 => UNKNOWN_TTL_MS,
+        ttl_ms if applied.level >= Level::EXACT_PROMOTION => ttl_ms.min(TTL_SECONDS_MAX * 1_000),
+        ttl_ms => ttl_ms.min(UNKNOWN_TTL_MS),
     };
     let rights: &[Permission] = if is_claim { &[Permission::Lock, Permission::Write] } else { &[Permission::Write] };
     // The owner of a lease can delete its keys by revoking it.

@@ -118,7 +118,7 @@ async fn a_crash_behind_any_step_leaves_the_old_member_or_can_be_gone_on_from() 
     loop {
         let dir = stopped(3, Left::default()).await;
         let survivor = survivor(dir.path()).await;
-        let (founder, _, exchange) = survivor.prepare(&founding()).await.unwrap();
+        let (founder, _, exchange) = survivor.prepare(&founding(), Some(founding().skipped_revisions)).await.unwrap();
         let mut is_over = false;
         for _ in 0..stop {
             is_over = !exchange.advance().unwrap();
@@ -145,7 +145,7 @@ async fn a_crash_behind_any_step_leaves_the_old_member_or_can_be_gone_on_from() 
 async fn a_crash_while_the_new_is_made_leaves_the_old_member_as_it_was() {
     let dir = stopped(3, Left::default()).await;
     let survivor_of = survivor(dir.path()).await;
-    drop(survivor_of.prepare(&founding()).await.unwrap());
+    drop(survivor_of.prepare(&founding(), Some(founding().skipped_revisions)).await.unwrap());
     drop(survivor_of);
     // Not complete: as it is before its last step, and with parts missing.
     let (complete, made) = (dir.path().join("recovery-1"), dir.path().join("recovery-1.tmp"));
@@ -234,7 +234,7 @@ async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
     let open = async |dir: &Path| Survivor::open_file(&file, dir, LogConfig::default()).await;
     let RecoverySource::Survivor(survivor) = open(&dir).await.unwrap() else { panic!("nothing was begun") };
     // The crash comes before anything has its place; the second attempt finds it complete.
-    let (founder, ..) = survivor.prepare(&wanted).await.unwrap();
+    let (founder, ..) = survivor.prepare(&wanted, Some(wanted.skipped_revisions)).await.unwrap();
     drop(survivor);
     let RecoverySource::Unfinished(unfinished) = open(&dir).await.unwrap() else { panic!("an exchange was begun") };
     let founded = unfinished.finish().unwrap();

@@ -85,6 +85,22 @@ fn revisions_after_a_promotion_are_above_any_that_the_source_may_have_used() {
 }
 
 #[test]
+fn from_level_ten_a_promotion_keeps_a_long_ttl_and_takes_its_revision_from_the_clock() {
+    const DAY_MS: u64 = 86_400_000;
+    let proposed_at = crate::types::WallTime::new(1_800_000_000_000);
+    for (level, days, revision) in [(9, 90, 1_000_005_001), (10, 400, 6_431_040_000_001)] {
+        let mut harness = mirrored();
+        harness.done(operation(Operation::Raise(Level::new(level))));
+        harness.done(take_leased(10, 5_000, &[("m/1", source_lease(7, 400 * DAY_MS, 20))]));
+        harness.done(Command { proposed_at, ..remove() });
+        assert_eq!(
+            (ttl_ms(&harness, "m/1"), meta(&harness, "m/1").mod_revision.get()),
+            (Some(days * DAY_MS), revision)
+        );
+    }
+}
+
+#[test]
 fn below_level_nine_a_promotion_is_applied_as_before() {
     let mut harness = mirrored();
     let before = harness.machine.applied().revision;

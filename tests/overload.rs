@@ -212,6 +212,11 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
     assert!(refused(&http, "GET", "/v1/kv/large", soon, "").await.detail.contains("unsent responses"));
     refused(&http, "GET", "/v1/kv?prefix=l", soon, "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
+    // A slow reader fails no write. It takes a writer that does not read its response.
+    let slow = reqwest::Client::builder().no_proxy().http2_prior_knowledge().http2_initial_stream_window_size(1 << 16);
+    let (slow, url) = (slow.build().unwrap(), format!("{}/v1/txn", http.url));
+    let unread = slow.post(url).body(txn.replace("new", "first")).send().await.unwrap();
+    assert_eq!(unread.status(), 200);
     refused(&http, "POST", "/v1/txn", soon, txn).await;
     // The response repeats the keys, and does not fit into the small share of writes here.
     let puts = vec![r#"{"put":{"key":"new","value":"v"}}"#; 1_000].join(",");
@@ -221,6 +226,7 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
     assert_eq!(http.send("HEAD", "/v1/kv/large", &[], "").await.status(), 200);
     all_spared_answer(&http).await;
 
+    assert!(unread.bytes().await.unwrap().len() > 4 * MIB);
     for number in 0..requests {
         let (status, _, body) = idle.answer().await;
         assert_eq!((status, body.len()), (200, 4 * MIB), "{number}");

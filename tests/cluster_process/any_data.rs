@@ -137,6 +137,21 @@ async fn empty_cluster(archived: &Archived, name: &str) -> Member {
     node
 }
 
+/// A cluster that has finished its first copy of all keys.
+async fn standby_of(archived: &Archived) -> Member {
+    let node = empty_cluster(archived, "standby").await;
+    quorate(&node, &["sync", "add", "all", "--data", "", "--from", &archived.cluster.endpoints().join(",")]);
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let reply: Value = http().get(node.url("/v1/syncs")).send().await.unwrap().json().await.unwrap();
+        if reply["syncs"][0]["state"] == "following" && !reply["syncs"][0]["compared"].is_null() {
+            return node;
+        }
+        assert!(Instant::now() < deadline, "the standby has no copy: {reply}");
+        sleep(POLL).await;
+    }
+}
+
 async fn restore(archived: &Archived, name: &str, source: &[&str]) -> Member {
     let mut node = new_node(archived, name);
     let place = ["--name", name, "--peer-addr", &node.peer_addr, "--data-dir", node.dir.to_str().unwrap()];
@@ -167,8 +182,7 @@ async fn anything_that_can_be_stored_survives_drill_restores_export_and_switchov
     quorate(&node, &["import", file.to_str().unwrap()]);
     check("import", &node, &data.iter().map(|(key, (value, _))| (key.clone(), (value.clone(), None))).collect()).await;
 
-    let node = empty_cluster(&archived, "standby").await;
-    quorate(&node, &["sync", "add", "all", "--data", "", "--from", &archived.cluster.endpoints().join(",")]);
+    let node = standby_of(&archived).await;
     quorate(&node, &["sync", "switch", "all"]);
     check("switchover", &node, &data).await;
 }
@@ -178,13 +192,7 @@ async fn revisions_rise_across_recoveries_restores_of_earlier_states_and_a_promo
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let (first, url) = (&archived.cluster.nodes[0], archived.url());
     let mut revisions = vec![put(first, b"key", b"", 0).await];
-    let standby = empty_cluster(&archived, "standby").await;
-    quorate(&standby, &["sync", "add", "all", "--data", "", "--from", &first.url("")]);
-    let deadline = Instant::now() + PATIENCE;
-    while http().get(standby.url("/v1/kv/key")).send().await.unwrap().status() != 200 {
-        assert!(Instant::now() < deadline, "the standby has no copy");
-        sleep(POLL).await;
-    }
+    let standby = standby_of(&archived).await;
     quorate(&standby, &["sync", "pause", "all"]);
     let (status, file) = (archived.cluster.converged().await, archived.cluster.dir.path().join("first.snapshot"));
     quorate(first, &["snapshot", "save", file.to_str().unwrap()]);

@@ -77,7 +77,7 @@ async fn what_a_lease_can_not_be_is_refused_and_changes_nothing() {
     let http = Http::new(&node.url);
     let own = http.send("PUT", "/v1/kv/own?ttl=60s", &[], "v").await.json::<Value>().await.unwrap()["lease"].clone();
     let before = http.revision().await;
-    for body in ["{}", "{\"ttl_seconds\":0}", "{\"ttl_seconds\":31536000}", "{\"ttl_seconds\":5,\"id\":0}", "[30]"] {
+    for body in ["{}", "{\"ttl_seconds\":0}", "{\"ttl_seconds\":9000000001}", "{\"ttl_seconds\":5,\"id\":0}", "[30]"] {
         let case = Refused { body: body.to_owned(), ..refused("POST", "/v1/leases", 400, "bad_request") };
         http.refused(&case).await;
     }

@@ -43,7 +43,9 @@ impl Batch {
             if id != LeaseId::ZERO
                 && let Some(lease) = view.lease(id)?
             {
-                if id.is_claim(record.key.as_bytes()) {
+                // Some clients write a negative id as an unsigned number.
+                let key = record.key.as_bytes();
+                if id.is_claim(key) || key.ends_with(format!("/{:x}", id.get()).as_bytes()) {
                     self.skipped_claims += 1;
                     continue;
                 }

@@ -322,7 +322,7 @@ impl ProposerLoop {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
             let leader = self.leadership.leader_heard(self.silence);
-            // Also for a new leader that has not been heard yet. Hearing it wakes nobody, so rounds that are stuck at the
+            // Also for a new leader that has not been heard yet. Hearing it wakes no task, so rounds that are stuck at the
             // old one would hold up all later commands.
             let destination = match &leader {
                 Leader::None => Destination::of(&self.leadership.leader()),

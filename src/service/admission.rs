@@ -55,7 +55,7 @@ pub(crate) struct Admission {
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
     /// Transactions with several ranges at past revisions. They leave half of the scans to other requests.
-    pub(super) history_scans: Arc<Semaphore>,
+    history_scans: Arc<Semaphore>,
     /// Writes that read a range to estimate their response. They do not wait for the scans of readers.
     pub(super) estimates: Arc<Semaphore>,
     /// See [`Self::listing`].
@@ -93,6 +93,11 @@ impl Admission {
     pub(crate) async fn scan(&self) -> Result<OwnedSemaphorePermit, OverloadReason> {
         not_polled_ahead().await;
         Arc::clone(&self.scans).acquire_owned().await.map_err(|_| OverloadReason::Streams)
+    }
+
+    /// Waits for the permit that a transaction with several ranges at past revisions needs before [`Self::scan`].
+    pub(super) async fn history_scan(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
+        tokio::time::timeout_at(deadline, Arc::clone(&self.history_scans).acquire_owned()).await.ok()?.ok()
     }
 
     /// Waits for a place among the listings of leases and locks. They collect entries in several steps, before their size is known.
@@ -151,12 +156,16 @@ mod tests {
     use crate::clock;
 
     fn admission() -> Admission {
+        admission_with_scans(1)
+    }
+
+    fn admission_with_scans(scans_max: usize) -> Admission {
         Admission::new(&Limits {
             in_flight_max: 1,
             in_flight_bytes_max: 100_000,
             answer_bytes_max: 100_000,
             write_time_target: Duration::from_secs(1),
-            scans_max: 1,
+            scans_max,
             streams_max: 1,
             default_timeout: Duration::from_secs(1),
         })
@@ -196,5 +205,17 @@ mod tests {
         assert!(admission.reserve_stream_part(50_000).now_or_never().is_some());
         assert!(admission.scan().now_or_never().is_some());
         assert!(poll!(part).is_ready() && poll!(scan).is_ready());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scans_of_the_past_leave_half_of_the_permits_to_other_requests() {
+        let (admission, mut running) = (admission_with_scans(4), Vec::new());
+        let deadline = || clock::now() + Duration::from_secs(1);
+        while let Some(permit) = admission.history_scan(deadline()).await {
+            running.push((permit, admission.scan().await.unwrap()));
+        }
+        assert_eq!((running.len(), admission.scans.available_permits()), (2, 2));
+        running.pop();
+        assert!(admission.history_scan(deadline()).await.is_some());
     }
 }

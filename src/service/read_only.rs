@@ -3,8 +3,6 @@
 //! A read-only transaction is linearizable, and is authorized on the state that it reads; one that may take long runs
 //! on a blocking thread, and shares the limit on scans with listings.
 
-use std::sync::Arc;
-
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::queries::read_error;
@@ -40,10 +38,7 @@ impl Service {
         if !txn.repeats_history_reads() {
             return Ok(None);
         }
-        let permit =
-            Box::pin(tokio::time::timeout_at(deadline, Arc::clone(&self.admission.history_scans).acquire_owned()))
-                .await;
-        permit.map(Result::ok).map_err(|_| ServiceError::DeadlinePassed)
+        Box::pin(self.admission.history_scan(deadline)).await.map(Some).ok_or(ServiceError::DeadlinePassed)
     }
 
     /// Whether a transaction that goes through the log has ranges at past revisions that `apply` need not read.

@@ -191,6 +191,20 @@ impl LeaseTable {
         }
     }
 
+    /// Adds the time in which keepalives may not have arrived. Two checks were `apart`, of which the second has `waited`
+    /// for `apply`, and revocations have taken `revoking`.
+    fn compensate(&mut self, apart: Duration, waited: Duration, revoking: Duration) {
+        if apart.saturating_sub(EXTENSION_MAX.min(waited + revoking)) > PAUSE_MIN {
+            // The process was paused, or had no quorum.
+            self.delay(apart);
+        } else if apart.saturating_sub(waited) > PAUSE_MIN {
+            self.extend(apart);
+        } else if waited > APPLY_WAIT_MAX {
+            // Keepalives have waited for `apply` too, some of them before they reached the table.
+            self.extend(waited);
+        }
+    }
+
     /// Adds time to all that can still be kept alive.
     fn delay(&mut self, by: Duration) {
         let due = std::mem::take(&mut self.due);
@@ -337,15 +351,7 @@ impl LeaseManager {
         }
         let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(looked, now));
-        if apart.saturating_sub(EXTENSION_MAX.min(waited + revoking)) > PAUSE_MIN {
-            // Those who kept them alive meanwhile may not have been heard.
-            table.delay(apart);
-        } else if apart.saturating_sub(waited) > PAUSE_MIN {
-            table.extend(apart);
-        } else if waited > APPLY_WAIT_MAX {
-            // Keepalives have waited for `apply` too, some of them before they reached the table.
-            table.extend(waited);
-        }
+        table.compensate(apart, waited, revoking);
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
         let (leases, turn) = (table.take_due(now), table.turn);
         Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, turn }))

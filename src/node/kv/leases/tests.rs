@@ -45,6 +45,18 @@ fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
 }
 
 #[test]
+fn slow_revocations_extend_the_other_leases_but_not_for_ever() {
+    let (slow, start) = (5 * SECOND, clock::now());
+    for (revocations, extension) in [(1, slow), (100, EXTENSION_MAX)] {
+        let mut table = LeaseTable::default();
+        table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
+        (0..revocations).for_each(|_| table.compensate(slow, Duration::ZERO, slow));
+        assert_eq!(table.take_due(start + 9 * SECOND + extension), []);
+        assert_eq!(table.take_due(start + 10 * SECOND + extension), [id(1)]);
+    }
+}
+
+#[test]
 fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);

@@ -302,3 +302,27 @@ async fn an_answer_lost_on_its_way_is_an_outcome_unknown() {
     assert_eq!(cluster.value(leader, "lost").as_deref(), Some(&b"v"[..]), "it was done all the same");
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposed_leader_forwards_writes_while_its_own_rounds_are_stuck() {
+    let cluster = Cluster::start(3).await;
+    let old = cluster.leader().await;
+    let stuck = fill_rounds(&cluster, old, soon(120_000)).await;
+    cluster.isolate(old);
+    cluster.release_all();
+    // Only an append of the new leader would end those rounds.
+    cluster.gate(old).hold(Channel::Append);
+    let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
+    let vote = cluster.node(cluster.leader_among(&others).await).status().metrics.vote;
+    // Raft learns of the successor before the peer RPC handler records the contact.
+    let (node, entries) = (cluster.node(old), Vec::new());
+    let heartbeat = openraft::raft::AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+    node.0.raft.append_entries(heartbeat).await.unwrap();
+    let outages = node.0.leadership.outages();
+    until("it follows", || matches!(node.leader(), Leader::Other(..)) && !outages.borrow().lost_quorum).await;
+    cluster.network.heal_all();
+    cluster.write(old, "forwarded").await;
+    assert!(stuck.iter().all(|round| !round.is_finished()));
+    cluster.release_all();
+    cluster.stop_all().await;
+}

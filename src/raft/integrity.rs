@@ -1,7 +1,7 @@
 //! What replica verification needs from Raft: the state hash at recent log positions, and a fence.
 //!
-//! A fenced member still votes and stores the log, so fencing never costs a quorum or an acknowledged write. It builds
-//! and sends no snapshot, and accepts no forwarded command. `node::verify` decides when a member is fenced.
+//! A fenced member still votes and stores the log, so fencing never costs a quorum or an acknowledged write. It sends
+//! no snapshot, and accepts no forwarded command. `node::verify` decides when a member is fenced.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,13 +30,21 @@ pub(crate) struct StateMark {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IntegrityStatus {
     pub(crate) is_fenced: bool,
-    /// Whether its state hash differs from another member's, and no majority shares it. It then sends no snapshot,
-    /// because a copy of a wrong state would help to outvote the right one.
+    /// The number of replacements when it was last fenced.
+    fenced_state: u64,
+    /// Whether its state hash differs from another member's, and no majority shares it.
     pub(crate) is_disputed: bool,
     /// How often the whole state was replaced since startup. A finding about an earlier state is void.
     pub(crate) replacements: u64,
     /// How often a snapshot of the present state failed because its records do not match the state hash.
     pub(crate) snapshot_mismatches: u64,
+}
+
+impl IntegrityStatus {
+    /// Whether it still has the state for which it was fenced. No snapshot is taken of that state.
+    pub(crate) fn has_fenced_state(&self) -> bool {
+        self.is_fenced && self.replacements == self.fenced_state
+    }
 }
 
 /// See the module. Clones are the same.
@@ -61,7 +69,7 @@ impl Integrity {
 
     pub(crate) fn set_fenced(&self, is_fenced: bool) {
         self.0.status.send_modify(|status| {
-            status.is_fenced = is_fenced;
+            (status.is_fenced, status.fenced_state) = (is_fenced, status.replacements);
             self.0.is_fenced.store(is_fenced, Ordering::Release);
         });
     }
@@ -93,6 +101,13 @@ impl Integrity {
     pub(crate) fn mark_at(&self, index: LogIndex) -> Option<StateMark> {
         let marks = self.0.marks.lock();
         marks.binary_search_by_key(&index, |mark| mark.index).ok().map(|at| marks[at])
+    }
+
+    /// The mark of the entry that made the newest revision, or of a later one if that was long ago.
+    pub(crate) fn last_change(&self) -> Option<StateMark> {
+        let marks = self.0.marks.lock();
+        let newest = marks.back()?.revision;
+        marks.get(marks.partition_point(|mark| mark.revision < newest)).copied()
     }
 
     /// Records the state after an entry.

@@ -150,6 +150,12 @@ impl Checkpointer {
     /// # Errors
     /// The local disk failed. Nothing is lost from memory, but after a failed flush the disk can't be trusted.
     pub fn run(&self) -> Result<CheckpointReport, Error> {
+        Ok(self.run_if(|_| true)?.expect("it always fits"))
+    }
+
+    /// Like [`Self::run`], unless `fits` rejects the disk space that it takes. The next run then writes only these
+    /// records.
+    pub(crate) fn run_if(&self, fits: impl FnOnce(u64) -> bool) -> Result<Option<CheckpointReport>, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
         self.store.signal.lock().requested = false;
@@ -157,6 +163,12 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
+            // Rows take twice their size, because sled pads its pages.
+            let in_files: usize = frozen[0].layer.long_values().iter().map(|long| long.value.len()).sum();
+            let all: usize = frozen.iter().map(|frozen| frozen.layer.bytes()).sum();
+            if !fits((2 * all - in_files) as u64) {
+                return Ok(None);
+            }
             let [users, internal] = self.store.spaces();
             let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision)?;
             // Long values of internal records are stored in rows, not in files.
@@ -176,7 +188,7 @@ impl Checkpointer {
         drop(durable);
         // The overlay has capacity again.
         self.store.wake();
-        Ok(CheckpointReport { records, bytes, applied: Arc::clone(applied) })
+        Ok(Some(CheckpointReport { records, bytes, applied: Arc::clone(applied) }))
     }
 }
 

@@ -1,10 +1,7 @@
 //! The data that a transaction stores although its log entry lacks it: the values that it keeps, and the records in a
 //! stored response. The disk reserve must count these too. No outcome depends on them.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-
-use bytes::Bytes;
 
 use super::command::{Command, OpReply, Operation, Txn, TxnOp};
 use super::permissions::{KeySpan, Permission};
@@ -27,23 +24,16 @@ pub(crate) struct CopyEstimate {
 }
 
 impl Txn {
-    /// Visits the keys that it puts in any branch, each with the length of its new value unless that is kept.
-    fn for_each_put<'a>(&'a self, visit: &mut impl FnMut(&'a Key, Option<usize>)) {
-        for operation in self.success.iter().chain(&self.failure) {
-            if let TxnOp::Update { key, value, .. } = operation {
-                visit(key, value.as_ref().map(Bytes::len));
-            } else if let TxnOp::Put { key, value, .. } | TxnOp::PutFor { key, value, .. } = operation {
-                visit(key, Some(value.len()));
-            } else if let TxnOp::Txn(inner) = operation {
-                inner.for_each_put(visit);
-            }
-        }
-    }
-
-    /// The keys whose values it writes again.
+    /// The keys whose values it writes again, in any branch.
     fn kept_keys(&self) -> Vec<&Key> {
         let mut keys = Vec::new();
-        self.for_each_put(&mut |key, length| keys.extend(length.is_none().then_some(key)));
+        for operation in self.success.iter().chain(&self.failure) {
+            if let TxnOp::Update { key, value: None, .. } = operation {
+                keys.push(key);
+            } else if let TxnOp::Txn(inner) = operation {
+                keys.extend(inner.kept_keys());
+            }
+        }
         keys
     }
 }
@@ -81,38 +71,23 @@ impl StateReader {
 
     /// What a command would copy. Blocks on the disk.
     pub(crate) fn bytes_to_copy(&self, command: &Command) -> Result<CopyEstimate, Error> {
-        let kept = self.kept_bytes(command, &BTreeMap::new())?;
+        let kept = self.kept_bytes(command)?;
         let stored = if command.stores_records() { RESPONSE_BYTES_MAX as u64 } else { 0 };
         Ok(CopyEstimate { current: kept.current + stored, max: kept.max + stored })
     }
 
-    /// The most bytes of values that these commands keep, if they are applied next. Blocks on the disk.
-    pub(crate) fn bytes_kept_by(&self, commands: &[Command]) -> Result<u64, Error> {
-        let (mut written, mut total) = (BTreeMap::new(), 0);
-        for command in commands {
-            total += self.kept_bytes(command, &written)?.current;
-            let Operation::Txn(txn) = &command.operation else { continue };
-            txn.for_each_put(&mut |key, length| {
-                let longest = written.entry(key).or_default();
-                *longest = length.unwrap_or(0).max(*longest);
-            });
-        }
-        Ok(total)
-    }
-
-    /// `written` has the longest value that earlier commands, which are not applied yet, put into each key.
-    fn kept_bytes(&self, command: &Command, written: &BTreeMap<&Key, usize>) -> Result<CopyEstimate, Error> {
+    fn kept_bytes(&self, command: &Command) -> Result<CopyEstimate, Error> {
         let Operation::Txn(txn) = &command.operation else { return Ok(CopyEstimate::default()) };
         let (mut current, mut max) = (0, 0);
         for key in txn.kept_keys() {
-            let (pending, key, view) = (written.get(key).copied().unwrap_or(0), key.as_ref(), self.view());
+            let (key, view) = (key.as_ref(), self.view());
             let has =
                 |permission| self.applied().users.check(&command.principal, permission, KeySpan::one(key)).is_ok();
             // Otherwise `apply` denies the command, and a rejection for its size would reveal that size.
             if has(Permission::Read) && has(Permission::Write) {
                 let live = self.store.users.find(key, view.revision())?;
                 let applied = live.map(|live| self.store.users.value_len(key, &live)).transpose()?;
-                current += pending.max(applied.unwrap_or(0) as usize);
+                current += applied.unwrap_or(0) as usize;
                 max += VALUE_BYTES_MAX;
             }
         }

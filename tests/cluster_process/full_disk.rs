@@ -30,7 +30,11 @@ enum Data {
 
 /// A cluster whose first `small` members have small disks.
 async fn start(small: usize) -> Cluster {
-    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    start_with(small, &[]).await
+}
+
+async fn start_with(small: usize, flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(&Settings::flags(flags)).await;
     let (source, library) = (cluster.dir.path().join("small_disk.c"), cluster.dir.path().join("small_disk.so"));
     fs::write(&source, include_str!("small_disk.c")).unwrap();
     let compiled =
@@ -167,29 +171,57 @@ async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space(
         assert!(node.is_running() && Instant::now() < deadline, "it does not reject the entries");
         sleep(POLL).await;
     }
+    assert!(node.terminate().await.success(), "the wait does not hold up a shutdown");
+    let waits = |node: &Member| node.said().matches("no disk space for a checkpoint").count();
+    let before = waits(node);
+    node.start();
+    while waits(node) == before {
+        assert!(node.is_running() && Instant::now() < deadline + PATIENCE, "it does not wait after a restart");
+        sleep(POLL).await;
+    }
     fs::remove_file(other).unwrap();
+    node.ready().await;
     write_all(node, Data::LongValue, 1).await;
     cluster.converged().await;
 }
 
+/// A cluster whose member with a small disk is down, and a transaction whose unused branch would copy a sixth of that disk.
+async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
+    let mut cluster = start_with(1, flags).await;
+    write_all(&cluster.nodes[1], Data::LongValue, 1).await;
+    write_all(&cluster.nodes[1], Data::KeptValue, 1).await;
+    for at in 0..8 {
+        crate::catch_up::put(&cluster.nodes[1], &format!("long/{at}"), vec![b'x'; DISK_BYTES / 6 / 8]).await;
+        cluster.converged().await;
+    }
+    cluster.nodes[0].terminate().await;
+    write_all(&cluster.nodes[1], Data::LongValue, 2).await;
+    let unused: Vec<_> =
+        (0..8).map(|at| json!({ "put": { "key": format!("long/{at}"), "keep_value": true } })).collect();
+    (cluster, json!({ "success": [{ "put": { "key": "small", "value": "" } }], "failure": unused }))
+}
+
 #[apply(concurrent_test!)]
 async fn a_follower_catches_up_on_transactions_whose_unused_branches_would_fill_its_disk() {
-    let mut cluster = start(1).await;
-    write_all(&cluster.nodes[1], Data::LongValue, 8).await;
-    write_all(&cluster.nodes[1], Data::KeptValue, 1).await;
-    cluster.converged().await;
-    cluster.nodes[0].kill();
-    let unused: Vec<_> =
-        (0..8).map(|at| json!({ "put": { "key": format!("data/{at}/"), "keep_value": true } })).collect();
-    let txn = json!({ "success": [{ "put": { "key": "small", "value": "" } }], "failure": unused });
-    for _ in 0..3 * DISK_BYTES / (8 * WRITE_BYTES) {
-        let (status, problem) = send(http().post(cluster.nodes[1].url("/v1/txn")).json(&txn)).await;
-        // The member that was killed may have been the leader.
+    let (mut cluster, txn) = with_unused_branch(&[]).await;
+    let sent = (0..64).map(|_| send(http().post(cluster.nodes[1].url("/v1/txn")).json(&txn)));
+    for (status, problem) in futures::future::join_all(sent).await {
         assert!(matches!(status, 200 | 503 | 504), "{problem}");
     }
     cluster.nodes[0].start();
     cluster.nodes[0].ready().await;
     cluster.converged().await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_follower_completes_the_quorum_for_transactions_whose_unused_branches_would_fill_its_disk() {
+    let (mut cluster, txn) = with_unused_branch(&["--rtt", "50ms"]).await;
+    let (leader, client) = (cluster.leader().await, http());
+    cluster.nodes[3 - leader].kill();
+    let post = |_| client.post(cluster.nodes[leader].url("/v1/txn")).header("quorate-timeout", "1s").json(&txn).send();
+    futures::future::join_all((0..24).map(post)).await;
+    cluster.nodes[0].start();
+    write_all(&cluster.nodes[leader], Data::LongValue, 1).await;
 }
 
 #[apply(concurrent_test!)]

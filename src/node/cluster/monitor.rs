@@ -45,7 +45,8 @@ impl Monitor {
 /// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
 async fn leave_full_disk(transfers: &Transfers) {
     let Transfers { raft, prober, .. } = transfers;
-    if !raft.disk().usage().is_some_and(|usage| usage.is_exhausted()) || !raft.leads() {
+    let is_full = raft.disk().is_checkpoint_waiting() || raft.disk().usage().is_some_and(|usage| usage.is_exhausted());
+    if !is_full || !raft.leads() {
         return;
     }
     let (status, voters) = (raft.status(), raft.roster().voters);

@@ -242,9 +242,13 @@ impl Proposer {
             // Dropped unproposed: because its time was over, if it is.
             Ok(Err(_)) if stage.abandon() && clock::now() >= deadline => Err(self.not_proposed()),
             Ok(Err(_)) if stage.is_abandoned() => Err(ProposeError::Stopping),
-            Ok(Err(_)) => Err(ProposeError::Unknown("the node stopped while the write was in flight".into())),
+            Ok(Err(_)) if clock::now() < deadline => {
+                Err(ProposeError::Unknown("the node stopped while the write was in flight".into()))
+            }
             Err(_) if stage.abandon() => Err(self.not_proposed()),
-            Err(_) => Err(ProposeError::Unknown("no quorum confirmed the write within the deadline".into())),
+            Ok(Err(_)) | Err(_) => {
+                Err(ProposeError::Unknown("no quorum confirmed the write within the deadline".into()))
+            }
         }
     }
 

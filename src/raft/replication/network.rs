@@ -374,11 +374,13 @@ impl PeerClient {
     ) -> Result<Response, PeerError> {
         let member = self.member();
         let answer = self.peers.call(self.target, &member, channel, request, timeout).await;
-        answer.inspect_err(|error| {
-            if let PeerError::Refused(reason) = error {
-                self.refusals.note(self.target, &member.peer_addr, reason);
-            }
-        })
+        answer.inspect_err(|error| self.note_rejection(error))
+    }
+
+    pub(super) fn note_rejection(&self, error: &PeerError) {
+        if let PeerError::Refused(reason) = error {
+            self.refusals.note(self.target, &self.member().peer_addr, reason);
+        }
     }
 
     fn send_appends<S>(&mut self, input: S, option: RPCOption) -> BoxedAnswers<'_>

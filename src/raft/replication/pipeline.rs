@@ -135,7 +135,7 @@ where
 
     /// Makes of an answer what openraft takes.
     fn take(&mut self, answer: &[u8]) -> Result<Option<AppendResult>, PeerError> {
-        let response = match parse_response(answer)? {
+        let response = match parse_response(answer).inspect_err(|error| self.client.note_rejection(error))? {
             Response::Append(response) => response,
             other => return Err(unexpected(&other)),
         };

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -13,12 +14,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task;
 
+use super::space::{DiskGauge, checkpoint_fits};
 use crate::clock;
 use crate::host;
 use crate::raft::background::lower_thread_priority;
 use crate::raft::fatal::Fatal;
 use crate::raft::metrics::StateMetrics;
-use crate::state::{CheckpointWork, Checkpointer};
+use crate::state::{CheckpointReport, CheckpointWork, Checkpointer};
 use crate::storage;
 
 /// How often a simulation, which has no threads, looks whether a checkpoint is wanted.
@@ -29,6 +31,16 @@ const COMPACTION_RESTS: u32 = 3;
 
 /// ... and no longer than this: a checkpoint may be wanted.
 const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
+
+/// How often a checkpoint that does not fit checks the free disk space.
+const SPACE_POLL: Duration = Duration::from_millis(100);
+
+/// The disk that checkpoints are written to.
+#[derive(Default)]
+pub(in crate::raft) struct CheckpointDisk {
+    pub(super) folder: PathBuf,
+    pub(super) gauge: DiskGauge,
+}
 
 /// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
 pub(in crate::raft) struct CheckpointThread {
@@ -49,6 +61,7 @@ enum WorkerHandle {
 /// Writes checkpoints.
 struct CheckpointWorker<C> {
     checkpointer: Checkpointer,
+    disk: CheckpointDisk,
     metrics: StateMetrics,
     fatal: Fatal,
     done: Arc<Notify>,
@@ -93,11 +106,29 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
 
     fn checkpoint(&self) -> Result<(), storage::Error> {
         let started = clock::now();
-        let report = self.checkpointer.run()?;
+        let Some(report) = self.run_when_it_fits()? else { return Ok(()) };
         self.metrics.checkpoint_seconds.observe(started.elapsed().as_secs_f64());
         self.metrics.checkpoint_records.inc_by(report.records as u64);
         tracing::debug!(records = report.records, bytes = report.bytes, "checkpoint");
         Ok(())
+    }
+
+    /// Waits for disk space, because a failed write is fatal. Returns `None` if the state is closed meanwhile.
+    fn run_when_it_fits(&self) -> Result<Option<CheckpointReport>, storage::Error> {
+        let run = || self.checkpointer.run_if(|bytes| checkpoint_fits(&self.disk.folder, bytes));
+        let mut result = run();
+        if matches!(result, Ok(None)) {
+            tracing::error!("no disk space for a checkpoint; applying the log waits until there is: free disk space");
+            while matches!(result, Ok(None)) && self.checkpointer.poll_work().is_some() {
+                self.disk.gauge.set_checkpoint_waiting(true);
+                thread::sleep(SPACE_POLL);
+                result = run();
+            }
+            self.disk.gauge.set_checkpoint_waiting(false);
+            // For what was applied during the wait.
+            self.checkpointer.request();
+        }
+        result
     }
 
     fn compact(&self) -> Result<(), storage::Error> {
@@ -111,13 +142,15 @@ impl CheckpointThread {
     /// Starts the thread. `mark_corrupt` is called with the failure that ends the process.
     pub(in crate::raft) fn spawn(
         checkpointer: Checkpointer,
+        disk: CheckpointDisk,
         metrics: StateMetrics,
         fatal: Fatal,
         mark_corrupt: impl Fn(&storage::Error) + Send + 'static,
     ) -> io::Result<Self> {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
-        let worker = CheckpointWorker { checkpointer, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
+        let worker =
+            CheckpointWorker { checkpointer, disk, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
         let thread = if host::is_simulated() {
             #[expect(clippy::disallowed_methods, reason = "awaited by `end`; only in a simulation")]
             WorkerHandle::Task(tokio::spawn(run_as_task(worker)))
@@ -234,7 +267,9 @@ mod tests {
         machine.apply_blank(LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(1) });
         machine.publish();
         let (metrics, fatal) = (StateMetrics::register(&mut Registry::default()), Fatal::default());
-        let thread = CheckpointThread::spawn(machine.checkpointer(), metrics, fatal.clone(), |_| ()).unwrap();
+        let thread =
+            CheckpointThread::spawn(machine.checkpointer(), CheckpointDisk::default(), metrics, fatal.clone(), |_| ())
+                .unwrap();
         // Whoever waits for room is woken, rather than left to wait for a thread that is gone.
         tokio::time::timeout(Duration::from_secs(30), thread.wait_for_checkpoint()).await.unwrap();
         let reason = tokio::time::timeout(Duration::from_secs(30), fatal.raised()).await.unwrap();

@@ -16,7 +16,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -197,6 +197,7 @@ pub(crate) struct DiskGauge {
     latest: Arc<Mutex<Option<Measurement>>>,
     /// Kept here, because a snapshot can replace the state that counts them.
     copied_bytes: Arc<AtomicU64>,
+    is_checkpoint_waiting: Arc<AtomicBool>,
     /// Cancelled once the first measurement has ended, with or without a result.
     pub(in crate::raft) first_measurement: CancellationToken,
 }
@@ -227,17 +228,25 @@ impl DiskGauge {
         self.latest.lock().map(|measurement| measurement.usage)
     }
 
-    /// Fails if entries of `bytes` from the leader may not fit, with the `kept` bytes that they copy from the state.
-    /// `added` is what this node has added so far.
-    pub(in crate::raft) fn check_entries(&self, bytes: u64, kept: u64, added: u64) -> io::Result<()> {
+    /// Fails if entries of `bytes` from the leader may not fit. `added` is what this node has added so far.
+    pub(in crate::raft) fn check_entries(&self, bytes: u64, added: u64) -> io::Result<()> {
         let Some(Measurement { usage, report, sizes }) = *self.latest.lock() else { return Ok(()) };
         // Once in the log, and once in the state.
-        let needed = 2 * (bytes + added.saturating_sub(report.measured_at)) + kept;
+        let needed = 2 * (bytes + added.saturating_sub(report.measured_at));
         if bytes > 0 && usage.space.free < floor(usage.space, sizes.overlay) + needed {
             Err(no_space())
         } else {
             Ok(())
         }
+    }
+
+    /// Whether a checkpoint waits for disk space, so that `apply` stops soon.
+    pub(crate) fn is_checkpoint_waiting(&self) -> bool {
+        self.is_checkpoint_waiting.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_checkpoint_waiting(&self, is_waiting: bool) {
+        self.is_checkpoint_waiting.store(is_waiting, Ordering::Relaxed);
     }
 
     /// Fails if a snapshot in this folder must not grow by `bytes`.
@@ -258,6 +267,11 @@ impl DiskGauge {
         let same_disk = if device(folder) == device(&state) { file } else { 0 };
         self.check_snapshot(folder, file).and_then(|()| self.check_snapshot(&state, store.saturating_add(same_disk)))
     }
+}
+
+/// Whether a checkpoint fits in this folder, and leaves the log space for votes. Below the floor it may still fit.
+pub(super) fn checkpoint_fits(folder: &Path, bytes: u64) -> bool {
+    disk_of(folder).is_none_or(|disk| disk.free >= bytes + floor(disk, 0) / 4)
 }
 
 /// Whether a second state store may not fit beside those in this folder.

@@ -16,7 +16,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
-use super::checkpoint::CheckpointThread;
+use super::checkpoint::{CheckpointDisk, CheckpointThread};
 use super::generations::{Generation, Generations};
 use super::membership::{decode_membership, encode_membership};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
@@ -154,7 +154,7 @@ impl StateStore {
         let StartedMachine { machine, generation } = started;
         home.remove_others(&generation);
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        let checkpoint = checkpoints_of(&machine, &generation, metrics.clone(), fatal.clone())?;
+        let checkpoint = checkpoints_of(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
         let (applied, applied_rx) = latest_value::channel(machine.applied().into());
         let (targets, targets_rx) = latest_value::channel(machine.applied().targets.declarations_only());
@@ -353,7 +353,8 @@ impl StateStore {
     async fn replace(&mut self, started: StartedMachine, quarantine: Option<PathBuf>) -> io::Result<()> {
         let StartedMachine { machine, generation } = started;
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        let checkpoint = checkpoints_of(&machine, &generation, self.metrics.clone(), self.fatal.clone())?;
+        let checkpoint =
+            checkpoints_of(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
         self.reader.store(Arc::new(machine.reader()));
@@ -435,7 +436,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         if force {
             return Some(self.get_snapshot_builder().await);
         }
-        if self.integrity.is_fenced() {
+        if self.integrity.status().has_fenced_state() {
             return None;
         }
         let (integrity, replacements) = (self.integrity.clone(), self.integrity.status().replacements);
@@ -469,11 +470,13 @@ impl RaftStateMachine<TypeConfig> for StateStore {
 fn checkpoints_of(
     machine: &StateMachine,
     generation: &Arc<Generation>,
+    snapshots: &SnapshotStore,
     metrics: StateMetrics,
     fatal: Fatal,
 ) -> io::Result<CheckpointThread> {
     let generation = Arc::clone(generation);
-    CheckpointThread::spawn(machine.checkpointer(), metrics, fatal, move |error| generation.mark_corrupt(error))
+    let disk = CheckpointDisk { folder: generation.path.clone(), gauge: snapshots.disk.clone() };
+    CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.mark_corrupt(error))
 }
 
 fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
@@ -509,7 +512,7 @@ impl SnapshotGuard {
         let (integrity, replacements) = (&self.integrity, self.replacements);
         let (lock, status) = (integrity.lock_snapshots().await, integrity.status());
         let mut pause = Duration::ZERO;
-        if status.is_fenced || status.replacements != replacements {
+        if status.has_fenced_state() || status.replacements != replacements {
             drop(pinned);
         } else {
             match background::run("snapshot", move || snapshots.write(&pinned)).await? {
@@ -525,7 +528,7 @@ impl SnapshotGuard {
         drop(lock);
         let is_worth_retrying = async {
             let _ = tokio::time::timeout(pause, integrity.wait_for(|now| now.replacements != replacements)).await;
-            integrity.wait_for(|now| !now.is_fenced).await;
+            integrity.wait_for(|now| !now.has_fenced_state()).await;
         };
         tokio::select! {
             biased;

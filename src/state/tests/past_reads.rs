@@ -147,15 +147,25 @@ fn kept_values_and_stored_records_count_as_copies_before_and_after_apply() {
 }
 
 #[test]
-fn a_kept_value_counts_with_the_length_that_an_unapplied_put_gives_it() {
+fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
     let (mut harness, _) = churned();
     harness.done(put("k", "v"));
     let single = |operation| command(Txn { success: vec![operation], ..Txn::default() });
     let keep = single(TxnOp::Update { key: key("k"), value: None, lease: None, previous: false });
     let reader = harness.machine.reader();
     assert_eq!(reader.bytes_to_copy(&keep).unwrap().max, crate::types::limits::VALUE_BYTES_MAX as u64);
-    let commands = [keep.clone(), single(put_op("k", "ten bytes.")), keep.clone(), keep];
-    assert_eq!(reader.bytes_kept_by(&commands).unwrap(), 21);
+    harness.done(single(TxnOp::Put {
+        key: key("k"),
+        value: vec![0; 100_000].into(),
+        lease: crate::types::LeaseId::ZERO,
+    }));
+    let checkpointer = harness.machine.checkpointer();
+    checkpointer.run().unwrap();
+    for _ in 0..3 {
+        harness.done(keep.clone());
+    }
+    assert!(checkpointer.run_if(|bytes| bytes < 300_000).unwrap().is_none());
+    assert_eq!(checkpointer.run_if(|bytes| bytes < 310_000).unwrap().unwrap().records, 3);
 }
 
 #[test]

@@ -946,6 +946,22 @@ tests:
       - {alertname: QuorateCertificateExpiryImminent, eval_time: 30s, exp_alerts: []}
       - {alertname: QuorateCertificateExpiring, eval_time: 4m, exp_alerts: []}
 
+  - name: a rejected certificate, and a disk that hangs
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="certificate_rejected", subject="n2"}', values: 1x20}
+      - {series: 'quorate_alarm{cluster="a", instance="a2", name="certificate_rejected", subject="n1"}', values: 1x20}
+      - {series: 'quorate_alarm{cluster="b", instance="b1", name="disk_stalled", subject="log"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="QuorateCertificateRejected", severity="warning", cluster="a"}', value: 1}
+          - {labels: '{alertname="QuorateDiskStalled", severity="critical", cluster="b"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateCertificateRejected, eval_time: 1m, exp_alerts: []}
+      - {alertname: QuorateDiskStalled, eval_time: 15s, exp_alerts: []}
+
   - name: an encryption key that cannot be read
     interval: 30s
     input_series:

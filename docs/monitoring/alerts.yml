@@ -137,6 +137,15 @@ groups:
       - record: instance:quorate_raft_log_flush_seconds:p99
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(quorate_raft_log_flush_seconds_bucket[2m])))
 
+      - alert: QuorateDiskStalled
+        expr: group by (cluster) (quorate_alarm{name="disk_stalled"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A log disk hangs.
+          description: A write or fsync of a log in {{ $labels.cluster }} does not end. "quorate alarms" names the node.
+          runbook_url: docs/runbooks.md#a-disk-is-slow
+
       - alert: QuorateDiskVerySlow
         expr: |
           max by (cluster) (instance:quorate_raft_log_flush_seconds:p99 > 1)
@@ -649,6 +658,15 @@ groups:
           description: Replace the {{ $labels.subject }} certificate of {{ $labels.cluster }}.
           runbook_url: docs/runbooks.md#a-certificate-expires
 
+      - alert: QuorateCertificateRejected
+        expr: group by (cluster) (quorate_alarm{name="certificate_rejected"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A member's certificate is rejected, so a restart would cut a member off.
+          description: Run "quorate doctor" against {{ $labels.cluster }} to see which certificate.
+          runbook_url: docs/runbooks.md#a-certificate-is-rejected
+
       - alert: QuorateEncryptionKeyUnavailable
         expr: count by (cluster) (quorate_encryption_key_available == 0)
         for: 5m
@@ -699,8 +717,8 @@ groups:
             name!~"backup_failing|backup_behind|backup_gap|backup_lost|backup_broken|backup_damaged|backup_mismatch",
             name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
             name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed",
-            name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file",
-            name!~"open_files_low|open_access|certificate_expiring|audit_failing|clock_differs"
+            name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
+            name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }
         for: 5m
         labels: {severity: warning}

@@ -28,9 +28,7 @@ impl Alarms {
             Format::Text => {
                 let rows = std::iter::once(heading(&["ALARM", "ABOUT", "NODE", "SINCE", "WHAT"]));
                 out.table(&rows.chain(reply.alarms.iter().map(row)).collect::<Vec<_>>())?;
-                for alarm in &reply.alarms {
-                    out.line(&format!("{} ({}): {}", alarm.name, alarm.node, alarm.action))?;
-                }
+                reply.alarms.iter().try_for_each(|alarm| out.line(&advice(alarm)))?;
             }
         }
         out.finish()?;
@@ -52,4 +50,23 @@ fn row(alarm: &AlarmInfo) -> Vec<String> {
     let age = clock::wall().get().saturating_sub(alarm.since_unix_ms) / 1_000;
     let since = format!("{} ago", humantime::format_duration(Duration::from_secs(age)));
     vec![alarm.name.clone(), alarm.subject.clone(), alarm.node.clone(), since, alarm.detail.clone()]
+}
+
+fn advice(AlarmInfo { name, subject, node, action, .. }: &AlarmInfo) -> String {
+    format!("{name} ({subject}, reported by {node}): {action}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_names_the_member_that_it_is_about() {
+        let alarm = serde_json::json!({
+            "name": "member_unreachable", "subject": "n3", "node": "n2", "node_id": 2, "since_unix_ms": 0,
+            "detail": "", "action": "start the member",
+        });
+        let advice = advice(&serde_json::from_value(alarm).unwrap());
+        assert_eq!(advice, "member_unreachable (n3, reported by n2): start the member");
+    }
 }

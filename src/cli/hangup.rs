@@ -25,6 +25,8 @@ pub(super) fn reload_until(
     notifier: &Notifier,
 ) -> Result<impl Future<Output = ()>, Failure> {
     let mut hangups = listen()?;
+    // The file shows the unit that this version reports its reloads.
+    notifier.report_reload(&[]);
     Ok(async move {
         let (mut until, mut is_reloading) = (std::pin::pin!(until), false);
         loop {
@@ -36,7 +38,12 @@ pub(super) fn reload_until(
                     reload::request();
                     is_reloading = true;
                 }
-                _ = tokio::time::timeout(RELOAD_TIMEOUT, reload::finished()), if is_reloading => {
+                errors = tokio::time::timeout(RELOAD_TIMEOUT, reload::finished()), if is_reloading => {
+                    let errors = errors.unwrap_or_else(|_| vec![format!("no result within {RELOAD_TIMEOUT:?}")]);
+                    if !errors.is_empty() {
+                        tracing::error!(errors = errors.join("; "), "the reload failed");
+                    }
+                    notifier.report_reload(&errors);
                     notifier.send(Event::Reloaded);
                     is_reloading = false;
                 }

@@ -1,12 +1,20 @@
 //! `status`: asks each endpoint for its own status, and fails if one does not answer.
 
+use std::time::Duration;
+
 use super::connect::Global;
 use super::failure::note;
 use super::output::{Format, heading, known};
 use super::version::{self, Program};
 use super::{Failure, level, quota, sync};
-use crate::client::Error;
+use crate::client::{Client, Error, Response};
+use crate::clock;
+use crate::config::Span;
 use crate::wire::StatusReply;
+
+/// How often `--wait` asks, and when it prints what it waits for.
+const POLL: Duration = Duration::from_millis(200);
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// Show the status of each endpoint
 ///
@@ -14,13 +22,40 @@ use crate::wire::StatusReply;
 /// endpoint does not answer, the others are still shown, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate status --endpoint http://127.0.0.1:7480,http://127.0.0.1:7482")]
-pub(super) struct Status {}
+pub(super) struct Status {
+    /// First wait this long for all endpoints to be ready, such as 5m; the exit code is 3 if one is not
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<Span>,
+}
 
 impl Status {
+    /// With `--wait`, asks until the node is ready or refuses the request.
+    async fn status_of(&self, client: &Client) -> Result<Response<StatusReply>, Error> {
+        let (began, mut has_reported) = (clock::now(), false);
+        loop {
+            let reply = client.status().await;
+            let reason = match &reply {
+                Ok(status) => status.value.not_ready_reason.as_ref(),
+                Err(Error::Unavailable { last, .. }) => Some(last),
+                Err(_) => None,
+            };
+            let Some(reason) = reason.filter(|_| self.wait.is_some_and(|wait| began.elapsed() < wait.0)) else {
+                return reply;
+            };
+            if began.elapsed() > REPORT_AFTER && !std::mem::replace(&mut has_reported, true) {
+                note(&format!("still waiting: {reason}"));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let clients = global.endpoints()?.iter().map(|endpoint| global.client_once(endpoint));
         let clients: Vec<_> = clients.collect::<Result<_, _>>()?;
-        let replies = futures::future::join_all(clients.iter().map(|client| client.status())).await;
+        let replies = futures::future::join_all(clients.iter().map(|client| self.status_of(client))).await;
+        let unready = replies.iter().flatten().find_map(|status| {
+            Some(format!("{} is not ready: {}", status.value.name, status.value.not_ready_reason.as_ref()?))
+        });
         // During the rotation of a CA, only some nodes may reject the client certificate.
         let all_reject = replies
             .iter()
@@ -70,7 +105,7 @@ impl Status {
             reply.syncs.iter().for_each(|one| note(&sync::describe(one)));
         }
         match silent.first() {
-            None => Ok(()),
+            None => self.wait.and(unready).map_or(Ok(()), |unready| Err(Failure::unavailable(unready))),
             Some(first) => {
                 let (count, all) = (silent.len(), global.endpoints()?.len());
                 Err(Failure::unavailable(format!("{count} of {all} endpoints gave no status: {first}")))
@@ -118,7 +153,7 @@ mod tests {
             let endpoints = format!("{},{second}", server.url());
             let cli =
                 Cli::parse_from(["quorate", "status", "--endpoint", &endpoints, "--cacert", &ca, "--timeout=60s"]);
-            let status = Status {};
+            let status = Status { wait: None };
             let Err(Failure::Line(exit, line)) = status.run(&cli.global).await else { panic!("no failure") };
             assert!(line.starts_with(start) && line.contains("requires a client certificate"), "{line}");
             assert_eq!(exit, expected);

@@ -107,6 +107,18 @@ impl Notifier {
         }
     }
 
+    /// Writes the errors of a reload to the unit's runtime directory, where `ExecReload` reads them. The notify
+    /// protocol has no message that fails a reload.
+    pub(super) fn report_reload(&self, errors: &[String]) {
+        #[expect(clippy::disallowed_methods, reason = "set by the service manager, and no setting")]
+        let folders = std::env::var_os("RUNTIME_DIRECTORY").filter(|folders| self.0.is_some() && !folders.is_empty());
+        let Some(folder) = folders.and_then(|folders| std::env::split_paths(&folders).next()) else { return };
+        let lines: String = errors.iter().flat_map(|error| [error, "\n"]).collect();
+        if let Err(error) = host::replace_file(&folder, "reload-errors", lines.as_bytes()) {
+            tracing::warn!(%error, folder = %folder.display(), "can't report the result of the reload");
+        }
+    }
+
     /// Feeds the watchdog for as long as the current runtime runs its tasks and timers, and the handle lives.
     pub(super) fn watch_runtime(&self) -> Option<AbortOnDropHandle<()>> {
         self.watch(None)

@@ -75,6 +75,7 @@ impl Rotation {
             self.available.get_or_create(&[("fingerprint", fingerprint)]).set(reloaded.is_ok().into());
             last_error = reloaded.err();
             let Some(timer) = &mut timer else { return };
+            timer.set_error(last_error.clone());
             if stop.run_until_cancelled(timer.wait()).await.is_none() {
                 return;
             }

@@ -13,10 +13,16 @@ use tokio::sync::Notify;
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 static REQUESTED: Notify = Notify::const_new();
 
-/// For each timer, the number of requests that its task has finished.
-static FINISHED: Mutex<Vec<Weak<AtomicU64>>> = Mutex::new(Vec::new());
+static TASKS: Mutex<Vec<Weak<TaskStatus>>> = Mutex::new(Vec::new());
 
 const FINISHED_POLL: Duration = Duration::from_millis(10);
+
+/// What the task of one timer has done.
+#[derive(Debug, Default)]
+struct TaskStatus {
+    requests_finished: AtomicU64,
+    error: Mutex<Option<String>>,
+}
 
 /// Wakes every timer.
 pub(crate) fn request() {
@@ -24,14 +30,14 @@ pub(crate) fn request() {
     REQUESTED.notify_waiters();
 }
 
-/// Waits until every task has reloaded its files since the last request.
-pub(crate) async fn finished() {
+/// Waits until every task has reloaded its files since the last request. Returns their errors.
+pub(crate) async fn finished() -> Vec<String> {
     let requests = REQUESTS.load(Ordering::SeqCst);
-    let is_behind =
-        |timer: &Weak<AtomicU64>| timer.upgrade().is_some_and(|done| done.load(Ordering::SeqCst) < requests);
-    while FINISHED.lock().iter().any(is_behind) {
+    let tasks = || TASKS.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
+    while tasks().iter().any(|task| task.requests_finished.load(Ordering::SeqCst) < requests) {
         tokio::time::sleep(FINISHED_POLL).await;
     }
+    tasks().iter().filter_map(|task| task.error.lock().clone()).collect()
 }
 
 /// Paces a task that reads a file periodically.
@@ -39,22 +45,27 @@ pub(crate) async fn finished() {
 pub(crate) struct ReloadTimer {
     interval: Duration,
     requests_seen: u64,
-    requests_finished: Arc<AtomicU64>,
+    status: Arc<TaskStatus>,
 }
 
 impl ReloadTimer {
     pub(crate) fn new(interval: Duration) -> Self {
-        let requests_finished = Arc::default();
-        let mut timers = FINISHED.lock();
+        let status = Arc::default();
+        let mut timers = TASKS.lock();
         timers.retain(|timer| timer.strong_count() > 0);
-        timers.push(Arc::downgrade(&requests_finished));
-        Self { interval, requests_seen: 0, requests_finished }
+        timers.push(Arc::downgrade(&status));
+        Self { interval, requests_seen: 0, status }
+    }
+
+    /// Records the result of a reload.
+    pub(crate) fn set_error(&self, error: Option<String>) {
+        *self.status.error.lock() = error;
     }
 
     /// Waits for the interval or for a request. Returns whether there was a request.
     pub(crate) async fn wait(&mut self) -> bool {
         // The task waits again only after it has reloaded.
-        self.requests_finished.store(self.requests_seen, Ordering::SeqCst);
+        self.status.requests_finished.store(self.requests_seen, Ordering::SeqCst);
         // Created before the counter is read, so that a request in between wakes it.
         let requested = REQUESTED.notified();
         if REQUESTS.load(Ordering::SeqCst) == self.requests_seen {

@@ -53,9 +53,9 @@ impl Node {
         self.0.peer_router.clone()
     }
 
-    /// Raises and clears the alarm `certificate_expiring` until the node stops.
+    /// Raises and clears the alarms about certificates until the node stops.
     pub(crate) fn watch_certificates(&self, tls: NodeTls) {
-        alarms::certificates::spawn(&self.0.context.tasks, self.0.alarms.clone(), tls);
+        alarms::certificates::spawn(&self.0.context, self.0.alarms.clone(), tls);
     }
 
     /// Proves with a read barrier that linearizable reads can be served.

@@ -298,6 +298,11 @@ impl RaftNode {
         self.0.log.syncs()
     }
 
+    /// The number of the oldest flush of the log that is in progress.
+    pub(crate) fn pending_flush(&self) -> Option<u64> {
+        self.0.log.progress().pending_flush()
+    }
+
     /// The free disk space of this node, and what it reserves.
     pub(crate) fn disk(&self) -> &DiskGauge {
         &self.0.state.snapshots.disk

@@ -349,6 +349,10 @@ impl JwtKeys {
         while stop.run_until_cancelled(timer.wait()).await.is_some() {
             let path = self.0.settings.keys.clone();
             let Ok(read) = host::blocking(move || Loaded::read(&path)).await else { continue };
+            timer.set_error(match &read {
+                Ok(new) => new.errors.first().map(ToString::to_string),
+                Err(error) => Some(error.to_string()),
+            });
             match read {
                 Ok(new) if new.text != self.0.loaded.load().text => {
                     // A malformed key must not prevent the removal of another key.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use rustls::client::Resumption;
@@ -73,6 +73,7 @@ struct Shared {
     node: String,
     allows_plaintext: bool,
     loaded: ArcSwap<LoadedTls>,
+    reload_error: ArcSwapOption<String>,
     /// When the first certificate of the chain expires, in seconds of Unix time.
     expires: Gauge,
 }
@@ -103,8 +104,8 @@ impl NodeTls {
         let loaded = LoadedTls::read(&files, node)?;
         let expires = Gauge::default();
         expires.set(i64::try_from(loaded.expires.at).unwrap_or(i64::MAX));
-        let loaded = ArcSwap::from_pointee(loaded);
-        Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_plaintext, loaded, expires })))
+        let (loaded, reload_error) = (ArcSwap::from_pointee(loaded), ArcSwapOption::empty());
+        Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_plaintext, loaded, reload_error, expires })))
     }
 
     /// Registers the metric for the certificate's expiry.
@@ -120,6 +121,17 @@ impl NodeTls {
     /// The first certificate of the chain to expire.
     pub(crate) fn expiry(&self) -> Expiry {
         self.0.loaded.load().expires
+    }
+
+    /// Why the files can't be loaded as they are now. The node would not start with them.
+    pub(crate) fn reload_error(&self) -> Option<Arc<String>> {
+        self.0.reload_error.load_full()
+    }
+
+    /// Whether an error on a new connection is a TLS alert. The peer checks this node's certificate only after the
+    /// handshake has ended here.
+    pub(crate) fn is_alert(error: &io::Error) -> bool {
+        matches!(error.get_ref().and_then(|error| error.downcast_ref()), Some(Error::AlertReceived(_)))
     }
 
     /// The files that it was read from.
@@ -200,6 +212,10 @@ impl NodeTls {
             let Some(is_requested) = stop.run_until_cancelled(timer.wait()).await else { return };
             let tls = self.clone();
             let Ok(read) = host::blocking(move || tls.reload()).await else { continue };
+            let error = read.as_ref().err().map(ToString::to_string);
+            timer.set_error(error.clone());
+            let is_lasting = |error: &String| is_requested || *error == last_error || self.reload_error().is_some();
+            self.0.reload_error.store(error.filter(is_lasting).map(Arc::new));
             match read {
                 Ok(true) => {
                     last_error.clear();

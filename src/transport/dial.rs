@@ -23,6 +23,18 @@ const ADDRESSES_MAX: usize = 8;
 /// All steps are repeated after this many times [`Dialer::redial`], which is at least six round trips. They take four.
 const HANDSHAKE_REDIALS: u32 = 3;
 
+/// How the reasons begin for which one side rejects the other's certificate.
+const NOT_TRUSTED_HERE: &str = "the peer can't be trusted";
+const NOT_TRUSTED_THERE: &str = "the peer rejects this node's certificate";
+
+impl super::CallError {
+    /// The reason, if the call failed because one side does not accept the other's certificate.
+    pub(crate) fn certificate_rejection(&self) -> Option<&str> {
+        let Self::Unreachable { reason, .. } = self else { return None };
+        [NOT_TRUSTED_HERE, NOT_TRUSTED_THERE].iter().any(|start| reason.starts_with(start)).then_some(reason)
+    }
+}
+
 /// The TLS settings of a connection, and the member expected at its other end, if known.
 pub(super) type PeerTls = (NodeTls, Option<String>);
 
@@ -57,6 +69,9 @@ impl Dialer {
         let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, self.channel)).await;
         // Read even if that failed: a listener that has no free slot says so without waiting for a hello.
         let answer = frames.read_bare().await.map_err(|error| {
+            if NodeTls::is_alert(&error) {
+                return format!("{NOT_TRUSTED_THERE}: {error}");
+            }
             format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
         })?;
         handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
@@ -84,7 +99,7 @@ impl Dialer {
             Err(error) if NodeTls::is_plaintext_peer(&error) => {
                 Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
             }
-            Err(error) => Err(format!("the peer can't be trusted: {error}")),
+            Err(error) => Err(format!("{NOT_TRUSTED_HERE}: {error}")),
         }
     }
 

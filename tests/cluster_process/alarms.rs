@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 use quorate::api::model::AlarmsReply;
 use tokio::time::{Instant, sleep};
 
+use crate::disk::{Disk, Fault};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
 /// What `quorate alarms` prints, asked of one node.
@@ -79,6 +80,8 @@ async fn a_lost_quorum_is_an_alarm_and_a_figure_until_it_is_back() {
     reaches(left, "quorate_raft_has_leader", 0.0).await;
     told(left, &["quorum_lost", "1 of 3 voters", &names[0], &names[1], "did not answer"]).await;
     reaches(left, "quorate_raft_has_quorum", 0.0).await;
+    let wait = ["status", "--wait", "300ms", "--endpoint", &left.url("")];
+    assert_eq!(Command::new(env!("CARGO_BIN_EXE_quorate")).args(wait).output().unwrap().status.code(), Some(3));
     reaches(left, &format!("quorate_member_reachable{{member=\"{}\"}}", names[0]), 0.0).await;
     reaches(left, "quorate_alarm{name=\"quorum_lost\",subject=\"cluster\"}", 1.0).await;
 
@@ -101,4 +104,18 @@ async fn a_follower_that_has_lost_its_leader_knows_none() {
     let left = &cluster.nodes[other];
     reaches(left, "quorate_raft_has_leader", 0.0).await;
     told(left, &["quorum_lost"]).await;
+}
+
+#[apply(concurrent_test!)]
+async fn an_fsync_that_hangs_is_an_alarm_until_it_ends() {
+    let mut cluster = Cluster::prepare(&Settings::default()).await;
+    let disks = Disk::under(&mut cluster);
+    cluster.start_all().await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    disks[follower].set(Fault::SyncHolds);
+    crate::catch_up::put(&cluster.nodes[leader], "key", "value".into()).await;
+    reaches(&cluster.nodes[follower], "quorate_alarm{name=\"disk_stalled\",subject=\"log\"}", 1.0).await;
+    told(&cluster.nodes[leader], &["disk_stalled"]).await;
+    disks[follower].clear(Fault::SyncHolds);
+    all_is_well(&cluster.nodes[leader]).await;
 }

@@ -164,6 +164,28 @@ async fn a_reload_is_done_when_the_key_has_been_read_by_a_command_that_can_not_n
 }
 
 #[apply(concurrent_test!)]
+async fn the_reload_command_of_the_unit_fails_while_the_key_can_not_be_read() {
+    let unit = include_str!("../../scripts/packaging/quorate.service");
+    let script = unit.split_once("ExecReload=").unwrap().1.split('\'').nth(1).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("key");
+    std::fs::write(&key, "5e".repeat(32)).unwrap();
+    let mut cluster = alone(&["--encryption-key-from", &format!("command:cat {}", key.display())]).await;
+    let node = &mut cluster.nodes[0];
+    node.settings.env.push(("RUNTIME_DIRECTORY".into(), dir.path().display().to_string()));
+    let mut manager = Manager::start(node);
+    manager.next(READY).await;
+    for (contents, succeeds) in [("no key".to_owned(), false), ("5e".repeat(32), true)] {
+        std::fs::write(&key, contents).unwrap();
+        let mut reload = std::process::Command::new("sh");
+        reload.args(["-c", &script.replace("$$", "$").replace("%%", "%")]);
+        reload.env("RUNTIME_DIRECTORY", dir.path()).env("MAINPID", node.pid().unwrap().to_string());
+        let output = tokio::task::spawn_blocking(move || reload.output()).await.unwrap().unwrap();
+        assert_eq!((output.status.success(), output.stdout.is_empty()), (succeeds, succeeds), "{output:?}");
+    }
+}
+
+#[apply(concurrent_test!)]
 async fn a_start_that_fails_reports_its_reason_and_no_readiness() {
     let mut cluster = alone(&[]).await;
     let node = &mut cluster.nodes[0];

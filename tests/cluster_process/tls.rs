@@ -300,6 +300,41 @@ async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_he
     }
 }
 
+#[apply(concurrent_test!)]
+async fn doctor_finds_a_node_that_missed_a_step_of_a_ca_rotation_before_any_restart() {
+    let (old, new) = (Site::new(), Site::new());
+    let mut cluster = old.cluster().await;
+    let (path, both) = (|file: &str| old.dir.path().join(file), old.dir.path().join("both.crt"));
+    std::fs::write(&both, old.authority.files().certificate + &new.authority.files().certificate).unwrap();
+    let endpoint = cluster.nodes[1].url("");
+    let doctor = || {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+        let output = command.args(["doctor", "--endpoint", &endpoint, "--cacert"]).arg(&both).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    // Only n1 reads the file with both CAs.
+    let first = &mut cluster.nodes[0];
+    assert!(first.terminate().await.success());
+    *first.settings.flags.last_mut().unwrap() = both.display().to_string();
+    first.start();
+    cluster.ready().await;
+    for node in [0, 2] {
+        let node = &mut cluster.nodes[node];
+        new.issue(&node.name, 50);
+        for file in ["crt", "key"].map(|kind| format!("{}.{kind}", node.name)) {
+            std::fs::copy(new.dir.path().join(&file), path(&file)).unwrap();
+        }
+        node.signal("HUP");
+    }
+    for warning in ["n2: new connections to n1 fail", "n3: this node would not start with its certificate files"] {
+        until(warning, async || doctor().contains(warning)).await;
+    }
+    assert!(cluster.nodes[1].said().contains("certificate_rejected"));
+    std::fs::copy(&both, path("ca.crt")).unwrap();
+    cluster.nodes.iter_mut().for_each(|node| node.signal("HUP"));
+    until("the end of the alarms", async || !doctor().contains("restart no member")).await;
+}
+
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !holds().await {

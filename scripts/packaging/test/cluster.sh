@@ -123,6 +123,11 @@ reload() {
     on n2 'sed -i "1i $(head -c 32 /dev/urandom | sha256sum | cut -c -64)" /etc/quorate/data.key
         systemctl reload quorate
         timeout 30 sh -c "until journalctl --unit quorate | grep \"encryption key rotated\"; do sleep 0.2; done"'
+    say "a reload fails while the key can't be read"
+    on n2 'mv /etc/quorate/data.key /etc/quorate/data.key.away
+        if systemctl reload quorate; then exit 1; fi
+        mv /etc/quorate/data.key.away /etc/quorate/data.key
+        systemctl reload quorate'
     eventually n2 'systemctl show --value --property SubState quorate | grep -x running'
     has n2 MainPID "$pid"
     write reload

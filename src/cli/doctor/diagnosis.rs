@@ -100,7 +100,7 @@ pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRep
          --help'".to_owned();
         warnings.push(Warning { code: OPEN_ACCESS, text });
     }
-    warn_of_replicas(&mut warnings, reports);
+    warn_of_alarms(&mut warnings, reports);
     Diagnosis {
         cluster_id: cluster.cluster_id,
         term: cluster.term,
@@ -201,7 +201,7 @@ fn warn_of_unreachable(warnings: &mut Vec<Warning>, cluster: &ClusterReply, diag
     }
 }
 
-fn warn_of_replicas(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberReport>) {
+fn warn_of_alarms(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberReport>) {
     let meanings =
         [("replica_quarantined", "is quarantined, and serves nothing"), ("replica_mismatch", "has found a difference")];
     for status in reports.values().map(|report| &report.status) {
@@ -209,6 +209,11 @@ fn warn_of_replicas(warnings: &mut Vec<Warning>, reports: &BTreeMap<u64, MemberR
             meanings.into_iter().filter(|(code, _)| status.alarms.iter().any(|one| one.name == *code))
         {
             warnings.push(Warning { code, text: format!("{} {meaning}; see 'quorate verify --status'", status.name) });
+        }
+        for code in ["certificate_rejected", "disk_stalled"] {
+            for alarm in status.alarms.iter().filter(|alarm| alarm.name == code) {
+                warnings.push(Warning { code, text: format!("{}: {}; {}", status.name, alarm.detail, alarm.action) });
+            }
         }
     }
 }

@@ -1,25 +1,72 @@
-//! The alarm for a certificate that expires soon: the node's own, an intermediate, or the root.
+//! The alarms for a certificate that expires soon, and for one that is not accepted. Those of clients are not checked.
 //!
-//! It ends once the node has loaded a chain that lasts longer. Certificates of clients are not checked.
+//! Open connections outlive a change of certificates, so a mistake would show only at the next restart. Each node
+//! therefore tries a new connection to every member regularly.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
+
+use futures::future::join_all;
 
 use super::cause::{Cause, Causes};
 use super::{AlarmSource, Board, INTERVAL};
-use crate::clock;
-use crate::node::tasks::Tasks;
+use crate::clock::{self, Instant};
+use crate::node::cluster::probes::TIME_QUESTION;
+use crate::node::context::Context;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
-use crate::types::WallTime;
+use crate::transport::Channel;
+use crate::types::{Member, WallTime};
 
-/// Spawns the task that raises and clears the alarm `certificate_expiring`.
-pub(in crate::node) fn spawn(tasks: &Tasks, board: Board, tls: NodeTls) {
-    let stopping = tasks.stopping().clone();
-    tasks.spawn(async move {
-        while !stopping.is_cancelled() {
-            board.update(AlarmSource::Certificates, causes(tls.expiry(), tls.files(), clock::wall()));
-            stopping.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
+/// The pause between two rounds of handshakes, and their timeout.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A rejection counts this long unless a handshake succeeds, because a connection reset can hide the next one.
+const REJECTION_KEPT: Duration = Duration::from_secs(120);
+
+/// Spawns the tasks that raise and clear the alarms `certificate_expiring` and `certificate_rejected`.
+pub(in crate::node) fn spawn(context: &Arc<Context>, board: Board, tls: NodeTls) {
+    context.tasks.spawn_until_stopped(try_handshakes(Arc::clone(context), board.clone()));
+    context.tasks.spawn_until_stopped(async move {
+        loop {
+            let mut found = causes(tls.expiry(), tls.files(), clock::wall());
+            let invalid = |error| rejected(format!("this node would not start with its certificate files: {error}"));
+            found.extend(tls.reload_error().map(|error| ("files".to_owned(), invalid(error))));
+            board.update(AlarmSource::Certificates, found);
+            tokio::time::sleep(INTERVAL).await;
         }
     });
+}
+
+async fn try_handshakes(context: Arc<Context>, board: Board) {
+    let (transport, mut rejections) = (&context.transport, BTreeMap::<String, (Instant, String)>::new());
+    loop {
+        tokio::time::sleep(HANDSHAKE_INTERVAL).await;
+        let Some(raft) = context.started() else { continue };
+        let (mut others, deadline) = (raft.roster().members, clock::now() + HANDSHAKE_INTERVAL);
+        others.remove(&raft.id());
+        let connect = |Member { name, peer_addr, .. }| async move {
+            (name, transport.ask_anybody(&peer_addr, Channel::Control, TIME_QUESTION.into(), deadline).await.err())
+        };
+        for (name, error) in join_all(others.into_values().map(connect)).await {
+            let Some(error) = error else {
+                rejections.remove(&name);
+                continue;
+            };
+            rejections.extend(error.certificate_rejection().map(|reason| (name, (clock::now(), reason.to_owned()))));
+        }
+        rejections.retain(|_, (at, _)| at.elapsed() < REJECTION_KEPT);
+        let found = rejections
+            .iter()
+            .map(|(name, (_, reason))| (name.clone(), rejected(format!("new connections to {name} fail: {reason}"))));
+        board.update(AlarmSource::Handshakes, found.collect());
+    }
+}
+
+fn rejected(detail: String) -> Cause {
+    let action = "restart no member until --tls-ca on every node has the CAs of all members' certificates; see \
+        docs/runbooks.md#a-certificate-is-rejected";
+    Cause { name: "certificate_rejected", since: None, detail, action }
 }
 
 fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Causes {

@@ -12,6 +12,7 @@ pub(super) mod certificates;
 mod clocks;
 mod disk;
 mod quorum;
+mod stall;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use self::cause::{Cause, Causes};
 use self::disk::Disk;
 use self::quorum::QuorumAlarms;
+use self::stall::StallAlarm;
 use super::auth::AuthState;
 use super::cluster::probes::Prober;
 use super::context::Context;
@@ -67,6 +69,8 @@ pub(super) enum AlarmSource {
     Backups,
     /// `certificates`.
     Certificates,
+    /// The handshakes of `certificates`.
+    Handshakes,
     /// `trends`.
     Trends,
     /// `verify`.
@@ -125,11 +129,12 @@ impl AlarmChecks {
             registry.register_collector(Box::new(quorum.metrics()));
             registry.register_collector(Box::new(disk.metrics()));
         });
-        let context = self.context.clone();
+        let (context, mut stall) = (self.context.clone(), StallAlarm::default());
         context.tasks.spawn_until_stopped(async move {
             loop {
                 let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
                 found.extend(disk.causes(self.raft.disk()));
+                found.extend(stall.cause(self.raft.pending_flush()));
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.mirrors.alarm_causes());
                 found.extend(few_files());

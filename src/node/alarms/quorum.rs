@@ -139,7 +139,7 @@ impl QuorumAlarms {
         self.leaderless = None;
         let leads = view.leader == Some(view.me);
         let silent = self.silent.iter().filter(|(_, Since(begun, _))| leads && begun.elapsed() >= SILENT_MAX);
-        silent.map(|(id, Since(_, since))| (view.name(*id), silence(view, *since))).collect()
+        silent.map(|(id, Since(_, since))| (view.name(*id), silence(view, *id, *since))).collect()
     }
 }
 
@@ -158,21 +158,22 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
         name: "quorum_lost",
         since: Some(since),
         detail: format!(
-            "this node can't accept writes and serves only stale reads: {}. It gets no response from {}",
+            "this node accepts no writes, and serves stale reads only if authentication is disabled: {}. It gets no \
+             response from {}",
             view.votes(),
             missing.collect::<Vec<_>>().join(", ")
         ),
         action: "start the missing members, or repair the network to them; run 'quorate recover' only if a majority \
-         of the disks is permanently lost",
+         of the disks is permanently lost. To save this node's data, stop it and copy its data directory",
     }
 }
 
 /// A member that does not answer the leader.
-fn silence(view: &View, since: WallTime) -> Cause {
+fn silence(view: &View, id: NodeId, since: WallTime) -> Cause {
     Cause {
         name: "member_unreachable",
         since: Some(since),
-        detail: format!("the member does not respond to the leader; {}", view.votes()),
+        detail: format!("{} does not respond to the leader; {}", view.name(id), view.votes()),
         action: "start the member, or repair the network to it; if it does not come back, replace it ('quorate member \
          add' with --replaces)",
     }

@@ -140,7 +140,8 @@ impl AuthState {
                     return Ok(());
                 }
                 Err(ReadError::NotReady(format!(
-                    "no quorum has confirmed its permissions in the last {} s; try another node",
+                    "no quorum has confirmed its permissions in the last {} s; try another node. If the quorum is lost, stop \
+                     this node and copy its data directory to save the data",
                     age_max.as_secs()
                 )))
             }

@@ -36,7 +36,7 @@ pub(in crate::node) const ECHO: u8 = 0xF8;
 const VERSION: u8 = 1;
 
 /// Asks for the time.
-const TIME_QUESTION: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
+pub(in crate::node) const TIME_QUESTION: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The most bytes that are sent back.
 const ECHO_BYTES_MAX: usize = 64;

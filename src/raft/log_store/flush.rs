@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
@@ -69,6 +70,7 @@ pub(super) struct FlushCallback {
 
 impl FlushCallback {
     pub(super) fn new(waiter: Waiter, context: Arc<FlushContext>) -> Self {
+        context.progress.flushes_started.fetch_add(1, Ordering::Relaxed);
         Self { waiter: Some(waiter), started: clock::now(), end: 0, last_index: None, context }
     }
 
@@ -91,6 +93,7 @@ impl FlushCallback {
 
     fn notify(&mut self, result: io::Result<()>) {
         let Some(waiter) = self.waiter.take() else { return };
+        self.context.progress.flushes_ended.fetch_add(1, Ordering::Relaxed);
         if result.is_ok() {
             self.context.origins.reach(self.end);
         }

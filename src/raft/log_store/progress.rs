@@ -3,6 +3,7 @@
 //! Each batch adds one timestamp to each of three short lists.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -41,9 +42,18 @@ pub(in crate::raft) struct LogProgress {
     pub(super) flushed: Milestones,
     pub(super) committed: Milestones,
     pub(in crate::raft) appends: AppendWatches,
+    /// How many flushes have started, and how many have ended.
+    pub(super) flushes_started: AtomicU64,
+    pub(super) flushes_ended: AtomicU64,
 }
 
 impl LogProgress {
+    /// The number of the oldest flush in progress.
+    pub(in crate::raft) fn pending_flush(&self) -> Option<u64> {
+        let ended = self.flushes_ended.load(Ordering::Relaxed);
+        (self.flushes_started.load(Ordering::Relaxed) > ended).then_some(ended)
+    }
+
     /// Divides the time since an entry was proposed into fsync, replication and apply. The last stage that it reached gets
     /// the time until `now`.
     ///

@@ -93,4 +93,4 @@ pub mod workload;
 #[doc(hidden)]
 pub use latest_value as watch;
 #[doc(hidden)]
-pub use sync::keep_feeds;
+pub use sync::{keep_feeds, keep_mirrors};

@@ -10,20 +10,17 @@ use super::context::Api;
 use super::freshness;
 use super::kv::selector_of;
 use super::problem::Failure;
-use crate::node::ReadError;
+use crate::node::{DigestScope, ReadError};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{self, KeyRange};
-use crate::wire::{DigestReply, Problem, Selector};
+use crate::wire::{ConfirmedDigest, DigestReply, Problem, Selector};
 
 const PARAMETERS: &[&str] =
-    &["prefix", "start", "end", "skip", "limit", "consistency", "max_staleness", "min_revision", "revision"];
+    &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
 
 /// The most keys that one answer is about, and how many it is about unless told.
 const KEYS_MAX: u64 = 100_000;
 const KEYS_DEFAULT: u64 = 10_000;
-
-/// It ends behind so many bytes of keys and values.
-const BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Hash a range of keys
 ///
@@ -38,6 +35,8 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
         different prefixes"),
     ("limit" = Option<u64>, Query, description = "maximum number of keys, 1 to 100,000; 10,000 by default. Fewer may \
         be read if values are large"),
+    ("confirm" = Option<bool>, Query, description = "respond with 503 unless a majority of the voters has the same \
+        hash; false by default"),
     ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
     ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
     ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
@@ -62,10 +61,16 @@ pub(super) async fn get_digest(api: &Api, call: &mut Call) -> Result<Response, F
     };
     let skip = query.number("skip", 0..=KEY_BYTES_MAX as u64)?.unwrap_or_default() as usize;
     let limit = query.number("limit", 1..=KEYS_MAX)?.unwrap_or(KEYS_DEFAULT) as usize;
+    let confirms = query.flag("confirm")?.unwrap_or(false);
     let deadline = call.deadline(api)?;
     let view = call.read(api, freshness, Some((&range).into())).await?;
     let revision = view.revision();
-    let read = move || view.digest(&range, skip, limit, BYTES_MAX).map_err(|error| ReadError::from(error).into());
-    let digest = api.service().scan::<_, Failure>(Some(deadline), read).await?;
-    json(StatusCode::OK, &DigestReply::from_state(revision, digest))
+    let scope = DigestScope { at: revision, range, skip, keys: limit };
+    let read = move || Ok((scope.read(&view).map_err(ReadError::from)?, scope));
+    let (digest, scope) = api.service().scan::<_, Failure>(Some(deadline), read).await?;
+    let confirmed = match confirms {
+        true => Some(Box::pin(api.service().confirm_digest(scope, &digest, deadline)).await?),
+        false => None,
+    };
+    json(StatusCode::OK, &ConfirmedDigest { reply: DigestReply::from_state(revision, digest), confirmed })
 }

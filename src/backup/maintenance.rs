@@ -79,6 +79,13 @@ pub struct ArchiveHealth {
     pub unpruned: Option<(WallTime, String)>,
 }
 
+impl ArchiveHealth {
+    /// Derives it from the stored reports.
+    pub(crate) async fn read(repository: &Repository, cluster: ClusterId) -> Result<Self, StoreError> {
+        Ok(MaintenanceState::default().read_health(repository, cluster).await?.0)
+    }
+}
+
 /// Why a maintenance run failed.
 #[derive(Debug, thiserror::Error)]
 enum MaintenanceError {
@@ -245,59 +252,11 @@ impl Maintainer {
         }
     }
 
-    /// Reads the reports and tells what they say.
+    /// Reads the reports, and publishes the health.
     async fn read(&self, state: &mut MaintenanceState) -> Result<Vec<ReportSummary>, MaintenanceError> {
-        let summaries = report::list(&self.repository, self.cluster).await?;
-        let since = self.repository.head(layout::REPOSITORY).await?.stored_at;
-        state.since = since;
-        let unpruned = state.unpruned.clone().or_else(|| state.untrimmed.clone());
-        let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
-        // The deepest check that passed behind the report that is looked at.
-        let mut passed = 0;
-        let checks: Vec<&ReportSummary> =
-            summaries.iter().rev().filter(|summary| summary.kind != ReportKind::Prune).collect();
-        let failed = checks.iter().rposition(|summary| !summary.passed).map_or(0, |at| at + 1);
-        for (at, summary) in checks.into_iter().take(failed.clamp(REPORTS_MIN, REPORTS_MAX)).enumerate() {
-            if at >= REPORTS_MIN && passed >= Level::Replay.number() {
-                // Nothing older can still matter.
-                break;
-            }
-            let level = self.level(summary, state).await?;
-            match (summary.kind, summary.passed) {
-                (ReportKind::Drill, true) => health.drilled = health.drilled.max(Some(summary.at)),
-                (_, true) => {
-                    passed = passed.max(level);
-                    health.verified = health.verified.max(Some(summary.at));
-                    if level >= Level::Content.number() {
-                        health.read = health.read.max(Some(summary.at));
-                    }
-                }
-                // A shallower check that passed says nothing of what a deeper one found.
-                (_, false) if health.failed.is_none() && passed < level => {
-                    let proof = report::read(&self.repository, &summary.name).await?;
-                    let finding = proof.and_then(|proof| proof.findings.into_iter().next()).unwrap_or_default();
-                    health.failed = Some((summary.at, format!("{}: {finding}", summary.kind.name())));
-                }
-                (_, false) => {}
-            }
-        }
-        state.levels.retain(|name, _| summaries.iter().any(|summary| summary.name == *name));
+        let (health, summaries) = state.read_health(&self.repository, self.cluster).await?;
         self.health.send_replace(Some(health));
         Ok(summaries)
-    }
-
-    /// How deep what a report tells of went. A drill reads and replays what it restores.
-    async fn level(&self, summary: &ReportSummary, state: &mut MaintenanceState) -> Result<u8, MaintenanceError> {
-        if summary.kind == ReportKind::Drill {
-            return Ok(Level::Replay.number());
-        }
-        if let Some(level) = state.levels.get(&summary.name) {
-            return Ok(*level);
-        }
-        let proof = report::read(&self.repository, &summary.name).await?;
-        let level = proof.and_then(|proof| proof.level).unwrap_or(Level::Exist.number());
-        state.levels.insert(summary.name.clone(), level);
-        Ok(level)
     }
 
     /// Does something to the folder for what is verified, where blocking does no harm.
@@ -355,6 +314,66 @@ struct MaintenanceState {
     untrimmed: Option<(WallTime, String)>,
     /// The level of each verification, by the name of its report.
     levels: BTreeMap<String, u8>,
+}
+
+impl MaintenanceState {
+    /// Reads the reports, and derives the health from them.
+    async fn read_health(
+        &mut self,
+        repository: &Repository,
+        cluster: ClusterId,
+    ) -> Result<(ArchiveHealth, Vec<ReportSummary>), StoreError> {
+        let summaries = report::list(repository, cluster).await?;
+        let since = repository.head(layout::REPOSITORY).await?.stored_at;
+        self.since = since;
+        let unpruned = self.unpruned.clone().or_else(|| self.untrimmed.clone());
+        let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
+        // The deepest check that passed behind the report that is looked at.
+        let mut passed = 0;
+        let checks: Vec<&ReportSummary> =
+            summaries.iter().rev().filter(|summary| summary.kind != ReportKind::Prune).collect();
+        let failed = checks.iter().rposition(|summary| !summary.passed).map_or(0, |at| at + 1);
+        for (at, summary) in checks.into_iter().take(failed.clamp(REPORTS_MIN, REPORTS_MAX)).enumerate() {
+            if at >= REPORTS_MIN && passed >= Level::Replay.number() {
+                // Nothing older can still matter.
+                break;
+            }
+            let level = self.level(repository, summary).await?;
+            match (summary.kind, summary.passed) {
+                (ReportKind::Drill, true) => health.drilled = health.drilled.max(Some(summary.at)),
+                (_, true) => {
+                    passed = passed.max(level);
+                    health.verified = health.verified.max(Some(summary.at));
+                    if level >= Level::Content.number() {
+                        health.read = health.read.max(Some(summary.at));
+                    }
+                }
+                // A shallower check that passed says nothing of what a deeper one found.
+                (_, false) if health.failed.is_none() && passed < level => {
+                    let proof = report::read(repository, &summary.name).await?;
+                    let finding = proof.and_then(|proof| proof.findings.into_iter().next()).unwrap_or_default();
+                    health.failed = Some((summary.at, format!("{}: {finding}", summary.kind.name())));
+                }
+                (_, false) => {}
+            }
+        }
+        self.levels.retain(|name, _| summaries.iter().any(|summary| summary.name == *name));
+        Ok((health, summaries))
+    }
+
+    /// How deep what a report tells of went. A drill reads and replays what it restores.
+    async fn level(&mut self, repository: &Repository, summary: &ReportSummary) -> Result<u8, StoreError> {
+        if summary.kind == ReportKind::Drill {
+            return Ok(Level::Replay.number());
+        }
+        if let Some(level) = self.levels.get(&summary.name) {
+            return Ok(*level);
+        }
+        let proof = report::read(repository, &summary.name).await?;
+        let level = proof.and_then(|proof| proof.level).unwrap_or(Level::Exist.number());
+        self.levels.insert(summary.name.clone(), level);
+        Ok(level)
+    }
 }
 
 /// Whether a schedule has come since `last`, for a node that archives since `began`: at once, if it has come while it did.

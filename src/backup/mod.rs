@@ -18,6 +18,7 @@ mod log_object;
 pub mod maintenance;
 pub mod manifest;
 pub mod marker;
+pub(crate) mod mismatches;
 pub mod plan;
 pub mod point_in_time;
 mod predating;

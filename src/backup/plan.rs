@@ -199,6 +199,17 @@ impl Plan {
         Revision::new(self.revision_archived_max.get().saturating_add(left_out))
     }
 
+    /// The same restore from the newest snapshot that ends before a log index; `None` if the log after it has a gap.
+    pub(crate) fn starting_before(self, catalogue: &Catalogue, index: u64) -> Option<Self> {
+        if self.full.last.index < index {
+            return Some(self);
+        }
+        let full = catalogue.fulls().into_iter().rfind(|full| full.last.index < index)?;
+        let (end, path) = catalogue.follow(full.last.into());
+        let segments = cut(full, path, self.target).into_iter().cloned().collect();
+        (end.index.get() >= *self.index.end()).then(|| Self { full: full.clone(), segments, ..self })
+    }
+
     /// The revision at which a restore continues. Unlike [`Self::revision_unseen`], it is also above those of clusters
     /// that have succeeded the archived one.
     pub(crate) fn new_revision(&self, now: WallTime) -> Revision {
@@ -310,7 +321,7 @@ pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanErr
         RestorePoint::Latest | RestorePoint::Time(_) | RestorePoint::Index(_) => {
             let known = std::iter::once(full).chain(segments.iter().copied());
             let before = known.filter(|object| object.last.index <= *index.start());
-            (before.filter_map(revision).max().unwrap_or_default(), revision(reached))
+            (before.filter_map(revision).next_back().unwrap_or_default(), revision(reached))
         }
     };
     let astray = if let RestorePoint::Time(time) = target { ClockAnomaly::find(full, &segments, time) } else { None };
@@ -377,12 +388,16 @@ fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec
     if let RestorePoint::Time(time) = target {
         return point_in_time::segments_until(full, path, time);
     }
+    // A corrupt member may have recorded revisions that were too high, which shows where they fall again.
+    let marked: Vec<&Object> = path.iter().copied().filter(|object| object.state.is_some()).collect();
+    let fallen = marked.windows(2).rfind(|pair| revision(pair[0]) > revision(pair[1]));
+    let trusted_from = fallen.map_or(0, |pair| pair[1].last.index);
     let (mut needed, mut before) = (Vec::new(), full);
     for segment in path {
         let is_reached = match target {
             RestorePoint::Latest | RestorePoint::Time(_) => false,
             RestorePoint::Index(index) => before.last.index >= index.get(),
-            RestorePoint::Revision(wanted) => revision(before).is_some_and(|revision| revision >= wanted),
+            RestorePoint::Revision(wanted) => before.last.index >= trusted_from && revision(before) >= Some(wanted),
         };
         if is_reached {
             break;

@@ -1,6 +1,6 @@
 //! Rebuilds the state at a restore point: loads a snapshot and applies the later entries as the members did.
 //!
-//! Uses no clock, network or cluster. Every state hash recorded in the archive must match. An entry with several
+//! Uses no clock, network or cluster. The state is compared with every hash in the archive. An entry with several
 //! commands is applied only up to the restore point. Not reaching the point is an error. Membership entries are
 //! skipped, because they describe the old cluster. `stage` supplies the files.
 
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use super::mismatches::HashMismatches;
 use super::plan::RestorePoint;
 use super::segment::StateMark;
 use super::stage::StageError;
@@ -102,9 +103,8 @@ pub enum RebuildError {
     /// The state is not that of the cluster.
     #[error(
         "after entry {position} the state hash is {found:032x} at revision {found_revision}, but was \
-         {expected:032x} at revision {expected_revision} in the cluster: the archive does not reproduce the \
-         cluster's state; restore an earlier or later point, or use another copy, and keep this archive for \
-         investigation"
+         {expected:032x} at revision {expected_revision} on the archiving member: its replica, or the snapshot that the \
+         replay started from, was corrupt; 'quorate restore' can still restore the log up to an index or a time"
     )]
     Mismatch {
         /// Where.
@@ -202,13 +202,24 @@ pub(crate) fn load_from(
 /// reads, this one applies, one brings to disk what the engine has, and moves what was applied to it.
 ///
 /// # Errors
-/// [`RebuildError`]; the machine is of no use then.
+/// [`RebuildError`]; the machine is of no use then. A hash that does not match is an error unless a later one does.
 pub fn replay(
     machine: &mut StateMachine,
     steps: impl Iterator<Item = Result<Step, StageError>> + Send,
     target: RestorePoint,
-    mut seen: impl FnMut(usize),
+    seen: impl FnMut(usize),
 ) -> Result<ReplaySummary, RebuildError> {
+    let (reached, mismatches) = replay_unchecked(machine, steps, target, seen)?;
+    mismatches.check().map(|()| reached)
+}
+
+/// Like [`replay`], but returns the hashes that do not match.
+pub(crate) fn replay_unchecked(
+    machine: &mut StateMachine,
+    steps: impl Iterator<Item = Result<Step, StageError>> + Send,
+    target: RestorePoint,
+    mut seen: impl FnMut(usize),
+) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
     let checkpointer = machine.checkpointer();
     let (ready, waiting) = mpsc::sync_channel(STEPS_WAITING);
     thread::scope(|scope| {
@@ -303,12 +314,14 @@ struct Replay {
     /// Up to this entry times don't matter.
     before: LogIndex,
     reached: ReplaySummary,
+    mismatches: HashMismatches,
 }
 
 impl Replay {
     fn new(target: RestorePoint) -> Self {
         // The snapshot's own hash was compared when it was loaded.
-        Self { target, before: LogIndex::ZERO, reached: ReplaySummary { compared: 1, ..ReplaySummary::default() } }
+        let reached = ReplaySummary { compared: 1, ..ReplaySummary::default() };
+        Self { target, before: LogIndex::ZERO, reached, mismatches: HashMismatches::default() }
     }
 
     fn take(
@@ -318,7 +331,13 @@ impl Replay {
         seen: &mut impl FnMut(usize),
     ) -> Result<Flow, RebuildError> {
         match step {
-            DecodedStep::Mark(position, mark) => self.compare(machine, position, mark).map(|()| Flow::Continue),
+            DecodedStep::Mark(position, mark) => {
+                if machine.applied().position == Some(position) {
+                    let compared = self.compare(machine, position, mark);
+                    self.mismatches.record(position.index, compared);
+                }
+                Ok(Flow::Continue)
+            }
             DecodedStep::Before(index) => {
                 self.before = index;
                 Ok(Flow::Continue)
@@ -409,9 +428,6 @@ impl Replay {
 
     fn compare(&mut self, machine: &StateMachine, position: LogPosition, mark: StateMark) -> Result<(), RebuildError> {
         let applied = machine.applied();
-        if applied.position != Some(position) {
-            return Ok(());
-        }
         self.reached.compared += 1;
         if (applied.revision, applied.hash) == (mark.revision, mark.hash) {
             return Ok(());
@@ -426,7 +442,7 @@ impl Replay {
     }
 
     /// Looks whether the point was reached.
-    fn finish(mut self, machine: &mut StateMachine) -> Result<ReplaySummary, RebuildError> {
+    fn finish(mut self, machine: &mut StateMachine) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
         let applied = machine.applied();
         let (position, revision) = (applied.position.unwrap_or_default(), applied.revision);
         let is_there = match self.target {
@@ -435,11 +451,13 @@ impl Replay {
             RestorePoint::Revision(wanted) => revision == wanted,
         };
         if !is_there {
+            // The plan has then relied on a wrong revision.
+            self.mismatches.check()?;
             return Err(RebuildError::Short { target: self.target, revision, index: position.index.get() });
         }
         (self.reached.position, self.reached.revision, self.reached.hash) = (position, revision, applied.hash);
         machine.publish();
-        Ok(self.reached)
+        Ok((self.reached, self.mismatches))
     }
 }
 

@@ -8,17 +8,15 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::Failure;
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
 use super::fields::{self, Field, object, time};
 use super::output::Format;
-use crate::clock;
+use super::{Failure, next_steps};
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::encryption;
 use crate::node::{NewCluster, RecoverOptions, RecoverySource, Survivor};
 use crate::raft::LogConfig;
-use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision};
+use crate::types::{ClusterId, LogPosition, Member, NodeId};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
@@ -99,7 +97,7 @@ impl Recover {
             RecoverySource::Unfinished(unfinished) => {
                 unfinished.is_recovery().map_err(Failure::of_recovery)?;
                 let created = unfinished.finish().map_err(Failure::of_recovery)?;
-                return self.print(global, Vec::new(), &created);
+                return self.print(global, Vec::new(), &created, &[]);
             }
         };
         if !self.as_new_cluster {
@@ -125,18 +123,26 @@ impl Recover {
             out.finish()?;
         }
         encryption.begin()?;
+        let others: Vec<String> = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
         let created = survivor.recover_with(&options, self.bump_revision).await.map_err(Failure::of_recovery)?;
-        self.print(global, report, &created)
+        self.print(global, report, &created, &others)
     }
 
-    fn print(&self, global: &Global, report: Vec<Field>, created: &NewCluster) -> Result<(), Failure> {
+    fn print(
+        &self,
+        global: &Global,
+        report: Vec<Field>,
+        created: &NewCluster,
+        others: &[String],
+    ) -> Result<(), Failure> {
+        next_steps::warn_of_clock(created);
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&object(report.into_iter().chain(result(created))))?,
             Format::Text => {
                 out.line("")?;
                 out.text(&text(&result(created)))?;
-                out.text(&next_steps(created, &self.data_dir.display().to_string()))?;
+                out.text(&next_steps::describe(created, &self.data_dir, others))?;
             }
         }
         out.finish()
@@ -318,33 +324,6 @@ fn consequences(survivor: &Survivor) -> String {
         lines.push(advice.to_owned());
     }
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
-}
-
-/// What is to be done with a cluster of one member.
-pub(super) fn next_steps(created: &NewCluster, dir: &str) -> String {
-    let member = &created.founder.member;
-    // Of one that an earlier attempt made only the name is known here.
-    let address = match member.peer_addr.as_str() {
-        "" => "HOST:PORT",
-        known => known,
-    };
-    let mut text = format!(
-        "\n{} is the only member of a new cluster. Start it as before; 'quorate serve' needs --name {}, --data-dir {dir} \
-         and, if it listens on every interface, --advertise-peer-addr {address}.\n\
-         Then join the other nodes, each with an EMPTY directory and --join. Never start one with its old data.\n",
-        member.name, member.name
-    );
-    if encryption::keyring_of(dir.as_ref()).is_some() {
-        text += "The directory is encrypted: 'quorate serve' needs the same --encryption-key-from.\n";
-    }
-    if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
-        text += "Warning: the new revision is ahead of this machine's clock, so a later recovery from other data may reuse \
-                 revisions. Check the clock; see docs/recovery.md#revisions-after-a-recovery.\n";
-    }
-    if let Some(aside) = &created.aside {
-        text += &format!("Keep {} until you have checked the data; then you can remove it.\n", aside.display());
-    }
-    text
 }
 
 #[cfg(test)]

@@ -19,8 +19,9 @@ use super::output::Format;
 use super::prompt::ask;
 use super::recover::{self, Recover};
 use super::restore_prefix::PrefixArgs;
+use super::restore_warnings::{report_failed_check, report_mismatches};
 use super::scratch::{Scratch, scratch};
-use super::{Failure, failure};
+use super::{Failure, failure, next_steps};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
@@ -68,6 +69,9 @@ pub(super) struct Restore {
     from: String,
     #[command(flatten)]
     point: PointArgs,
+    /// Start from a snapshot that ends before this log index, if a later one is corrupt
+    #[arg(long, value_name = "INDEX")]
+    full_before: Option<u64>,
     /// Data directory of the new node; must be empty or not exist yet
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -153,12 +157,11 @@ impl Restore {
         let node = if self.step == Step::Run && !self.subtree.is_given() { Some(self.node()?) } else { None };
         let repository = self.store.open(&self.from)?;
         let catalogue = archive::catalogue(&repository, &self.cluster).await?;
-        let mut plan = plan::plan(&catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
-        if !self.subtree.is_given() {
-            self.include_other_clusters(&repository, &mut plan).await?;
-        }
+        let plan = self.plan(&repository, &catalogue).await?;
+        let failed = report_failed_check(&repository, plan.cluster).await;
+        let fields = [self.fields(&repository, &catalogue, &plan), failed].concat();
         if self.step == Step::Plan {
-            return self.print_plan(global, &repository, &catalogue, &plan);
+            return Self::print_plan(global, fields, &plan);
         }
         let identities = self.keys.for_plan(&plan)?;
         if self.subtree.is_given() {
@@ -185,7 +188,6 @@ impl Restore {
                 return print(global, Vec::new(), recover::result(&founded), &founded, &node);
             }
         };
-        let fields = self.fields(&repository, &catalogue, &plan);
         self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
@@ -195,17 +197,33 @@ impl Restore {
         let (counted, raise) = (bar.clone(), self.raise(&plan));
         let restored =
             restore.finish(staged, plan.target, node.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
-        let restored = restored.await.map_err(restore_failure)?;
+        let (restored, mismatches) = restored.await.map_err(restore_failure)?;
         bar.finish_and_clear();
         let founded = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
         let mut result = recover::result(&founded);
         result.retain(|(name, _)| *name != "old_data");
-        result.extend(reached(&restored));
+        result.extend(reached(&restored).into_iter().chain(report_mismatches(&mismatches, &plan)));
         result.extend([
             ("fetch_ms", json!(u64::try_from(fetched.as_millis()).unwrap_or(u64::MAX))),
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
         print(global, fields, result, &founded, &node)
+    }
+
+    async fn plan(&self, repository: &Repository, catalogue: &Catalogue) -> Result<Plan, Failure> {
+        let mut plan = plan::plan(catalogue, self.point.target()).map_err(|error| archive::plan_failure(&error))?;
+        if let Some(index) = self.full_before {
+            plan = plan.starting_before(catalogue, index).ok_or_else(|| {
+                Failure::usage(format!(
+                    "--full-before {index}: the log does not lead from such a snapshot to the restore point; \
+                     'quorate backup show' lists the snapshots and gaps"
+                ))
+            })?;
+        }
+        if !self.subtree.is_given() {
+            self.include_other_clusters(repository, &mut plan).await?;
+        }
+        Ok(plan)
     }
 
     /// Converts the restore of a snapshot file into `recover --from`. With `folder`, the file is only inspected there.
@@ -214,6 +232,9 @@ impl Restore {
             return Err(Failure::usage(
                 "a snapshot file holds one point: --to-revision, --to-time, --to-index and --prefix are for repositories",
             ));
+        }
+        if self.full_before.is_some() {
+            return Err(Failure::usage("--full-before is for repositories, and --from names a snapshot file"));
         }
         let data_dir = match folder {
             Some(folder) => folder.to_owned(),
@@ -279,15 +300,8 @@ impl Restore {
     }
 
     /// Prints what a restore would do.
-    fn print_plan(
-        &self,
-        global: &Global,
-        from: &Repository,
-        catalogue: &Catalogue,
-        plan: &Plan,
-    ) -> Result<(), Failure> {
+    fn print_plan(global: &Global, fields: Vec<Field>, plan: &Plan) -> Result<(), Failure> {
         let mut out = global.out();
-        let fields = self.fields(from, catalogue, plan);
         match out.format {
             Format::Json => out.json(&fields::object(fields))?,
             Format::Text => {
@@ -455,13 +469,14 @@ fn print(
     founded: &NewCluster,
     node: &NewNode,
 ) -> Result<(), Failure> {
+    next_steps::warn_of_clock(founded);
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&fields::object(fields.into_iter().chain(result)))?,
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&recover::next_steps(founded, &node.data_dir.display().to_string()))?;
+            out.text(&next_steps::describe(founded, &node.data_dir, &[]))?;
         }
     }
     out.finish()

@@ -22,6 +22,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::fields::{self, size};
 use super::prompt::ask;
+use super::restore_warnings::report_mismatches;
 use super::scratch::scratch;
 use crate::backup::plan::Plan;
 use crate::backup::repository::Repository;
@@ -77,13 +78,13 @@ impl PrefixArgs {
         }
         let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
         let (point, state_dir, scanned) = (plan.target, folder.path().join("state"), prefix.clone());
-        let (machine, survey, reached) = blocking(move || {
-            let (machine, reached) = node::state_at(&staged, point, &state_dir, |_| {})?;
+        let (machine, survey, reached, mismatches) = blocking(move || {
+            let (machine, reached, mismatches) = node::unchecked_state_at(&staged, point, &state_dir)?;
             let survey = Survey::of(&machine.reader().view(), &scanned)?;
-            Ok((machine, survey, reached))
+            Ok((machine, survey, reached, mismatches))
         })
         .await?;
-        let (cluster, revision) = (plan.cluster, reached.revision);
+        let (cluster, revision, warnings) = (plan.cluster, reached.revision, report_mismatches(&mismatches, plan));
         if survey.skipped_claims > 0 {
             note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));
         }
@@ -126,7 +127,7 @@ impl PrefixArgs {
             ("from_index", json!(reached.position.index.get())),
             ("revision", json!(job.writer.revision)),
         ];
-        fields::print(global, result)
+        fields::print(global, [result, warnings].concat())
     }
 }
 

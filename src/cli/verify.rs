@@ -31,7 +31,7 @@ const VERDICT_TIME: Duration = Duration::from_secs(3);
 /// Verify that all replicas are equal, and that their data on disk is intact
 ///
 /// Each member compares its state with the others', and rereads its state, snapshots and log from the disk. The members
-/// also do this on their own, slowly. A replica that a majority outvotes is quarantined and refilled. Interrupting the
+/// also do this on their own, slowly. A corrupt or outvoted replica is quarantined and refilled. Interrupting the
 /// command does not stop the members.
 ///
 /// The exit code is 4 if a difference or a corrupt file was found. It is 3 if nothing was found, but a member did not

@@ -267,6 +267,14 @@ impl Client {
         }
     }
 
+    async fn send(&self, request: reqwest::RequestBuilder) -> Result<reqwest::Response, AttemptError> {
+        let failed = |error| AttemptError::of_transport(&error);
+        match &self.shared.network {
+            None => request.send().await.map_err(failed),
+            Some(network) => network.0(request.build().map_err(failed)?).await.map_err(AttemptError::Lost),
+        }
+    }
+
     async fn attempts(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
         if call.takes_idempotency_key && self.shared.retry_writes.load(Ordering::Relaxed) {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
@@ -399,9 +407,8 @@ impl Client {
         if !call.body.is_empty() || call.method == Method::PUT || call.method == Method::POST {
             request = request.body(call.body.clone());
         }
-        let response = match tokio::time::timeout_at(give_up, request.send()).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(AttemptError::of_transport(&error)),
+        let response = match tokio::time::timeout_at(give_up, self.send(request)).await {
+            Ok(response) => response?,
             Err(_) => {
                 return Err(AttemptError::Lost(format!(
                     "no answer within {}",
@@ -433,7 +440,7 @@ impl Client {
 /// The waits between rounds over the endpoints.
 fn backoff() -> backon::ExponentialBackoff {
     let builder = backon::ExponentialBuilder::new().with_min_delay(BACKOFF_MIN).with_max_delay(BACKOFF_MAX);
-    builder.without_max_times().with_jitter().build()
+    builder.without_max_times().with_jitter().with_jitter_seed(crate::host::random()).build()
 }
 
 /// A successful answer; its body is in `whole` or still to come from `stream`.

@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use super::call::{Call, number};
 use super::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, Response, WriteOptions};
 use crate::types::{Key, KeyRange};
-use crate::wire::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
+use crate::wire::{ConfirmedDigest, DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 
 /// What needs no escape in a path.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
@@ -111,6 +111,20 @@ impl Client {
         let mut target = "/v1/digest".to_owned();
         append(&mut target, &query);
         self.call(Call::read(Method::GET, target).timeout(options.timeout)).await?.json()
+    }
+
+    /// Like [`Self::digest`], and fails unless a majority of the voters has the same hash at that revision.
+    pub(crate) async fn confirmed_digest(
+        &self,
+        range: &KeyRange,
+        (skip, keys): (usize, usize),
+        revision: u64,
+    ) -> Result<Response<ConfirmedDigest>, Error> {
+        let mut query = range_query(range);
+        query.push(format!("skip={skip}&limit={keys}&revision={revision}&confirm=true"));
+        let mut target = "/v1/digest".to_owned();
+        append(&mut target, &query);
+        self.call(Call::read(Method::GET, target)).await?.json()
     }
 
     /// Every record of a range in order, page by page, all at one revision.

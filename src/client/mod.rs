@@ -56,6 +56,7 @@ pub(crate) use call::root_cause;
 
 use credentials::{CredentialSource, Credentials};
 use endpoints::Endpoints;
+use futures::future::BoxFuture;
 use http::HeaderMap;
 
 use crate::tls;
@@ -90,9 +91,23 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
+/// Takes the place of the network in a simulation. The error says why there is no response.
+pub(crate) type SendFn =
+    dyn Fn(reqwest::Request) -> BoxFuture<'static, Result<reqwest::Response, String>> + Send + Sync;
+
+#[derive(Clone)]
+struct SimulatedNetwork(Arc<SendFn>);
+
+impl std::fmt::Debug for SimulatedNetwork {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SimulatedNetwork")
+    }
+}
+
 #[derive(Debug)]
 struct Shared {
     http: reqwest::Client,
+    network: Option<SimulatedNetwork>,
     endpoints: Endpoints,
     timeout: Duration,
     attempts_max: u32,
@@ -110,6 +125,7 @@ pub struct Builder {
     retry_writes: bool,
     tls: Option<ClientTls>,
     credentials: Option<CredentialSource>,
+    network: Option<SimulatedNetwork>,
 }
 
 /// Without the token.
@@ -134,6 +150,7 @@ impl Client {
             retry_writes: false,
             tls: None,
             credentials: None,
+            network: None,
         }
     }
 
@@ -157,6 +174,10 @@ impl Builder {
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    pub(crate) fn simulated(self, send: Arc<SendFn>) -> Self {
+        Self { network: Some(SimulatedNetwork(send)), ..self }
     }
 
     /// Limits the attempts per call, to between 1 and 100. Use 1 to probe a node that may be down.
@@ -219,6 +240,7 @@ impl Builder {
         Ok(Client {
             shared: Arc::new(Shared {
                 http,
+                network: self.network,
                 endpoints,
                 timeout,
                 attempts_max,

@@ -255,7 +255,7 @@ pub struct Settings {
     #[arg(help_heading = "Replica verification")]
     pub scrub_limit: Option<Rate>,
 
-    /// If a majority outvotes this node's replica, quarantine it and refill it from a healthy member; otherwise only
+    /// If this node's replica is corrupt or outvoted, quarantine it and refill it; otherwise only
     /// raise an alarm [default: true]
     #[arg(long, env = "QUORATE_VERIFY_REPAIR", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Replica verification")]

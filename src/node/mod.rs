@@ -66,6 +66,7 @@ pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
 };
+pub(crate) use lifecycle::restore::unchecked_state_at;
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
 pub use lifecycle::start::{NodeConfig, Origin, StartError};
@@ -81,11 +82,11 @@ pub(crate) use trends::STEP as SERIES_STEP;
 pub(crate) use trends::exchange::{ClusterSeries, MemberResponse};
 pub(crate) use trends::requests::{Protocol, RequestClass};
 pub(crate) use trends::series::{POINTS_MAX as SERIES_POINTS_MAX, Sample};
-pub(crate) use verify::ScrubSpeed;
 pub use verify::{
     DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyConfig,
     VerifyPhase, VerifyProgress,
 };
+pub(crate) use verify::{DigestScope, ScrubSpeed};
 
 // The names of earlier releases.
 #[doc(hidden)]

@@ -3,10 +3,22 @@
 //! A quarantined node serves these requests too, so that an operator can follow its repair.
 
 use super::{Request, Service, ServiceError};
-use crate::node::{ReplicaStatus, ScrubSpeed};
+use crate::clock::Instant;
+use crate::node::{DigestScope, ReplicaStatus, ScrubSpeed};
+use crate::state::Digest;
 use crate::types::NodeId;
 
 impl Service {
+    /// Has other replicas confirm a digest that the caller was authorized to read. `false` if there are none to ask.
+    pub(crate) async fn confirm_digest(
+        &self,
+        scope: DigestScope,
+        digest: &Digest,
+        deadline: Instant,
+    ) -> Result<bool, ServiceError> {
+        Ok(self.node.confirm_digest(scope, digest, deadline).await?)
+    }
+
     /// The members with their names and their status, after starting a scrub on each if a speed is given.
     pub(crate) async fn verify_replicas(
         &self,

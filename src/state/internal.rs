@@ -145,7 +145,7 @@ impl InternalMark {
     }
 }
 
-fn revision_of(turn: InternalRevision) -> Revision {
+pub(super) fn revision_of(turn: InternalRevision) -> Revision {
     if turn == InternalRevision::ZERO {
         Revision::ZERO
     } else {

@@ -54,6 +54,8 @@ impl Level {
     pub const CHECKED_APPLY: Self = Self(9);
     /// The first whose `apply` lets a caller without the `read` permission read only their own lock claims.
     pub const OWN_CLAIMS: Self = Self(10);
+    /// Every member answers the requests that confirm data for an archive or a mirror.
+    pub(crate) const CONFIRMATIONS: Self = Self(10);
     /// The first whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
     /// A promotion keeps TTLs above 90 days, and takes its next revision from the clock if the source is lost.

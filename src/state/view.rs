@@ -102,6 +102,20 @@ pub struct Digest {
 }
 
 impl Digest {
+    /// The digest of these keys and values.
+    pub(crate) fn of<'a>(records: impl ExactSizeIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
+        let (mut hasher, keys) = (Xxh3::new(), records.len() as u64);
+        records.for_each(|(key, value)| Self::add(&mut hasher, key, value));
+        Self { keys, hash: hasher.digest128(), is_leased: false, last: None }
+    }
+
+    fn add(hasher: &mut Xxh3, key: &[u8], value: &[u8]) {
+        for part in [key, value] {
+            hasher.update(&(part.len() as u64).to_le_bytes());
+            hasher.update(part);
+        }
+    }
+
     /// The hash in the API's format.
     #[must_use]
     pub fn to_hex(&self) -> String {
@@ -205,10 +219,7 @@ impl StateView {
             }
             digest.is_leased |= live.meta.lease != LeaseId::ZERO;
             let value = self.store.users.value(&key, live)?;
-            for part in [&key[skip.min(key.len())..], &value] {
-                hasher.update(&(part.len() as u64).to_le_bytes());
-                hasher.update(part);
-            }
+            Digest::add(&mut hasher, &key[skip.min(key.len())..], &value);
             bytes += key.len() + value.len();
             digest.keys += 1;
             last = Some(key);

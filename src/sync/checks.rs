@@ -8,10 +8,10 @@ use futures::{FutureExt as _, StreamExt as _};
 
 use super::files::SyncFiles;
 use super::mirror::check_source_identity;
-use super::runner::{Interrupt, covering_range, range};
+use super::runner::{Interrupt, covering_range, local_read_failed, local_view, range};
 use super::source::Source;
 use super::switchover::{Phase, ReverseMirror, is_denied};
-use crate::client::{ListOptions, ReadOptions, WatchOptions};
+use crate::client::{Client, ListOptions, ReadOptions, WatchOptions};
 use crate::clock;
 use crate::host;
 use crate::node::{Node, SyncCheck};
@@ -88,7 +88,7 @@ async fn connect(
     declaration: &SyncDeclaration,
     progress: &MirrorProgress,
 ) -> Result<(Source, Revision), Interrupt> {
-    let mut source = Source::connect(files, declaration, 0).await.map_err(Interrupt::Failed)?;
+    let mut source = Source::connect(Client::builder(), files, declaration, 0).await.map_err(Interrupt::Failed)?;
     if let Some(why) = source.unreachable.take() {
         return Err(Interrupt::Failed(why));
     }
@@ -131,10 +131,17 @@ async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -
         return Err(Interrupt::Failed(format!("the source could not mirror this cluster afterwards: {error}")));
     }
     let level = node.applied_level();
-    if force || level >= Level::CHECKED_APPLY {
+    if force || level >= Level::EXACT_PROMOTION {
         return Ok(());
     }
-    let loss = if node.revision() < newest {
+    let loss = if level >= Level::CHECKED_APPLY {
+        let (view, name) = (local_view(node, None).await?, name.to_owned());
+        let found = host::blocking(move || view.has_long_source_lease(&name)).await;
+        if !found.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))? {
+            return Ok(());
+        }
+        "leases would be shortened to 90 days".to_owned()
+    } else if node.revision() < newest {
         format!("fencing tokens would go backwards, from revision {newest} to {}", node.revision())
     } else if has_leased_keys(&source, &declaration.data).await? {
         "keys would lose their leases and never expire".to_owned()

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::replicate::drop_invalid_keys;
 use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, bound_after, local_read_failed, range};
 use super::source::Source;
+use super::source_faults::{Fallback, PageDigest};
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;
 use crate::state::{self, ComparisonProgress, MirrorProgress, MirrorStep};
@@ -39,50 +40,56 @@ impl SyncRunner {
         mut at: MirrorProgress,
         newest: Revision,
     ) -> Result<(), Interrupt> {
+        match self.compare_from(source, parts, &mut at).await {
+            // Start again at a newer revision, so that every difference is found.
+            Err(Interrupt::Compacted) if newest > at.revision => self.begin_comparing(&at, newest).await.map(drop),
+            compared => compared,
+        }
+    }
+
+    async fn compare_from(
+        &mut self,
+        source: &Source,
+        parts: &[SyncPart],
+        at: &mut MirrorProgress,
+    ) -> Result<(), Interrupt> {
         // The prefix and the last key of the range that is compared key by key, because its digests differ.
         let (mut by_key, mut listing) = (None, None);
+        let mut fallback = Fallback::default();
         while let Some(comparing) = at.comparing.clone() {
             let Some(part) = parts.get(comparing.part as usize) else {
-                match Box::pin(self.scan_leases(source, parts, &at)).await {
-                    Err(Interrupt::Compacted) if newest > at.revision => {
-                        return self.begin_comparing(&at, newest).await.map(drop);
-                    }
-                    scanned => scanned?,
-                }
+                Box::pin(self.scan_leases(source, parts, at)).await?;
                 let now = MirrorProgress { comparing: None, ..at.clone() };
-                return self.save_progress(&mut at, now).await;
+                return self.save_progress(at, now).await;
             };
             let is_inside = |(part, until): &(u32, Option<Bytes>)| {
                 *part == comparing.part && (until.is_none() || comparing.behind < *until)
             };
             if !by_key.as_ref().is_some_and(is_inside) {
-                match self.compare_digests(&source.client, part, &comparing, at.revision).await {
-                    Err(Interrupt::Compacted) if newest > at.revision => {
-                        // Start again at a newer revision, so that every difference is found.
-                        return self.begin_comparing(&at, newest).await.map(drop);
-                    }
-                    Err(stop) => return Err(stop),
-                    Ok(DigestComparison::Equal(now)) => {
+                match self.compare_digests(&source.client, part, &comparing, at.revision).await? {
+                    DigestComparison::Equal(now) => {
                         let now = MirrorProgress { comparing: Some(now), ..at.clone() };
-                        self.save_progress(&mut at, now).await?;
+                        self.save_progress(at, now).await?;
                     }
-                    Ok(DigestComparison::Differs(until)) => by_key = Some((comparing.part, until)),
+                    DigestComparison::Differs(until) => by_key = Some((comparing.part, until)),
                 }
                 continue;
             }
-            let there = match source_page(&source.client, part, &comparing, at.revision, &mut listing).await {
-                Err(Interrupt::Compacted) if newest > at.revision => {
-                    return self.begin_comparing(&at, newest).await.map(drop);
-                }
-                there => there?,
-            };
+            let there = source_page(&source.client, part, &comparing, at.revision, &mut listing).await?;
             let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
-            for mut step in differences(&at, comparing, there, here, &part.into, self.is_first_copy()) {
+            let (repaired, mut page) =
+                (comparing.repaired, there.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
+            let steps = differences(at, comparing, there, here, &part.into, self.is_first_copy());
+            page.repairs = steps.iter().flat_map(|step| &step.now.comparing).any(|now| now.repaired > repaired);
+            if at.revision > Revision::ZERO && steps.iter().any(|step| !step.writes.is_empty()) {
+                Box::pin(self.confirm_page(source, page, at.revision, &mut fallback)).await?;
+            }
+            for mut step in steps {
                 drop_invalid_keys(source, parts, &mut step).await?;
                 let now = step.now.clone();
-                self.log_repairs(&at, &step);
-                self.apply_steps(&at, vec![step]).await?;
-                at = now;
+                self.log_repairs(at, &step);
+                self.apply_steps(at, vec![step]).await?;
+                *at = now;
             }
         }
         Ok(())
@@ -206,6 +213,11 @@ impl KeyPage {
     fn new(prefix: &str, items: Vec<Record>, more: bool) -> Self {
         let record = |item: Record| (without_prefix(&item.key, prefix), Some(item.value.unwrap_or_default()));
         Self { records: items.into_iter().map(record).collect(), more }
+    }
+
+    fn digest(&self, range: KeyRange, skip: usize) -> PageDigest {
+        let records = self.records.iter().map(|(key, value)| (&key[..], value.as_deref().unwrap_or_default()));
+        PageDigest { range, skip, digest: state::Digest::of(records), has_more: self.more, repairs: false }
     }
 
     /// The last key that the page covers; `None` if it is the last page.

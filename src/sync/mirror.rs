@@ -18,11 +18,25 @@ const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let (source, parts) = (self.connect(declaration).await?, &declaration.data);
-        let progress = mirror.progress;
-        let newest = self.verify_source(&source, parts, &progress).await?;
-        self.refuse_loop(&source, declaration).await?;
-        self.finish_copy(&source, parts, &progress, newest).await?;
+        let (source, known) = (self.connect(declaration).await?, self.source_repairs.clone());
+        let repairs = tokio::select! {
+            biased;
+            repairs = source.wait_for_repair(&known) => repairs,
+            followed = Box::pin(self.follow(&source, mirror, declaration)) => return followed,
+        };
+        self.compare_after_repair(&source, &declaration.data, repairs).await
+    }
+
+    async fn follow(
+        &mut self,
+        source: &Source,
+        mirror: Mirror,
+        declaration: &SyncDeclaration,
+    ) -> Result<(), Interrupt> {
+        let (progress, parts) = (mirror.progress, &declaration.data);
+        let newest = self.verify_source(source, parts, &progress).await?;
+        self.refuse_loop(source, declaration).await?;
+        self.finish_copy(source, parts, &progress, newest).await?;
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
         if clock::wall() >= verify_at {
@@ -30,17 +44,18 @@ impl SyncRunner {
             return self.begin_comparing(&progress, progress.revision).await.map(drop);
         }
         let Some(period) = declaration.period_ms.map(Duration::from_millis) else {
-            return Box::pin(self.replicate(&source, parts, progress, None, false)).await.map(drop);
+            return Box::pin(self.replicate(source, parts, progress, None, false)).await.map(drop);
         };
-        let at = Box::pin(self.replicate(&source, parts, progress, Some(newest), false)).await?;
+        let at = Box::pin(self.replicate(source, parts, progress, Some(newest), false)).await?;
         self.report(None);
         self.wait_for_period(period, &at).await
     }
 
     /// Connects to a working member of the source.
     pub(super) async fn connect(&mut self, declaration: &SyncDeclaration) -> Result<Source, Interrupt> {
-        let mut source =
-            Box::pin(Source::connect(&self.files, declaration, self.member)).await.map_err(Interrupt::Failed)?;
+        let mut source = Box::pin(Source::connect(self.client.clone(), &self.files, declaration, self.member))
+            .await
+            .map_err(Interrupt::Failed)?;
         self.member = source.position;
         // Reported at once. The round continues with longer timeouts, because the source may only be slow.
         if let Some(why) = source.unreachable.take() {
@@ -57,6 +72,9 @@ impl SyncRunner {
         at: &MirrorProgress,
     ) -> Result<Revision, Interrupt> {
         let (cluster, newest) = source.identify(parts).await?;
+        if newest < at.revision {
+            self.check_repairs(source, parts).await?;
+        }
         self.observe_revision(newest);
         check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
             .map_err(Interrupt::Failed)?;

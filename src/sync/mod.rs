@@ -17,6 +17,7 @@ mod replicate;
 mod runner;
 mod sinks;
 mod source;
+mod source_faults;
 mod switchover;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) use self::configured::declare;
 use self::files::SyncFiles;
 use self::runner::SyncRunner;
+use crate::client::{Builder, Client, SendFn};
 use crate::host;
 use crate::node::Node;
 use crate::state::Mirror;
@@ -62,6 +64,8 @@ pub(crate) type EventSink = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), S
 struct Context {
     node: Node,
     files: SyncFiles,
+    /// The base of every client of a source.
+    client: Builder,
     sink: Option<EventSink>,
     tasks: TaskTracker,
     stopping: CancellationToken,
@@ -72,14 +76,21 @@ pub(crate) async fn keep(node: Node, files: PathBuf, stopping: CancellationToken
     let (files, tasks) = (SyncFiles(files), TaskTracker::new());
     checks::install(&node, files.clone());
     host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));
-    supervise(Context { node, files, sink: None, tasks, stopping }).await;
+    supervise(Context { node, files, client: Client::builder(), sink: None, tasks, stopping }).await;
 }
 
 /// Runs only the feeds of a started node, and delivers their events to `sink`. For the simulation, which has no sockets or files.
 #[doc(hidden)]
 pub async fn keep_feeds(node: Node, sink: EventSink, stopping: CancellationToken) {
     let (files, tasks) = (SyncFiles(PathBuf::new()), TaskTracker::new());
-    supervise(Context { node, files, sink: Some(sink), tasks, stopping }).await;
+    supervise(Context { node, files, client: Client::builder(), sink: Some(sink), tasks, stopping }).await;
+}
+
+/// Runs the mirrors of a started node, and hands their requests to `send`. For the simulation.
+#[doc(hidden)]
+pub async fn keep_mirrors(node: Node, send: Arc<SendFn>, stopping: CancellationToken) {
+    let (files, tasks) = (SyncFiles(PathBuf::new()), TaskTracker::new());
+    supervise(Context { node, files, client: Client::builder().simulated(send), sink: None, tasks, stopping }).await;
 }
 
 async fn supervise(context: Context) {

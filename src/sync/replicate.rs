@@ -76,6 +76,7 @@ impl SyncRunner {
                     continue;
                 }
                 None => tokio::select! {
+                    biased;
                     message = messages.next() => message,
                     () = self.changed(&pending.at, |mirror| mirror.is_switching != switches) => return Err(Interrupt::Changed),
                     () = source.member_failed(&mut probed) => return Err(self.try_next_member()),

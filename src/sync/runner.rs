@@ -11,9 +11,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::files::{SyncFiles, with_sync_options};
+use super::source_faults::Repairs;
 use super::switchover::SwitchoverAttempt;
 use super::{Context, EventSink};
-use crate::client::Error;
+use crate::client::{Builder, Error};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::latest_value;
@@ -23,7 +24,7 @@ use crate::state::{
 };
 use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{KeyRange, Revision, redact_urls};
+use crate::types::{KeyRange, Revision, WallTime, redact_urls};
 use crate::wire::{Code, SyncDeclaration};
 
 /// How long one command may take.
@@ -47,6 +48,7 @@ pub(super) struct SyncRunner {
     pub(super) name: String,
     pub(super) mirrors: latest_value::Receiver<Mirrors>,
     pub(super) files: SyncFiles,
+    pub(super) client: Builder,
     /// Receives the events of a feed in place of its declared sink.
     pub(super) sink: Option<EventSink>,
     /// For work that must outlive this runner, until the node stops.
@@ -56,6 +58,9 @@ pub(super) struct SyncRunner {
     /// The position of the source's member that is tried first.
     pub(super) member: usize,
     pub(super) attempt: SwitchoverAttempt,
+    /// The repairs at the source for which this runner has started a comparison.
+    pub(super) source_repairs: Repairs,
+    pub(super) started_at: WallTime,
     /// The source revisions that are not synced yet, with the time at which they were first seen; oldest first.
     unsynced: VecDeque<(Instant, Revision)>,
     /// The revisions and bytes received so far.
@@ -107,19 +112,22 @@ impl From<WriteError> for Interrupt {
 
 impl SyncRunner {
     pub(super) fn new(context: Context, name: String, mirrors: latest_value::Receiver<Mirrors>) -> Self {
-        let Context { node, files, sink, tasks, stopping } = context;
+        let Context { node, files, client, sink, tasks, stopping } = context;
         let (status, attempt, unsynced) = (SourceStatus::default(), SwitchoverAttempt::inherited(), VecDeque::new());
         Self {
             node,
             name,
             mirrors,
             files,
+            client,
             sink,
             tasks,
             stopping,
             status,
             member: 0,
             attempt,
+            source_repairs: Repairs::new(),
+            started_at: clock::wall(),
             unsynced,
             received: (0, 0),
         }
@@ -195,6 +203,12 @@ impl SyncRunner {
         self.report(self.status.trouble.clone());
     }
 
+    /// Drops the later revisions of the source from the status.
+    pub(super) fn forget_revisions_after(&mut self, revision: Revision) {
+        (self.status.revision, self.status.reached) = (revision, revision);
+        self.unsynced.clear();
+    }
+
     /// Updates the average size of a revision.
     pub(super) fn count_received(&mut self, revisions: u64, bytes: usize) {
         self.received = (self.received.0 + revisions, self.received.1 + bytes as u64);
@@ -226,17 +240,7 @@ impl SyncRunner {
 
     /// A view of the local keys, now or at a revision.
     pub(super) async fn view(&self, at_revision: Option<Revision>) -> Result<StateView, Interrupt> {
-        let options = ReadOptions {
-            consistency: Consistency::Linearizable,
-            min_revision: None,
-            at_revision,
-            local_only: false,
-            deadline: clock::now() + COMMAND_TIMEOUT,
-        };
-        self.node.read(options).await.map(|read| read.view).map_err(|error| match error {
-            ReadError::Compacted { .. } => Interrupt::Compacted,
-            error => local_read_failed(&error),
-        })
+        local_view(&self.node, at_revision).await
     }
 
     /// A page of local keys.
@@ -272,6 +276,20 @@ impl SyncRunner {
             () = self.changed(at, |mirror| mirror.is_switching) => Err(Interrupt::Changed),
         }
     }
+}
+
+pub(super) async fn local_view(node: &Node, at_revision: Option<Revision>) -> Result<StateView, Interrupt> {
+    let options = ReadOptions {
+        consistency: Consistency::Linearizable,
+        min_revision: None,
+        at_revision,
+        local_only: false,
+        deadline: clock::now() + COMMAND_TIMEOUT,
+    };
+    node.read(options).await.map(|read| read.view).map_err(|error| match error {
+        ReadError::Compacted { .. } => Interrupt::Compacted,
+        error => local_read_failed(&error),
+    })
 }
 
 /// The error for a failed local read.

@@ -36,11 +36,12 @@ pub(super) struct Source {
 impl Source {
     /// Chooses a member, trying the one at position `first` first. Reads the files again, so that new credentials take effect.
     pub(super) async fn connect(
+        client: Builder,
         files: &SyncFiles,
         declaration: &SyncDeclaration,
         first: usize,
     ) -> Result<Self, String> {
-        let mut builder = Client::builder().retry_writes(true);
+        let mut builder = client.retry_writes(true);
         if let Some(tls) = files.tls(declaration)? {
             builder = builder.tls(tls);
         }
@@ -169,7 +170,7 @@ mod tests {
         let files = SyncFiles(server.folder.path().to_owned());
         let cacert_file = Some("ca.crt".to_owned());
         let declaration = SyncDeclaration { source: vec![server.url()], cacert_file, ..SyncDeclaration::default() };
-        let source = Source::connect(&files, &declaration, 0).await.unwrap();
+        let source = Source::connect(Client::builder(), &files, &declaration, 0).await.unwrap();
         assert!(source.unreachable.is_some());
         source.member_failed(&mut Revision::new(0)).await;
 

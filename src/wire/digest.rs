@@ -40,9 +40,21 @@ struct DigestReplyFields {
     last: Option<String>,
     /// The last of them in base64, if there are more and it is not UTF-8.
     last_base64: Option<String>,
+    /// Only with `confirm`: true if a majority of the voters has the same hash, false if there is no replica to ask.
+    #[expect(dead_code, reason = "for the schema; `ConfirmedDigest` reads it")]
+    confirmed: Option<bool>,
 }
 
 schema_of!(DigestReply, DigestReplyFields, "DigestReply");
+
+/// A [`DigestReply`] with the result of `confirm`.
+#[derive(Debug, serde::Serialize, Deserialize)]
+pub(crate) struct ConfirmedDigest {
+    #[serde(flatten)]
+    pub(crate) reply: DigestReply,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) confirmed: Option<bool>,
+}
 
 impl TryFrom<DigestReplyFields> for DigestReply {
     type Error = String;

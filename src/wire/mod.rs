@@ -54,6 +54,7 @@ pub use cluster::{
     Timers, ViewSource,
 };
 pub use compare::{Compare, CompareOperator, CompareTarget};
+pub(crate) use digest::ConfirmedDigest;
 pub use digest::DigestReply;
 pub use kv::{DeleteReply, Listing, PutReply, RawBytes, Record};
 pub use leases::{GrantLeaseRequest, LeaseInfo, LeaseReply, LeasesReply, OutcomeReply};

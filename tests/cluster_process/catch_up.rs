@@ -172,7 +172,10 @@ async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_me
     assert!(had >= BETWEEN_CUTS && had < once, "it was killed in the middle, not behind {had} bytes");
     assert!(received >= once && received - had <= sent - again, "{received} bytes were kept of {had} and {sent}");
     assert!(again <= PART_BYTES, "{again} bytes were sent again in one life");
-    let left: Vec<_> = files(&cluster.nodes[behind].dir.join("snapshots"));
+    let snapshots = cluster.nodes[behind].dir.join("snapshots");
+    let is_confirmed = async || (!snapshots.join("copy.unconfirmed").exists()).then_some(());
+    crate::verification::until("the confirmation of the copy", is_confirmed).await;
+    let left: Vec<_> = files(&snapshots);
     assert!(left.iter().all(|path| path.extension().is_some_and(|extension| extension == "snapshot")), "{left:?}");
 }
 

@@ -1,5 +1,9 @@
 //! Replica verification: rows of a stopped node are rewritten through its storage engine, so that no checksum notices.
 
+mod archives;
+mod mirrors;
+mod no_majority;
+
 use std::fs;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
@@ -26,7 +30,7 @@ const VALUE: &str = "the right value";
 const WRONG: &str = "the wrong value";
 
 /// Waits until a probe returns something.
-async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(found) = probe().await {
@@ -134,6 +138,48 @@ async fn with_wrong_value(mut cluster: Cluster) -> (Cluster, usize) {
     (cluster, victim)
 }
 
+/// Records three recent repairs, so that the next quarantine lasts until the returned folder is removed.
+fn use_up_repairs(node: &Member) -> std::path::PathBuf {
+    let earlier = node.dir.join("diverged");
+    for at in 1..=3 {
+        let repaired_at = Some(quorate::clock::wall());
+        let report = DifferenceReport { detected_at: WallTime::new(at), repaired_at, ..DifferenceReport::default() };
+        fs::create_dir_all(earlier.join(at.to_string())).unwrap();
+        fs::write(earlier.join(format!("{at}/report.json")), serde_json::to_vec(&report).unwrap()).unwrap();
+    }
+    earlier
+}
+
+async fn cluster_of(members: usize, flags: &[&str]) -> Cluster {
+    let addresses: Vec<_> = (0..members).map(|_| address()).collect();
+    Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await
+}
+
+async fn make_leader(cluster: &Cluster, node: usize) {
+    let transfer = json!({"to": cluster.nodes[node].status().await.unwrap().id});
+    let leads = async || {
+        http().post(cluster.nodes[node].url("/v1/cluster/leader")).json(&transfer).send().await.ok()?;
+        (cluster.leader().await == node).then_some(())
+    };
+    until("the leadership", leads).await;
+}
+
+/// Waits until a node serves a value.
+async fn serves(node: &Member, key: &str, value: &str) {
+    let has_it = async || get(node, "", &format!("/v1/kv/{key}")).await.filter(|read| *read == (200, value.into()));
+    until(&format!("{key} = {value} on {}", node.name), has_it).await;
+}
+
+/// Writes "extra" only where [`KEY`] has the wrong value, so that the revisions differ too.
+async fn diverge_revisions(node: &Member) {
+    let txn = json!({
+        "compare": [{"key": KEY, "target": "value", "op": "==", "value": WRONG}],
+        "success": [{"put": {"key": "extra", "value": "x"}}],
+    });
+    let response = http().post(node.url("/v1/txn")).header("quorate-timeout", "30s").json(&txn).send().await.unwrap();
+    assert_eq!(response.status(), 200, "{:?}", response.text().await);
+}
+
 /// Writes whether [`KEY`] has the right value. The victim comes to another result.
 async fn diverge(node: &Member) {
     let txn = json!({
@@ -189,12 +235,7 @@ async fn an_encrypted_follower_is_repaired_on_demand_and_only_admins_see_the_key
 #[apply(concurrent_test!)]
 async fn a_leader_gives_up_its_leadership_and_is_repaired_under_load() {
     let (mut cluster, victim) = with_wrong_value(Cluster::prepare(&Settings::default()).await).await;
-    let transfer = json!({"to": cluster.nodes[victim].status().await.unwrap().id});
-    let leads = async || {
-        http().post(cluster.nodes[victim].url("/v1/cluster/leader")).json(&transfer).send().await.ok()?;
-        (cluster.leader().await == victim).then_some(())
-    };
-    until("the leadership", leads).await;
+    make_leader(&cluster, victim).await;
     let mut load = Load::start(&cluster.endpoints(), 4);
     load.acknowledged(50).await;
     let (code, output) = quorate(&cluster.nodes[(victim + 1) % 3], "", "verify").await;
@@ -223,14 +264,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     let settings = Settings::flags(&["--scrub-interval", "off", "--verify-interval", "200ms"]);
     let (mut cluster, victim) = with_wrong_value(Cluster::prepare(&settings).await).await;
     let (healthy, other) = ((victim + 1) % 3, (victim + 2) % 3);
-    // Three recent repairs keep the fourth from starting.
-    let earlier = cluster.nodes[victim].dir.join("diverged");
-    for at in 1..=3 {
-        let repaired_at = Some(quorate::clock::wall());
-        let report = DifferenceReport { detected_at: WallTime::new(at), repaired_at, ..DifferenceReport::default() };
-        fs::create_dir_all(earlier.join(at.to_string())).unwrap();
-        fs::write(earlier.join(format!("{at}/report.json")), serde_json::to_vec(&report).unwrap()).unwrap();
-    }
+    let earlier = use_up_repairs(&cluster.nodes[victim]);
     let watch = http().get(cluster.nodes[victim].url("/v1/watch?prefix=idle/")).send().await.unwrap();
     diverge(&cluster.nodes[healthy]).await;
     let ended = tokio::time::timeout(PATIENCE, watch.text()).await.unwrap().unwrap();
@@ -301,27 +335,6 @@ async fn the_regular_scrub_finds_a_key_that_is_missing_from_the_index() {
     assert_eq!(repaired(node, "").await, [KEY]);
     assert_eq!(stale_read(node, "").await, Some((200, VALUE.into())));
     assert_eq!((counter(node, "verify_differences").await, counter(node, "verify_repairs").await), (1, 1));
-}
-
-#[apply(concurrent_test!)]
-async fn two_replicas_that_differ_only_raise_alarms() {
-    let (addresses, settings) = ([address(), address()], Settings::flags(&["--verify-interval", "200ms"]));
-    let (mut cluster, victim) =
-        with_wrong_value(Cluster::prepare_behind(&settings, &addresses, &addresses).await).await;
-    let (code, output) = quorate(&cluster.nodes[victim], "", "verify").await;
-    assert!(code == 4 && output.contains(&format!("differs: '{KEY}'")), "{code}: {output}");
-    alarms(&cluster.nodes[victim], &["replica_mismatch"]).await;
-    diverge(&cluster.nodes[1 - victim]).await;
-    for node in &cluster.nodes {
-        alarms(node, &["replica_mismatch"]).await;
-        let before = counter(node, "verify_comparisons").await;
-        until("more comparisons", async || (counter(node, "verify_comparisons").await > before + 2).then_some(()))
-            .await;
-        assert_eq!(replica(node, "", |_| true).await.state, ReplicaState::Mismatch);
-        assert!(!node.dir.join("diverged").exists() && !node.dir.join("quarantined.json").exists());
-    }
-    cluster.ready().await;
-    assert_eq!(stale_read(&cluster.nodes[victim], "").await, Some((200, WRONG.into())));
 }
 
 #[apply(concurrent_test!)]

@@ -40,6 +40,8 @@ pub(super) struct LogUpload {
     pub(super) upto: AppliedState,
     /// When that entry was seen as applied.
     pub(super) at: Instant,
+    /// Whether other replicas had that state; `None` until they were asked.
+    pub(super) is_confirmed: Option<bool>,
 }
 
 /// An object that is in the store, but not yet in a manifest.
@@ -75,6 +77,8 @@ pub(super) enum JobOutcome {
         /// The last entry that was removed.
         purged: LogPosition,
     },
+    /// Other replicas were asked about the state after an archived entry. Holds it if they agree.
+    Confirmed(Option<AppliedState>),
     /// A full snapshot was uploaded.
     Full(UploadedObject),
     /// These objects may be replaced by one; `None` if the log does not have the entries any more.
@@ -88,7 +92,7 @@ pub(super) type Job = BoxFuture<'static, Result<JobOutcome, ArchiveError>>;
 
 impl<S: LogSource> JobContext<S> {
     /// Sends the next entries of a shipment, about as many as one object holds.
-    pub(super) fn ship(self: &Arc<Self>, shipment: LogUpload) -> Job {
+    pub(super) fn ship(self: &Arc<Self>, mut shipment: LogUpload) -> Job {
         let context = Arc::clone(self);
         Box::pin(async move {
             let LogUpload { after, upto, .. } = shipment;
@@ -99,13 +103,22 @@ impl<S: LogSource> JobContext<S> {
                 Err(error) => return Err(error.into()),
             };
             let last = entries.last().map(|entry| entry.position);
-            let state = (last == Some(upto.position)).then_some(upto.state);
+            if shipment.is_confirmed.is_none() {
+                shipment.is_confirmed = Some(source.confirm(upto).await);
+            }
+            let state = (last == Some(upto.position) && shipment.is_confirmed == Some(true)).then_some(upto.state);
             let (repository, cluster) = (&context.repository, context.cluster);
             let object = store_entries(repository, cluster, after, entries, state, &settings.recipients).await?;
             // New entries don't wait for a limit: what they take, others do not get.
             context.bandwidth.count(object.bytes);
             Ok(JobOutcome::Shipped(shipment, UploadedObject::now(object)))
         })
+    }
+
+    /// Confirms the state after an entry that was archived without one.
+    pub(super) fn confirm(self: &Arc<Self>, state: AppliedState) -> Job {
+        let context = Arc::clone(self);
+        Box::pin(async move { Ok(JobOutcome::Confirmed(context.source.confirm(state).await.then_some(state))) })
     }
 
     /// Sends a full snapshot.

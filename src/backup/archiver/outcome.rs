@@ -3,9 +3,11 @@
 //! Data is reported as archived only after a manifest in an existing chain lists it. If another node appended first,
 //! the remaining work is computed again.
 
+use std::time::Duration;
+
 use super::ArchiveError;
 use super::jobs::{JobOutcome, LogUpload, UploadedObject};
-use super::source::LogSource;
+use super::source::{AppliedState, LogSource};
 use super::status::{ArchivedPosition, Gap, UploadStats};
 use super::worker::{MaxByPosition as _, Worker, full_status};
 use crate::backup::catalogue::{Catalogue, CatalogueError};
@@ -15,6 +17,9 @@ use crate::types::{LogPosition, Revision, WallTime};
 
 /// How often a manifest is tried again that others were first with.
 const APPEND_TRIES: u32 = 16;
+
+/// The pause between two attempts to confirm the revision at the end of the archive.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 
 impl<S: LogSource> Worker<'_, S> {
     pub(super) async fn finish(&mut self, done: JobOutcome) -> Result<(), ArchiveError> {
@@ -33,6 +38,11 @@ impl<S: LogSource> Worker<'_, S> {
                 }
                 Ok(())
             }
+            JobOutcome::Confirmed(state) => {
+                self.confirm_at = Some(clock::now() + CONFIRM_PAUSE);
+                state.into_iter().for_each(|state| self.record_revision(state));
+                Ok(())
+            }
             JobOutcome::Full(stored) => {
                 self.sending_full = false;
                 self.add_full(stored).await
@@ -49,6 +59,20 @@ impl<S: LogSource> Worker<'_, S> {
                 self.checked(missing).await
             }
         }
+    }
+
+    /// Reports the revision after an archived entry.
+    fn record_revision(&mut self, AppliedState { position, state }: AppliedState) {
+        let revise = |known: Revision, is_last: bool| if is_last { state.revision } else { known.max(state.revision) };
+        if self.full.is_none() || self.shipped < Some(position) {
+            return;
+        }
+        self.archived = revise(self.archived, self.shipped == Some(position));
+        self.handle.update_status(|status| {
+            if let Some(archived) = &mut status.archived {
+                archived.revision = revise(archived.revision, archived.position == position);
+            }
+        });
     }
 
     /// Sees whether what a check did not find still belongs to the archive.
@@ -79,13 +103,12 @@ impl<S: LogSource> Worker<'_, S> {
         }
         self.shipped = Some(last);
         let complete = last == shipment.upto.position;
-        if complete {
-            self.archived = shipment.upto.state.revision;
-        }
+        // Members of release 0.2.0 acknowledge off-site writes by this revision.
+        let known = sent.state.map(|state| Revision::new(state.revision));
+        self.archived = known.unwrap_or(self.archived);
         self.handle.update_status(|status| {
             count(&mut status.sent_log, sent);
             (status.objects, status.object_bytes) = (status.objects + 1, status.object_bytes + sent.bytes);
-            let known = complete.then_some(shipment.upto.state.revision);
             let revision = known.or(status.archived.map(|archived| archived.revision)).unwrap_or_default();
             status.archived = Some(ArchivedPosition { position: last, revision }).max_by_position(status.archived);
             status.shipped = Some(last);

@@ -61,6 +61,12 @@ pub trait LogSource: Send + Sync + 'static {
         bytes_max: u64,
     ) -> impl Future<Output = Result<Vec<LogEntry>, SourceError>> + Send;
 
+    /// Whether other replicas had the same state. Otherwise its hash and revision are not archived. A source without
+    /// other replicas accepts every state.
+    fn confirm(&self, _state: AppliedState) -> impl Future<Output = bool> + Send {
+        std::future::ready(true)
+    }
+
     /// A snapshot that holds at least what is applied now.
     fn snapshot(&self) -> impl Future<Output = Result<SourceSnapshot, SourceError>> + Send;
 }

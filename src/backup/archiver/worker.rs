@@ -88,6 +88,8 @@ pub(super) struct Worker<'a, S> {
     urgent_at: Instant,
     pub(super) merge_at: Instant,
     check_at: Instant,
+    /// When an unconfirmed revision is next asked about; `None` while that is in progress.
+    pub(super) confirm_at: Option<Instant>,
     pub(super) full_at: Option<WallTime>,
     /// Everything applied at that time is archived; since this node archives.
     pub(super) covered_at: Option<Instant>,
@@ -125,6 +127,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             urgent_at: now,
             merge_at: now,
             check_at: now + CHECK_INTERVAL,
+            confirm_at: Some(now),
             full_at: None,
             covered_at: None,
         };
@@ -271,6 +274,13 @@ impl<'a, S: LogSource> Worker<'a, S> {
             self.urgent_at = now + WANTED_INTERVAL;
             self.flushed_at = now;
             self.flushed_bytes = self.context.source.written_bytes();
+            let revision = upto.state.revision;
+            // A repair can lower the revision.
+            let is_outdated =
+                self.archived < revision || (self.archived > revision && self.shipped == Some(upto.position));
+            if is_outdated && self.confirm_at.take_if(|at| *at <= now).is_some() {
+                self.jobs.push(self.context.confirm(upto));
+            }
             self.mark_healthy();
             return self.covered(now, None);
         }
@@ -285,7 +295,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             self.flushed_bytes = self.context.source.written_bytes();
             self.shipping = true;
             let after = self.shipped;
-            self.jobs.push(self.context.ship(LogUpload { after, upto, at: now }));
+            self.jobs.push(self.context.ship(LogUpload { after, upto, at: now, is_confirmed: None }));
         }
     }
 

@@ -16,6 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::super::catalogue::Catalogue;
 use super::super::layout::{Kind, is_encrypted};
 use super::super::manifest::Object;
+use super::super::mismatches::HashMismatches;
 use super::super::rebuild::{RebuildError, ScratchReplay};
 use super::super::repository::{Repository, StoreError};
 use super::super::seal::OpenError;
@@ -27,7 +28,7 @@ use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
 use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{LogContent, LogEntry};
-use crate::types::{ClusterId, LogPosition};
+use crate::types::{ClusterId, LogIndex, LogPosition};
 
 /// So many objects are fetched at a time.
 const FETCHES_AT_ONCE: usize = 4;
@@ -37,6 +38,8 @@ const WRONG_KEY: &str = "give --identity with the private key for a recipient th
 const STATE_MISMATCH: &str = "replaying the archive does not reproduce the cluster's state; delete nothing, upload a \
      new snapshot with 'quorate backup run NAME', and compare the members' state hashes with \
      'quorate doctor'";
+const WRONG_HASHES: &str = "no action is needed: a later hash matches, so the log is right, and the archiving \
+     member's replica was corrupt for a while";
 
 /// The pause between two tries to remove a folder in which somebody may still be writing, and how many follow the first.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(2);
@@ -265,7 +268,7 @@ fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, 
 }
 
 /// The states recorded in the archive, with the object that records each, by log index.
-type RecordedStates = BTreeMap<u64, (StateMark, String)>;
+type RecordedStates = BTreeMap<u64, Vec<(StateMark, Kind, String)>>;
 
 /// Replays a run from its snapshot to its end, as far as it goes.
 async fn replay(
@@ -275,13 +278,12 @@ async fn replay(
     report: &mut Report,
 ) -> Result<(), VerifyError> {
     let objects = std::iter::once(&run.full).chain(&run.segments);
-    let known = catalogue.objects().filter_map(|object| {
-        let state = object.state?;
-        Some((object.last.index, (state.into(), object.name.clone())))
-    });
-    let marks: RecordedStates = known.collect();
+    let mut marks = RecordedStates::new();
+    for (object, state) in catalogue.objects().filter_map(|object| Some((object, object.state?))) {
+        marks.entry(object.last.index).or_default().push((state.into(), object.kind, object.name.clone()));
+    }
     let mut fetched = stream::iter(objects).map(|object| fetcher.fetch(object)).buffered(FETCHES_AT_ONCE);
-    let mut player = Replayer { trial: None, marks, compared: 0, reached: None, findings: Vec::new(), stopped: false };
+    let mut player = Replayer { marks, ..Replayer::default() };
     let (folder, cluster) = (fetcher.scratch.0.join(format!("{:020}-engine", run.full.last.index)), report.cluster);
     while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
         let file = match file {
@@ -307,6 +309,7 @@ async fn replay(
             }
         }
     }
+    player.report_mismatches();
     report.compared += player.compared;
     report.findings.append(&mut player.findings);
     report.reached = player.reached.or(report.reached);
@@ -317,6 +320,7 @@ async fn replay(
 }
 
 /// The state and findings of a replay in progress.
+#[derive(Default)]
 struct Replayer {
     trial: Option<ScratchReplay>,
     marks: RecordedStates,
@@ -324,6 +328,9 @@ struct Replayer {
     /// The last state that was as it should be.
     reached: Option<(LogPosition, StateMark)>,
     findings: Vec<Finding>,
+    mismatches: HashMismatches,
+    /// The log object with the first mismatch after the last hash that matched.
+    mismatched: Option<String>,
     /// Something is missing or wrong: the rest is only decoded.
     stopped: bool,
 }
@@ -384,14 +391,29 @@ impl Replayer {
 
     /// Compares the state with what was noted of it, if anything was.
     fn compare(&mut self, index: u64) {
-        let (Some(trial), Some((expected, name))) = (&mut self.trial, self.marks.get(&index)) else { return };
+        let (Some(trial), Some(marks)) = (&mut self.trial, self.marks.get(&index)) else { return };
         self.compared += 1;
-        match trial.compare(*expected) {
-            Ok(position) => self.reached = Some((position, *expected)),
-            Err(error) => {
-                self.findings.push(Finding::damage(Some(name), error.to_string(), STATE_MISMATCH));
-                self.stopped = true;
+        for (expected, kind, name) in marks {
+            let compared = trial.compare(*expected);
+            match (&compared, kind) {
+                (Ok(position), _) => (self.reached, self.mismatched) = (Some((*position, *expected)), None),
+                (Err(_), Kind::Log) => self.mismatched = self.mismatched.take().or_else(|| Some(name.clone())),
+                // Restores start from it, whatever later hashes say.
+                (Err(error), Kind::Full) => {
+                    self.findings.push(Finding::damage(Some(name), error.to_string(), STATE_MISMATCH));
+                    continue;
+                }
             }
+            self.mismatches.record(LogIndex::new(index), compared.map(drop));
         }
+    }
+
+    fn report_mismatches(&mut self) {
+        let mismatches = std::mem::take(&mut self.mismatches);
+        let summary = (mismatches.count() > 0).then(|| mismatches.to_string());
+        self.findings.extend(match mismatches.check() {
+            Ok(()) => summary.map(|summary| Finding::note(None, summary, WRONG_HASHES)),
+            Err(error) => Some(Finding::damage(self.mismatched.as_deref(), error.to_string(), STATE_MISMATCH)),
+        });
     }
 }

@@ -231,10 +231,17 @@ async fn a_state_that_replay_does_not_lead_to_is_found_at_level_4() {
     let wrong = store_entries(&archive.repository, CLUSTER, previous, entries, Some(mark), &archive.recipients);
     let wrong = wrong.await.unwrap();
     archive.catalogue.append(&archive.repository, "n1", vec![wrong], vec![]).await.unwrap();
-    let setup = Setup { archive, sample, faults, identities: Identities::default() };
+    let mut setup = Setup { archive, sample, faults, identities: Identities::default() };
     setup.found_from(Level::Replay, "but was 00000000000000000000000000000063 at").await;
     let reached = setup.check(Level::Replay).await.unwrap().reached.unwrap();
     assert_eq!(reached.0.index.get(), 29, "the last state that was right");
+
+    setup.sample.grow(10);
+    setup.sample.archive_log(&mut setup.archive, 50..=59).await;
+    let report = setup.check(Level::Replay).await.unwrap();
+    assert!(report.passed(), "a later hash confirms the log: {:?}", report.findings);
+    assert!(report.findings[0].what.contains("1 of the archived state hashes, from entry 49 to 49"));
+    assert_eq!(report.reached.unwrap().0.index.get(), 59);
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ pub(in crate::cli) struct Switch {
     /// The mirror
     #[arg(value_name = "NAME")]
     name: Name,
-    /// Switch even below format level 9, where keys lose their leases and fencing tokens may go backwards
+    /// Switch even if an old format level makes keys lose or shorten their leases, or fencing tokens go backwards
     #[arg(long)]
     force: bool,
 }

@@ -30,8 +30,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use self::declared::IdleTarget;
 pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
@@ -42,11 +40,14 @@ use self::messages::{Envelope, PeerStatus, PeerTargetStatus, Request, Response};
 use self::metrics::{ArchiveCollector, Exposure};
 pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
+use self::source::RaftSource;
 use self::target::BackupTarget;
 use self::thread::ArchiverContext;
 pub(crate) use self::windows::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
+use super::tasks::Tasks;
+use super::verify::Verifier;
 use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::StoreProvider;
@@ -243,17 +244,18 @@ impl Archiving {
         &self,
         (name, audit): (&str, Option<AuditLog>),
         scratch: &Path,
-        background: &TaskTracker,
-        stopping: &CancellationToken,
+        verifier: Arc<Verifier>,
+        tasks: &Tasks,
     ) {
+        let (background, stopping) = (tasks.tracker(), tasks.stopping());
         let (exchanging, stop) = (self.clone(), stopping.clone());
         host::spawn(background, async move {
             stop.run_until_cancelled(status_exchange::run(exchanging)).await;
         });
         let (cluster, stores) = (self.0.cluster, self.0.stores.clone());
         let context = ArchiverContext { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
-        let (raft, targets) = (self.0.raft.clone(), self.0.targets.subscribe());
-        host::spawn(background, thread::run(raft, context, targets, stopping.clone()));
+        let (source, targets) = (RaftSource::new(self.0.raft.clone(), verifier), self.0.targets.subscribe());
+        host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }
 
     /// The targets that this node could archive to, at present.

@@ -4,14 +4,19 @@
 //! committed but not yet off-site. If too few backup targets are known, the write is rejected before it is proposed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::{Archiving, PEER_TIMEOUT, ReceivedStatus};
 use crate::clock::Instant;
 use crate::node::request::WriteError;
+use crate::raft::StateMark;
 use crate::state::{OpReply, Txn, TxnOp, TxnReply};
-use crate::types::{NodeId, Revision, Selector};
+use crate::types::{LogIndex, NodeId, Revision, Selector};
+
+/// The pause before a failed read barrier is repeated.
+const BARRIER_PAUSE: Duration = Duration::from_millis(50);
 
 /// Which writes wait until they are off-site, and what that means.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,45 +76,52 @@ impl Archiving {
         self.copies_of(None)
     }
 
-    /// How many archives have this revision.
-    fn copies(&self, revision: Revision) -> usize {
-        self.copies_of(Some(revision))
-    }
-
-    fn copies_of(&self, revision: Option<Revision>) -> usize {
+    /// How many archives have this entry; without one, how many there are.
+    fn copies_of(&self, index: Option<LogIndex>) -> usize {
         // By store alone: two names for one are one copy.
-        let mut targets: BTreeMap<u64, Option<Revision>> = BTreeMap::new();
+        let mut targets: BTreeMap<u64, Option<LogIndex>> = BTreeMap::new();
         let list = self.list();
         let own = list.iter().filter(|target| target.settings.durable).map(|target| {
-            let archived = target.handle.status().borrow().archived.map(|archived| archived.revision);
+            let archived = target.handle.status().borrow().archived.map(|archived| archived.position.index);
             (target.url_hash, archived)
         });
         let received = self.0.received.lock();
-        let others = peer_progress(&received, revision);
-        for (target, archived) in own.chain(others) {
+        for (target, archived) in own.chain(peer_progress(&received, index)) {
             let known = targets.entry(target).or_default();
             *known = (*known).max(archived);
         }
-        targets.values().filter(|archived| revision.is_none() || **archived >= revision).count()
+        targets.values().filter(|archived| **archived >= index).count()
     }
 
-    /// Returns once enough archives have this revision.
+    /// An entry at or after the write that has just returned this revision. The revision itself is no proof, because
+    /// it is wrong if the leader's replica is corrupt.
+    async fn entry_after_write(&self, revision: Revision, deadline: Instant) -> Option<StateMark> {
+        let raft = &self.0.raft;
+        let is_applied = raft.leads() && raft.applied().borrow().revision >= revision;
+        while !is_applied && raft.read_barrier(deadline).await.is_err() {
+            tokio::time::timeout_at(deadline, tokio::time::sleep(BARRIER_PAUSE)).await.ok()?;
+        }
+        raft.integrity().last_change()
+    }
+
+    /// Returns once enough archives have the write that made this revision.
     pub(in crate::node) async fn offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
-        let mut changed = self.0.changed.subscribe();
-        let wanted = self.0.offsite.min_copies;
+        let (mut changed, wanted) = (self.0.changed.subscribe(), self.0.offsite.min_copies);
+        let entry = Box::pin(self.entry_after_write(revision, deadline)).await;
+        let entry = entry.ok_or(WriteError::NotOffsite { revision, copies: 0, wanted })?;
         {
             let mut newest = self.0.wanted.lock();
-            *newest = (*newest).max(revision);
+            *newest = (*newest).max(entry.revision);
         }
         let mut asked = false;
         loop {
             changed.borrow_and_update();
-            let copies = self.copies(revision);
+            let copies = self.copies_of(Some(entry.index));
             if copies >= wanted {
                 return Ok(());
             }
             if !std::mem::replace(&mut asked, true) {
-                self.request_upload(revision);
+                self.request_upload(entry.revision);
                 self.0.send_now.notify_one();
             }
             if !matches!(tokio::time::timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
@@ -119,16 +131,16 @@ impl Archiving {
     }
 }
 
-/// The archived revision of each durable target, as peers last reported it. Without `revision`, only live peers count.
+/// The last archived entry of each durable target, as peers last reported it. Without `index`, only live peers count.
 /// With it, all do, because archived data stays archived.
 fn peer_progress(
     received: &BTreeMap<NodeId, ReceivedStatus>,
-    revision: Option<Revision>,
-) -> impl Iterator<Item = (u64, Option<Revision>)> {
-    let counts = move |received: &&ReceivedStatus| revision.is_some() || received.at.elapsed() < PEER_TIMEOUT;
+    index: Option<LogIndex>,
+) -> impl Iterator<Item = (u64, Option<LogIndex>)> {
+    let counts = move |received: &&ReceivedStatus| index.is_some() || received.at.elapsed() < PEER_TIMEOUT;
     let targets = received.values().filter(counts).flat_map(|received| &received.reported.targets);
     let durable = targets.filter(|target| target.durable);
-    durable.map(|target| (target.url_hash, target.archived.map(|archived| archived.revision)))
+    durable.map(|target| (target.url_hash, target.archived.map(|archived| archived.position.index)))
 }
 
 impl Archiving {
@@ -154,7 +166,7 @@ mod tests {
     use super::super::messages::{ArchivedPosition, PeerStatus, PeerTargetStatus};
     use super::*;
     use crate::clock;
-    use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, Term};
+    use crate::types::{Key, KeyRange, LeaseId, LogPosition, Term};
 
     fn range(start: &'static [u8], end: Option<&'static [u8]>) -> TxnOp {
         let range = KeyRange::new(start, end.map(Bytes::from_static)).unwrap();
@@ -168,7 +180,7 @@ mod tests {
         let targets = vec![PeerTargetStatus { durable: true, url_hash: 7, archived, ..PeerTargetStatus::default() }];
         let reported = PeerStatus { targets, ..PeerStatus::default() };
         let received = BTreeMap::from([(NodeId::new(2), ReceivedStatus { at: clock::now(), reported })]);
-        let (known, reached) = ((7, Some(Revision::new(5))), Some(Revision::new(5)));
+        let (known, reached) = ((7, Some(position.index)), Some(position.index));
         assert_eq!(peer_progress(&received, None).collect::<Vec<_>>(), [known]);
         tokio::time::sleep(PEER_TIMEOUT).await;
         assert_eq!(peer_progress(&received, None).count(), 0);

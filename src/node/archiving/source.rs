@@ -2,11 +2,16 @@
 //!
 //! Implements `backup::archiver::LogSource`, which states the guarantees.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::segment::StateMark;
 use crate::clock;
+use crate::node::verify::{Confirmation, Verifier};
 use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
 use crate::types::{LogIndex, LogPosition};
@@ -14,12 +19,44 @@ use crate::types::{LogIndex, LogPosition};
 /// How long a snapshot may take to be made.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
+/// How long a snapshot waits for a majority, and the pause between two attempts.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
+const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
+
 /// This node.
-pub(super) struct RaftSource(pub(super) RaftNode);
+#[derive(Clone)]
+pub(super) struct RaftSource {
+    raft: RaftNode,
+    verifier: Arc<Verifier>,
+    /// Calls to other members run here, because a pooled connection must outlive an archiver's runtime.
+    runtime: Handle,
+}
 
 impl RaftSource {
+    /// Call it in the node's runtime.
+    pub(super) fn new(raft: RaftNode, verifier: Arc<Verifier>) -> Self {
+        Self { raft, verifier, runtime: Handle::current() }
+    }
+
+    /// Waits until the present state is confirmed. That confirms its earlier snapshots too, because different hashes
+    /// never become equal again.
+    async fn confirm_present_state(&self) -> Result<(), SourceError> {
+        let deadline = clock::now() + CONFIRM_TIMEOUT;
+        while clock::now() < deadline {
+            self.check_not_quarantined()?;
+            if let Some(state) = self.reached()
+                && self.confirm(state).await
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(CONFIRM_PAUSE).await;
+        }
+        let reason = "no majority of the voters confirms the snapshot; run 'quorate verify --status'";
+        Err(SourceError::Failed(reason.into()))
+    }
+
     fn check_not_quarantined(&self) -> Result<(), SourceError> {
-        if self.0.integrity().is_fenced() {
+        if self.raft.integrity().is_fenced() {
             Err(SourceError::Failed("this replica is quarantined".into()))
         } else {
             Ok(())
@@ -29,18 +66,18 @@ impl RaftSource {
 
 impl LogSource for RaftSource {
     fn reached(&self) -> Option<AppliedState> {
-        let applied = *self.0.applied().borrow();
+        let applied = *self.raft.applied().borrow();
         self.check_not_quarantined().ok()?;
         let position = applied.position?;
         Some(AppliedState { position, state: StateMark { revision: applied.revision, hash: applied.hash } })
     }
 
     fn log_begins_behind(&self) -> Option<LogPosition> {
-        self.0.log_starts_after()
+        self.raft.log_starts_after()
     }
 
     fn written_bytes(&self) -> u64 {
-        self.0.log_written_bytes()
+        self.raft.log_written_bytes()
     }
 
     async fn entries(
@@ -50,17 +87,30 @@ impl LogSource for RaftSource {
         bytes_max: u64,
     ) -> Result<Vec<LogEntry>, SourceError> {
         self.check_not_quarantined()?;
-        self.0.committed_entries(after, upto, bytes_max).await.map_err(|error| match error {
+        self.raft.committed_entries(after, upto, bytes_max).await.map_err(|error| match error {
             CommittedError::Gone { purged } => SourceError::Gone { purged },
             other => SourceError::Failed(other.to_string()),
         })
     }
 
+    async fn confirm(&self, AppliedState { position, state }: AppliedState) -> bool {
+        let verifier = Arc::clone(&self.verifier);
+        let ask = async move { verifier.confirm_state(position.index, (state.revision, state.hash)).await };
+        let confirmation = AbortOnDropHandle::new(self.runtime.spawn(ask)).await;
+        matches!(confirmation, Ok(Confirmation::Confirmed | Confirmation::Impossible))
+    }
+
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
-        self.check_not_quarantined()?;
-        let made = self.0.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
-        self.check_not_quarantined()?;
-        let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
-        Ok(SourceSnapshot { path: held.path().to_owned(), meta: held.meta().clone(), held: Box::new(held) })
+        loop {
+            let replacements = self.raft.integrity().status().replacements;
+            self.check_not_quarantined()?;
+            let made = self.raft.snapshot(clock::now() + SNAPSHOT_TIMEOUT).await;
+            let held = made.map_err(|error| SourceError::Failed(format!("cannot create a snapshot: {error}")))?;
+            self.confirm_present_state().await?;
+            if self.raft.integrity().status().replacements == replacements {
+                let (path, meta) = (held.path().to_owned(), held.meta().clone());
+                return Ok(SourceSnapshot { path, meta, held: Box::new(held) });
+            }
+        }
     }
 }

@@ -23,7 +23,7 @@ use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
 use crate::backup::target::{Options, StoreProvider};
-use crate::raft::{RaftNode, lower_thread_priority};
+use crate::raft::lower_thread_priority;
 use crate::types::ClusterId;
 use crate::{host, latest_value};
 
@@ -52,7 +52,7 @@ pub(super) struct ArchiverContext {
 
 /// Archives to each target for as long as it is in the list, until told to stop. Returns once the threads have ended.
 pub(super) async fn run(
-    raft: RaftNode,
+    source: RaftSource,
     context: ArchiverContext,
     mut targets: TargetList,
     stopping: CancellationToken,
@@ -85,7 +85,7 @@ pub(super) async fn run(
                     context: context.clone(),
                     drill_slot: Arc::clone(&drill_slot),
                 };
-                at_work.extend(work.begin(RaftSource(raft.clone()), stop));
+                at_work.extend(work.begin(source.clone(), stop));
             }
         }
         loop {

@@ -1,7 +1,9 @@
 //! The methods of [`Node`] for replica verification. Each forwards to `verify`.
 
 use crate::clock::Instant;
-use crate::node::{Node, ReadError, ReplicaStatus, ScrubSpeed, VerifyConfig};
+use crate::node::verify::Confirmation;
+use crate::node::{DigestScope, Node, ReadError, ReplicaStatus, ScrubSpeed, VerifyConfig};
+use crate::state::Digest;
 use crate::types::NodeId;
 
 /// Replica verification.
@@ -23,6 +25,23 @@ impl Node {
         start: Option<ScrubSpeed>,
     ) -> Result<Vec<(NodeId, Option<ReplicaStatus>)>, ReadError> {
         Ok(self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?.cluster_status(start).await)
+    }
+
+    /// Whether a majority of the voters has the same digest; `false` if there is no replica to ask.
+    pub(crate) async fn confirm_digest(
+        &self,
+        scope: DigestScope,
+        digest: &Digest,
+        deadline: Instant,
+    ) -> Result<bool, ReadError> {
+        let verifier = self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?;
+        let reason = match tokio::time::timeout_at(deadline, verifier.confirm_digest(scope, digest)).await {
+            Ok(Confirmation::Confirmed) => return Ok(true),
+            Ok(Confirmation::Impossible) => return Ok(false),
+            Ok(Confirmation::Disputed) => "these keys differ between its replica and another; run 'quorate verify'",
+            Ok(Confirmation::Unanswered) | Err(_) => "no majority of the voters has confirmed the digest; try again",
+        };
+        Err(ReadError::NotReady(reason.to_owned()))
     }
 
     /// Fails while this replica is quarantined. Cheap.

@@ -100,6 +100,8 @@ struct LeaseTable {
     term: Option<Term>,
     /// Up to which turn it has read of them.
     turn: InternalRevision,
+    /// The state that they were read from, by the number of replacements before it.
+    replacements: u64,
     running: HashMap<LeaseId, LeaseTimer>,
     /// Those whose end is not proposed, by when it is due.
     due: BTreeSet<(Instant, LeaseId)>,
@@ -108,7 +110,7 @@ struct LeaseTable {
 impl LeaseTable {
     /// Begins to count: all leases have all of their time.
     fn begin(&mut self, term: Term, turn: InternalRevision, leases: Vec<(LeaseId, Lease)>, now: Instant) {
-        *self = Self { term: Some(term), turn, ..Self::default() };
+        *self = Self { term: Some(term), turn, replacements: self.replacements, ..Self::default() };
         for (id, lease) in leases {
             self.set(id, &lease, now);
         }
@@ -320,6 +322,14 @@ impl LeaseManager {
                 *table = LeaseTable::default();
             }
             return Ok(None);
+        }
+        let integrity = raft.integrity().status();
+        if integrity.is_fenced || self.table.lock().replacements != integrity.replacements {
+            // A quarantined leader refuses keepalives, so every TTL starts again after its repair.
+            *self.table.lock() = LeaseTable { replacements: integrity.replacements, ..LeaseTable::default() };
+            if integrity.is_fenced {
+                return Ok(None);
+            }
         }
         if self.table.lock().term != Some(term) {
             // Behind it all is applied that earlier leaders have done.

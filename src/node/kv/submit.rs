@@ -126,6 +126,9 @@ impl Submitter {
             ProposeError::Stopping => WriteError::NotReady("it is stopping".into()),
             ProposeError::Unknown(reason) => WriteError::OutcomeUnknown(reason),
         })?;
+        if raft.integrity().is_fenced() {
+            return Err(WriteError::OutcomeUnknown("this replica was quarantined during the write".into()));
+        }
         if let Ok(Reply::Txn(reply)) = &outcome {
             self.acknowledged.fetch_max(reply.revision.get(), Ordering::AcqRel);
         }

@@ -20,6 +20,7 @@ pub(crate) use builder::ClusterBuilder;
 pub(crate) use overlapped::OverlappedRestore;
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
+use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
@@ -165,10 +166,23 @@ impl RestoreDirectory {
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
-        let request = Request::new(staged.cluster, target, &member.name);
-        let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
+        let replay = ReplayJob { staged, target, seen: Box::new(seen) };
+        self.restore_with(memory, replay, member, raise, HashMismatches::check).await
+    }
+
+    /// `accept` decides whether hashes that do not match fail the restore.
+    async fn restore_with(
+        self,
+        memory: BuildMemory,
+        replay: ReplayJob,
+        member: Member,
+        raise: RevisionBump,
+        accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
+    ) -> Result<RestoredCluster, RestoreError> {
+        let request = Request::new(replay.staged.cluster, replay.target, &member.name);
+        let founder = InitialMember { cluster: another_cluster(replay.staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
-        let made = make(memory, staged, target, &founder, raise, &preparation.path(), seen).await;
+        let made = make(memory, replay, &founder, raise, &preparation.path(), accept).await;
         self.conclude(preparation, &request, founder, made)
     }
 
@@ -260,20 +274,27 @@ impl UnfinishedRecovery {
     }
 }
 
+/// The files to replay, where to stop, and who receives the number of bytes applied.
+struct ReplayJob {
+    staged: StagedFiles,
+    target: RestorePoint,
+    seen: Box<dyn Fn(usize) + Send>,
+}
+
 /// Builds the state where the new member will have it, and makes the rest of the member.
 async fn make(
     memory: BuildMemory,
-    staged: StagedFiles,
-    target: RestorePoint,
+    ReplayJob { staged, target, seen }: ReplayJob,
     founder: &InitialMember,
     raise: RevisionBump,
     place: &Path,
-    seen: impl Fn(usize) + Send + 'static,
+    accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
 ) -> Result<(Recovered, ReplaySummary), RestoreError> {
     let (engine, draft) = (raft::first_engine(place)?, raft::begin_snapshot(place)?);
     let building = tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), seen));
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-    let (machine, draft, reached) = built;
+    let (machine, draft, reached, mismatches) = built;
+    accept(mismatches)?;
     let draft = draft.expect("it was given, and all was read");
     let made = raft::create_cluster(machine, draft, founder, raise, place, LogConfig::default()).await?;
     Ok((made, reached))
@@ -290,7 +311,19 @@ pub fn state_at(
     folder: &Path,
     seen: impl Fn(usize),
 ) -> Result<(StateMachine, ReplaySummary), RestoreError> {
-    build(BuildMemory::AMPLE, staged, target, folder, None, seen).map(|(machine, _, reached)| (machine, reached))
+    let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, seen)?;
+    mismatches.check()?;
+    Ok((machine, reached))
+}
+
+/// Like [`state_at`], but returns the hashes that do not match.
+pub(crate) fn unchecked_state_at(
+    staged: &StagedFiles,
+    target: RestorePoint,
+    folder: &Path,
+) -> Result<(StateMachine, ReplaySummary, HashMismatches), RestoreError> {
+    let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, |_| ())?;
+    Ok((machine, reached, mismatches))
 }
 
 /// As [`state_at`]; a snapshot file that is begun takes over what the state begins with, and is given back.
@@ -301,11 +334,11 @@ fn build(
     folder: &Path,
     draft: Option<Draft>,
     seen: impl Fn(usize),
-) -> Result<(StateMachine, Option<Draft>, ReplaySummary), RestoreError> {
+) -> Result<(StateMachine, Option<Draft>, ReplaySummary, HashMismatches), RestoreError> {
     let (engine, state) = memory.open_engine(folder)?;
     let (mut machine, draft) = rebuild::load(engine, state, staged.cluster, &staged.snapshot, draft)?;
-    let reached = rebuild::replay(&mut machine, staged.steps(), target, seen)?;
-    Ok((machine, draft, reached))
+    let (reached, mismatches) = rebuild::replay_unchecked(&mut machine, staged.steps(), target, seen)?;
+    Ok((machine, draft, reached, mismatches))
 }
 
 #[cfg(test)]

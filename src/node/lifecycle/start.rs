@@ -288,7 +288,8 @@ impl Node {
         parts.quotas.spawn_counting(submitter.clone(), raft);
         running.leases.spawn_expiry(tasks, submitter.clone());
         parts.changes.get_or_init(|| Changes::start(tasks, raft));
-        parts.verifier.get().iter().for_each(|verifier| verifier.spawn(tasks, parts.alarms.clone()));
+        let verifier = parts.verifier.get().expect("the verifier is opened first");
+        verifier.spawn(tasks, parts.alarms.clone());
         let monitor = Monitor {
             transfers: self.new_transfers(identity, raft),
             level: parts.level.clone(),
@@ -319,7 +320,7 @@ impl Node {
             registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
             registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
         });
-        running.archiving.spawn((&identity.name, audit), &data_dir.join("verify"), tasks.tracker(), tasks.stopping());
+        running.archiving.spawn((&identity.name, audit), &data_dir.join("verify"), verifier.clone(), tasks);
     }
 }
 

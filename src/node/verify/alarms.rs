@@ -58,7 +58,7 @@ impl Verifier {
         if let Some(report) = &state.repaired {
             let action =
                 "check this machine's disk and memory, then remove the folder 'diverged' in its data directory";
-            causes.push(about("replica_repaired", report, "this member was refilled from a healthy one", action));
+            causes.push(about("replica_repaired", report, "this member was refilled", action));
         }
         for (subject, what) in &state.corrupt_files {
             let action = "check this machine's disk, then run 'quorate verify'; see docs/runbooks.md#the-scrub-found-a-corrupt-file";

@@ -13,8 +13,9 @@ use futures::future::join_all;
 
 use super::messages::{Request, Response};
 use super::verdict::{self, Finding, FindingKind};
-use super::{DifferenceReport, State, Verifier, metrics};
+use super::{DifferenceReport, ScrubSpeed, State, Verifier, metrics};
 use crate::clock::{self, Instant};
+use crate::host;
 use crate::node::alarms::{AlarmSource, Board};
 use crate::raft::{IntegrityStatus, StateMark};
 use crate::types::{LogIndex, NodeId};
@@ -27,20 +28,49 @@ const SETTLE_HEARTBEATS: u32 = 2;
 
 /// What the other members have answered about one log position.
 #[derive(Default)]
-struct Answers {
+pub(super) struct Answers {
     marks: BTreeMap<NodeId, StateMark>,
-    /// Those that have found a fault in their own replica.
+    /// Those that have found a fault in their own replica, or have an unconfirmed copy.
     unhealthy: BTreeSet<NodeId>,
     quarantined: BTreeSet<NodeId>,
+}
+
+impl Answers {
+    pub(super) fn of(index: LogIndex, responses: Vec<(NodeId, Option<Response>)>) -> Self {
+        let mut answers = Self::default();
+        for (id, response) in responses {
+            match response {
+                Some(Response::Mark { mark, is_healthy }) if mark.index == index => {
+                    answers.marks.insert(id, mark);
+                    answers.unhealthy.extend((!is_healthy).then_some(id));
+                }
+                Some(Response::Quarantined) => drop(answers.quarantined.insert(id)),
+                _ => {}
+            }
+        }
+        answers
+    }
+
+    /// Whether a member has answered that it can't be a witness.
+    pub(super) fn is_unfit(&self, id: NodeId) -> bool {
+        self.unhealthy.contains(&id) || self.quarantined.contains(&id)
+    }
+
+    /// The marks that count in a vote.
+    pub(super) fn votes(&self) -> impl Iterator<Item = (NodeId, StateMark)> {
+        self.marks.iter().map(|(id, mark)| (*id, *mark)).filter(|(id, _)| !self.is_unfit(*id))
+    }
 }
 
 impl Verifier {
     pub(super) async fn compare_regularly(self: Arc<Self>, board: Board) {
         let tick = self.config.compare_interval.map_or(TICK, |interval| interval.min(TICK));
-        let (mut compared_at, mut mismatches) = (None::<Instant>, 0);
+        let (mut compared_at, mut mismatches) = (None::<Instant>, (0, 0));
+        let mut recorded = self.state().differing.clone();
         loop {
             let status = self.raft.integrity().status();
-            if std::mem::replace(&mut mismatches, status.snapshot_mismatches) < status.snapshot_mismatches {
+            let counted = (status.replacements, status.snapshot_mismatches);
+            if std::mem::replace(&mut mismatches, counted) != counted && status.snapshot_mismatches > 0 {
                 let reason = "a snapshot failed because the stored records do not add up to the state hash";
                 self.doubt(FindingKind::Corrupt, status.replacements, reason.to_owned());
             }
@@ -53,15 +83,32 @@ impl Verifier {
                 state.finding.take_if(|finding| finding.replacements != status.replacements);
                 std::mem::take(&mut state.wants_comparison) || state.finding.is_some() || !state.differing.is_empty()
             };
-            if (is_due || is_wanted) && !status.is_fenced {
+            if (is_due || is_wanted || self.raft.copy_marker().is_set()) && !self.is_fenced() {
                 compared_at = Some(clock::now());
                 self.compare(&status).await;
                 self.state().rounds += 1;
             }
+            self.record_dispute(&mut recorded).await;
             self.donor.expire_offers();
             self.forget_removed_evidence().await;
             board.update(AlarmSource::Verification, self.alarm_causes());
-            let _ = tokio::time::timeout(tick, self.wake_comparison.notified()).await;
+            tokio::select! {
+                biased;
+                _ = tokio::time::timeout(tick, self.wake_comparison.notified()) => {}
+                () = self.raft.integrity().wait_for(|now| (now.replacements, now.snapshot_mismatches) != counted) => {}
+            }
+        }
+    }
+
+    /// Keeps a dispute across a restart, after which the member that differs may be down.
+    async fn record_dispute(&self, recorded: &mut BTreeSet<NodeId>) {
+        let is_disputed = self.raft.integrity().status().is_disputed;
+        let others = if is_disputed { self.state().differing.clone() } else { BTreeSet::new() };
+        if std::mem::replace(recorded, others.clone()) != others {
+            let evidence = self.evidence.clone();
+            if let Ok(Err(error)) = host::blocking(move || evidence.write_dispute(&others)).await {
+                tracing::warn!(%error, "can't record which members differ from this one");
+            }
         }
     }
 
@@ -78,6 +125,7 @@ impl Verifier {
         }
         let is_new =
             state.finding.as_ref().is_none_or(|known| discriminant(&known.kind) != discriminant(&finding.kind));
+        let is_proved = finding.kind == FindingKind::Corrupt;
         state.finding = Some(finding);
         if is_new {
             tracing::error!(reason, "replica verification found a difference");
@@ -86,8 +134,12 @@ impl Verifier {
             let (log_index, revision) = mark.map(|mark| (mark.index, mark.revision)).unwrap_or_default();
             let detected_at = clock::wall();
             state.report = Some(DifferenceReport { detected_at, log_index, revision, reason, ..Default::default() });
-            state.needs_narrowing = true;
+            (state.needs_narrowing, state.needs_self_check) = (true, !is_proved);
             self.wake_worker.notify_one();
+        }
+        if is_proved && self.config.repairs {
+            tracing::error!("this replica is corrupt; it is quarantined and will be refilled");
+            self.fence();
         }
     }
 
@@ -98,35 +150,48 @@ impl Verifier {
         let announced = self.state().finding.clone();
         let Some(mine) = self.raft.integrity().newest_mark() else { return };
         tokio::time::sleep((self.transfers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
-        let answers = self.ask_for_marks(mine.index).await;
-        if self.raft.integrity().status().replacements != status.replacements {
+        let ask = |id| async move { (id, self.ask(id, Request::Mark(mine.index)).await) };
+        let answers = Answers::of(mine.index, join_all(self.others().into_iter().map(ask)).await);
+        if self.raft.integrity().status().replacements != status.replacements || self.is_fenced() {
             return;
         }
         self.note_answers(mine, &answers, status.replacements);
-        let Some(finding) = self.state().finding.clone() else { return };
+        let Some(finding) = self.state().finding.clone() else { return self.confirm_copy(mine, &answers).await };
         let kind = if announced.is_some_and(|known| known.is_hidden()) { finding.kind } else { FindingKind::Hash };
-        let healthy = answers.marks.into_iter().filter(|(id, _)| !answers.unhealthy.contains(id));
-        if self.config.repairs
-            && let Some(witnesses) = verdict::witnesses(&self.raft.roster(), &kind, mine, healthy)
-        {
-            self.quarantine(&witnesses).await;
+        match verdict::witnesses(&self.raft.roster(), &kind, mine, answers.votes()) {
+            Some(witnesses) if self.config.repairs => {
+                let witnesses = self.set_witnesses(&witnesses);
+                tracing::error!(witnesses, "this replica stands alone; it is quarantined and will be refilled");
+                self.fence();
+                self.record_quarantine().await;
+            }
+            Some(_) => {}
+            None => self.request_self_check(),
         }
     }
 
-    async fn ask_for_marks(&self, index: LogIndex) -> Answers {
-        let asked = self.others().into_iter().map(|id| async move { (id, self.ask(id, Request::Mark(index)).await) });
-        let mut answers = Answers::default();
-        for (id, response) in join_all(asked).await {
-            match response {
-                Some(Response::Mark { mark, is_healthy }) if mark.index == index => {
-                    answers.marks.insert(id, mark);
-                    answers.unhealthy.extend((!is_healthy).then_some(id));
-                }
-                Some(Response::Quarantined) => drop(answers.quarantined.insert(id)),
-                _ => {}
-            }
+    /// Without a majority, a scrub may still prove which replica is corrupt.
+    fn request_self_check(&self) {
+        let mut state = self.state();
+        if std::mem::take(&mut state.needs_self_check) {
+            // A scrub in progress is restarted, because it does not check the index.
+            (state.requested, state.pending) = (Some(ScrubSpeed::Full), Some(ScrubSpeed::Full));
+            self.wake_worker.notify_one();
         }
-        answers
+    }
+
+    /// Lets a copy vote once all other voters have the same state, or a majority without copies.
+    async fn confirm_copy(&self, mine: StateMark, answers: &Answers) {
+        let (raft, roster) = (self.raft.clone(), self.raft.roster());
+        let mut voters = roster.voters.iter().chain(roster.leaving_voters.iter().flatten());
+        let is_unanimous = voters.all(|id| *id == raft.id() || answers.marks.get(id) == Some(&mine));
+        let equal = verdict::groups(answers.votes()).remove(&mine).unwrap_or_default();
+        if raft.copy_marker().is_set()
+            && (is_unanimous || verdict::is_majority(&roster, &equal))
+            && let Ok(Err(error)) = host::blocking(move || raft.copy_marker().confirm(mine.index)).await
+        {
+            tracing::warn!(%error, "can't record that this replica is confirmed");
+        }
     }
 
     /// Updates the set of members that differ, and the finding about the state hash.
@@ -145,7 +210,8 @@ impl Verifier {
             |id: &NodeId| roster.members.contains_key(id) && !equal.contains(id) && !answers.quarantined.contains(id);
         state.differing.retain(still_differs);
         state.differing.extend(&different);
-        let supporters = equal.iter().copied().chain([self.raft.id()]).collect();
+        let me = (!self.raft.copy_marker().is_set()).then(|| self.raft.id());
+        let supporters = equal.iter().copied().filter(|id| !answers.is_unfit(*id)).chain(me).collect();
         let is_disputed = !state.differing.is_empty() && !verdict::is_majority(&roster, &supporters);
         self.raft.integrity().set_disputed(is_disputed);
         if !is_disputed {
@@ -157,20 +223,22 @@ impl Verifier {
         }
     }
 
-    /// Stops serving, records that on the disk, and starts the repair.
-    async fn quarantine(&self, witnesses: &BTreeSet<NodeId>) {
+    /// Adds the majority to the report, and returns its names.
+    pub(super) fn set_witnesses(&self, witnesses: &BTreeSet<NodeId>) -> String {
         let names = self.names(witnesses);
-        tracing::error!(
-            witnesses = names.join(","),
-            "this replica stands alone; it is quarantined and will be refilled"
-        );
-        {
-            let mut state = self.state();
-            state.report.get_or_insert_default().witnesses = witnesses.iter().copied().zip(names).collect();
-            self.raft.integrity().set_fenced(true);
-        }
+        self.state().report.get_or_insert_default().witnesses = witnesses.iter().copied().zip(names.clone()).collect();
+        names.join(",")
+    }
+
+    /// Stops serving, and starts the repair.
+    fn fence(&self) {
+        self.raft.integrity().set_fenced(true);
         self.metrics.quarantined.set(1);
         self.wake_worker.notify_one();
+    }
+
+    /// Keeps the quarantine, if there is one, across a restart.
+    pub(super) async fn record_quarantine(&self) {
         if let Err(error) = self.save_marker().await {
             tracing::error!(%error, "can't record the quarantine; do not restart this node before it is repaired");
         }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! quarantined.json               exists while the replica must not serve: cluster, member and report
+//! disputed.json                  exists while no majority decides: cluster, member and the members that differ
 //! diverged/<unix ms>/state/      the state store and the snapshots that the newest repair has replaced
 //! diverged/<unix ms>/snapshots/
 //! diverged/<unix ms>/report.json the report, once the repair is complete
@@ -10,6 +11,7 @@
 //! Reports name keys, so they are encrypted in an encrypted directory. An unreadable marker counts as a quarantine. The
 //! marker of another member or cluster is void, because the data has been replaced since.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -24,6 +26,7 @@ use crate::node::datadir::directory::DirectoryError;
 use crate::types::{ClusterId, NodeId};
 
 const MARKER: &str = "quarantined.json";
+const DISPUTE: &str = "disputed.json";
 const FOLDERS: &str = "diverged";
 const REPORT: &str = "report.json";
 
@@ -73,6 +76,21 @@ impl Evidence {
 
     pub(super) fn write_marker(&self, report: &DifferenceReport) -> io::Result<()> {
         write(&self.data_dir, MARKER, &Marker { cluster: self.cluster, member: self.member, report: report.clone() })
+    }
+
+    /// The members that differed from this one before its restart, if no majority had decided.
+    pub(super) fn read_dispute(&self) -> BTreeSet<NodeId> {
+        match read::<(ClusterId, NodeId, BTreeSet<NodeId>)>(&self.data_dir.join(DISPUTE)) {
+            Ok((cluster, member, others)) if (cluster, member) == (self.cluster, self.member) => others,
+            Ok(_) | Err(_) => BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn write_dispute(&self, others: &BTreeSet<NodeId>) -> io::Result<()> {
+        match others.is_empty() {
+            true => fs::remove_file(self.data_dir.join(DISPUTE)),
+            false => write(&self.data_dir, DISPUTE, &(self.cluster, self.member, others)),
+        }
     }
 
     /// The folder for the data that a report is about. Does not touch the disk.
@@ -125,7 +143,7 @@ pub(in crate::node) fn check_not_quarantined(data_dir: &Path) -> Result<(), Dire
         return Ok(());
     }
     let reason = format!(
-        "its replica differs from the majority's, and is quarantined; use another member or a backup, or remove {} to \
+        "its replica is corrupt or was outvoted, and is quarantined; use another member or a backup, or remove {} to \
          accept its data",
         marker.display()
     );

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::Verifier;
 use super::messages::{self, Envelope, Request, Response, TRANSFER_TIMEOUT};
 use super::verdict::Finding;
+use super::{DigestScope, Verifier};
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
@@ -98,12 +98,17 @@ impl Verifier {
                 Response::Status(Box::new(self.status()))
             }
             _ if self.is_fenced() => Response::Quarantined,
-            Request::Mark(index) => {
+            Request::RangeDigest(_) | Request::UndisputedMark(_) if self.raft.integrity().status().is_disputed => {
+                return Err(io::Error::other("its own replica is in doubt"));
+            }
+            Request::Mark(index) | Request::UndisputedMark(index) => {
                 let mark = self.raft.integrity().mark_at(index);
+                let is_healthy = is_healthy && !self.raft.copy_marker().is_set();
                 mark.map_or(Response::Unavailable, |mark| Response::Mark { mark, is_healthy })
             }
             Request::Digest(slice) => self.slice(slice, |contents| Response::Digest(contents.digest())).await?,
             Request::Entries(slice) => self.slice(slice, |contents| Response::Entries(contents.entries)).await?,
+            Request::RangeDigest(scope) => self.range_digest(scope).await?,
             Request::Offer(_) | Request::Part { .. } if !is_healthy || self.raft.integrity().status().is_disputed => {
                 return Err(io::Error::other("its own replica is in doubt"));
             }
@@ -119,14 +124,25 @@ impl Verifier {
         Ok(read.map_or(Response::Unavailable, respond))
     }
 
+    async fn range_digest(&self, scope: DigestScope) -> io::Result<Response> {
+        let _permit = self.donor.slice_reads.acquire().await.map_err(io::Error::other)?;
+        let Ok(view) = self.raft.reader().view_at(scope.at) else { return Ok(Response::Unavailable) };
+        Ok(Response::of_digest(&host::blocking(move || scope.read(&view)).await?.map_err(io::Error::other)?))
+    }
+
     /// Takes a snapshot if necessary. Writing it proves that its records match the state hash.
     async fn offer(&self, member: NodeId, position: Option<LogPosition>) -> io::Result<Response> {
         if self.raft.applied().borrow().position < position {
             return Ok(Response::Unavailable);
         }
-        let Ok(file) = self.raft.snapshot_of(position, clock::now() + TRANSFER_TIMEOUT / 2).await else {
-            return Ok(Response::Unavailable);
+        let taken = tokio::select! {
+            biased;
+            () = self.raft.integrity().wait_for(|status| status.is_fenced || status.snapshot_mismatches > 0) => {
+                return Err(io::Error::other("its own replica is corrupt"));
+            }
+            taken = self.raft.snapshot_of(position, clock::now() + TRANSFER_TIMEOUT / 2) => taken,
         };
+        let Ok(file) = taken else { return Ok(Response::Unavailable) };
         let (hashed, file_bytes) = (file.clone(), file.file_bytes());
         let sha256 = host::blocking(move || hashed.sha256()).await?.map_err(io::Error::other)?;
         self.donor.offers.lock().insert(member, Offer { file, sha256, used_at: clock::now() });

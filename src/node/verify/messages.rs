@@ -13,10 +13,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{ReplicaStatus, ScrubSpeed, Verifier};
+use super::{DigestScope, ReplicaStatus, ScrubSpeed, Verifier};
 use crate::clock;
 use crate::raft::StateMark;
-use crate::state::{Slice, SliceEntry};
+use crate::state::{Digest, Slice, SliceEntry};
 use crate::transport::Channel;
 use crate::types::{ClusterId, LogIndex, LogPosition, NodeId};
 
@@ -57,11 +57,16 @@ pub(super) enum Request {
     Offer(Option<LogPosition>),
     /// The bytes of the offered snapshot from an offset on.
     Part { sha256: [u8; 32], offset: u64 },
+    /// The digest of keys and values, as a client gets it. Release 0.2.0 does not answer.
+    RangeDigest(DigestScope),
+    /// Like [`Self::Mark`], unless the member is disputed. Release 0.2.0 does not answer.
+    UndisputedMark(LogIndex),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Response {
-    /// `is_healthy` is false if the member has found a fault in its replica that the mark does not show.
+    /// `is_healthy` is false if the member has found a fault in its replica that the mark does not show, or if the
+    /// replica is an unconfirmed copy.
     Mark {
         mark: StateMark,
         is_healthy: bool,
@@ -80,6 +85,16 @@ pub(super) enum Response {
     Quarantined,
     /// The request failed for this reason.
     Failed(String),
+    RangeDigest {
+        hash: u128,
+        has_more: bool,
+    },
+}
+
+impl Response {
+    pub(super) fn of_digest(digest: &Digest) -> Self {
+        Self::RangeDigest { hash: digest.hash, has_more: digest.last.is_some() }
+    }
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
@@ -100,8 +115,10 @@ impl Verifier {
         let quick = self.transfers.timers.election_min.max(QUICK_TIMEOUT_MIN);
         // What reads the disk must not take the connections that votes need.
         let (channel, timeout) = match request {
-            Request::Mark(_) | Request::Status { .. } => (Channel::Control, quick),
-            Request::Digest(_) | Request::Entries(_) => (Channel::Snapshot, SLICE_TIMEOUT.max(quick)),
+            Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => (Channel::Control, quick),
+            Request::Digest(_) | Request::Entries(_) | Request::RangeDigest(_) => {
+                (Channel::Snapshot, SLICE_TIMEOUT.max(quick))
+            }
             Request::Offer(_) | Request::Part { .. } => (Channel::Snapshot, TRANSFER_TIMEOUT),
         };
         let address = self.raft.address_of(to).or_else(|| Some(self.raft.roster().members.remove(&to)?.peer_addr))?;

@@ -3,14 +3,16 @@
 //! - `compare` compares the state hash with the other members' at equal log positions, and judges this replica.
 //! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
 //! - `slices` narrows a difference down to key ranges.
-//! - `repair` refills a quarantined replica from a healthy member, and `evidence` keeps the quarantine across restarts.
+//! - `repair` refills a quarantined replica, and `evidence` keeps the quarantine across restarts.
+//! - `confirm` has a majority confirm data before it leaves the cluster.
 //!
-//! A member only ever quarantines itself, and only if a majority of the voters, at least two members, agree with each
-//! other and are healthy (`verdict`). Otherwise it raises an alarm and keeps serving. A quarantined member keeps its
-//! log and its vote.
+//! A member only ever quarantines itself: if it has proved its own records corrupt, or if a healthy majority has
+//! outvoted it (`verdict`). Otherwise it raises an alarm and keeps serving. A quarantined member keeps its log and its
+//! vote.
 
 mod alarms;
 mod compare;
+mod confirm;
 mod evidence;
 mod handler;
 mod messages;
@@ -27,8 +29,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
+pub(crate) use self::confirm::{Confirmation, DigestScope};
 use self::evidence::Evidence;
 pub(super) use self::evidence::check_not_quarantined;
 use self::handler::Donor;
@@ -52,13 +55,16 @@ use crate::types::{LogIndex, NodeId};
 
 /// Why a quarantined member serves no requests.
 pub(super) const QUARANTINED: &str =
-    "its replica differs from the others, and is quarantined until it is repaired; try another node";
+    "its replica is corrupt or differs from the others, and is quarantined until it is repaired; try another node";
 
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
 
 /// A difference in the keys that no majority has decided is scrubbed again after this time at the latest.
 const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_secs(600);
+
+/// The most digests that are confirmed at a time.
+const DIGEST_CALLS_MAX: usize = 4;
 
 /// The settings of replica verification. A scrub on request runs whatever they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +76,7 @@ pub struct VerifyConfig {
     pub scrub_interval: Option<Duration>,
     /// How fast a regular scrub reads at most, in bytes per second.
     pub scrub_bytes_per_second: u64,
-    /// Whether a replica that stands alone quarantines and repairs itself. Otherwise it only raises an alarm.
+    /// Whether a corrupt or outvoted replica quarantines and repairs itself. Otherwise it only raises an alarm.
     pub repairs: bool,
 }
 
@@ -106,6 +112,12 @@ struct State {
     /// A requested scrub that has not started, and one that has not finished.
     requested: Option<ScrubSpeed>,
     pending: Option<ScrubSpeed>,
+    /// Whether the finding has not been followed by a scrub yet.
+    needs_self_check: bool,
+    /// When differing digests last started scrubs.
+    digests_differed_at: Option<Instant>,
+    /// The majority of the last confirmation.
+    confirmed_by: BTreeSet<NodeId>,
     /// Counts the comparisons, answered or not.
     rounds: u64,
     wants_comparison: bool,
@@ -133,6 +145,7 @@ pub(super) struct Verifier {
     state: Mutex<State>,
     /// Held while the quarantine marker is written or removed.
     marker: tokio::sync::Mutex<()>,
+    digest_calls: Semaphore,
     wake_comparison: Notify,
     wake_worker: Notify,
 }
@@ -147,7 +160,10 @@ impl Verifier {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
             raft.integrity().set_fenced(true);
         }
+        let differing = evidence.read_dispute();
+        raft.integrity().set_disputed(!differing.is_empty());
         let state = State {
+            differing,
             needs_narrowing: quarantined.as_ref().is_some_and(|report| report.ranges.is_empty()),
             report: quarantined.or_else(|| repaired.clone()),
             repaired,
@@ -165,6 +181,7 @@ impl Verifier {
             metrics,
             state: Mutex::new(state),
             marker: tokio::sync::Mutex::default(),
+            digest_calls: Semaphore::new(DIGEST_CALLS_MAX),
             wake_comparison: Notify::new(),
             wake_worker: Notify::new(),
         })
@@ -246,6 +263,7 @@ impl Verifier {
         let mut due = self.config.scrub_interval.map(|pause| clock::now() + spread(pause.min(FIRST_SCRUB_AFTER)));
         loop {
             if self.state().needs_narrowing {
+                self.record_quarantine().await;
                 Box::pin(self.narrow()).await;
             }
             let requested = {

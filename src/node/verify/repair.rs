@@ -1,13 +1,18 @@
-//! Refills a quarantined replica: fetches a snapshot from a healthy member, and has `raft` swap it in.
+//! Refills a quarantined replica: from a healthy majority if there is one, and otherwise from its own snapshot and log.
 //!
 //! The marker on the disk is written before anything changes, and removed last. A restart in between therefore starts
 //! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays quarantined.
+//! It is still refilled, because only snapshots of an intact state let it purge its log.
 
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::join_all;
+
+use super::compare::Answers;
 use super::messages::{Request, Response};
+use super::verdict::{self, FindingKind};
 use super::{DifferenceReport, Verifier, VerifyPhase};
 use crate::clock;
 use crate::encryption::DataFile;
@@ -23,6 +28,13 @@ const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration
 
 /// A part of a snapshot is requested this often before the attempt fails.
 const PART_TRIES: usize = 3;
+
+/// Where the new state comes from.
+#[derive(Clone, Copy)]
+enum RefillSource {
+    Member(NodeId),
+    OwnLog,
+}
 
 /// Refuses a refill that would fill the disk: the member would then exit, and its vote be lost.
 fn check_space(file: &Path, needed: u64) -> io::Result<()> {
@@ -64,44 +76,84 @@ impl Verifier {
     }
 
     async fn try_repair(&self, attempt: usize) -> io::Result<()> {
-        let report = self.save_marker().await?;
+        let (evidence, detected_at) = (self.evidence.clone(), self.save_marker().await?.detected_at);
+        let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
+        let mut earlier = host::blocking(move || evidence.repairs()).await?;
+        earlier.retain(|one| one.detected_at != detected_at && one.repaired_at.is_some_and(|at| at.get() > since));
+        if earlier.len() < REPAIRS_MAX {
+            let report = self.refill(attempt).await?;
+            self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;
+            tracing::warn!("this replica was refilled, and serves again");
+            return Ok(());
+        }
+        let status = self.raft.integrity().status();
+        if status.has_fenced_state() || status.snapshot_mismatches > 0 {
+            self.refill(attempt).await?;
+        }
+        Err(io::Error::other(format!(
+            "it was repaired {REPAIRS_MAX} times in 24 hours; replace the machine, or remove the folder 'diverged' in \
+             its data directory to allow another repair"
+        )))
+    }
+
+    /// Replaces the state, and returns the report.
+    async fn refill(&self, attempt: usize) -> io::Result<DifferenceReport> {
+        // Stops snapshots, also of a state that was replaced during the quarantine.
+        self.raft.integrity().set_fenced(true);
+        self.set_progress(VerifyPhase::Refilling, 0, 0);
+        let sources = self.sources().await;
+        let source = sources.get(attempt % sources.len().max(1)).copied();
+        let (mut report, before) = (self.save_marker().await?, *self.raft.applied().borrow());
         let (evidence, prepared) = (self.evidence.clone(), report.clone());
-        let folder = host::blocking(move || {
-            let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
-            let is_recent = |repair: &&DifferenceReport| {
-                repair.detected_at != prepared.detected_at && repair.repaired_at.is_some_and(|at| at.get() > since)
-            };
-            if evidence.repairs().iter().filter(is_recent).count() >= REPAIRS_MAX {
-                return Err(io::Error::other(format!(
-                    "it was repaired {REPAIRS_MAX} times in 24 hours; replace the machine, or remove the folder \
-                     'diverged' in its data directory to allow another repair"
-                )));
+        let folder = host::blocking(move || evidence.prepare_folder(&prepared)).await??;
+        let (name, refilled) = match source.ok_or_else(|| io::Error::other("it is the only voter"))? {
+            RefillSource::Member(id) => {
+                let refill = async { self.raft.refill(self.fetch(id).await?, &folder).await };
+                (self.names(&[id].into()).concat(), Box::pin(refill).await)
             }
-            evidence.prepare_folder(&prepared)
-        });
-        let folder = folder.await??;
-        let sources = self.sources(&report);
-        let source =
-            *sources.get(attempt % sources.len().max(1)).ok_or_else(|| io::Error::other("it is the only voter"))?;
-        let name = self.names(&[source].into()).concat();
-        let refill = async { self.raft.refill(self.fetch(source).await?, &folder).await };
-        if let Err(error) = Box::pin(refill).await {
+            RefillSource::OwnLog => ("its own snapshot and log".to_owned(), Box::pin(self.rebuild(&folder)).await),
+        };
+        if let Err(error) = refilled {
             let path = self.raft.refill_path();
             // Only to free the space.
             let _ = host::blocking(move || std::fs::remove_file(path)).await;
             return Err(io::Error::other(format!("the refill from {name} failed: {error}")));
         }
-        self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;
-        tracing::warn!(source = name, quarantine = %folder.display(), "this replica was refilled, and serves again");
+        tracing::warn!(source = name, quarantine = %folder.display(), "the state of this replica was replaced");
+        let after = *self.raft.applied().borrow();
+        if after.revision < before.revision || (after.position == before.position && after.hash != before.hash) {
+            let (before, after) = (before.revision, after.revision);
+            report.reason += &format!("; writes had wrong outcomes here, and the revision {before} became {after}");
+        }
         self.raft.request_snapshot().await;
-        Ok(())
+        Ok(report)
     }
 
-    /// The witnesses; or the other voters, if no witness is a member any more.
-    fn sources(&self, report: &DifferenceReport) -> Vec<NodeId> {
-        let (others, voters) = (self.others(), self.raft.roster().voters);
-        let witnesses: Vec<_> = report.witnesses.iter().map(|one| one.0).filter(|id| others.contains(id)).collect();
-        if witnesses.is_empty() { others.into_iter().filter(|id| voters.contains(id)).collect() } else { witnesses }
+    /// The sources to try in turn. The snapshots of an outvoted replica may contain its difference, so it uses them
+    /// only if all witnesses have turned out to be unfit.
+    async fn sources(&self) -> Vec<RefillSource> {
+        let (others, roster, mut answers) = (self.others(), self.raft.roster(), Answers::default());
+        if let Some(mine) = self.raft.integrity().newest_mark() {
+            let ask = |id| async move { (id, self.ask_patiently(id, Request::Mark(mine.index)).await) };
+            answers = Answers::of(mine.index, join_all(others.iter().copied().map(ask)).await);
+            if let Some(majority) = verdict::witnesses(&roster, &FindingKind::Corrupt, mine, answers.votes()) {
+                self.set_witnesses(&majority);
+            }
+        }
+        let report = self.state().report.clone().unwrap_or_default();
+        let mut members: Vec<NodeId> = report.witnesses.iter().map(|(id, _)| *id).collect();
+        let own_log = members.iter().all(|id| answers.is_unfit(*id)).then_some(RefillSource::OwnLog);
+        members.retain(|id| others.contains(id));
+        if members.is_empty() {
+            members = others.into_iter().filter(|id| roster.voters.contains(id)).collect();
+        }
+        own_log.into_iter().chain(members.into_iter().map(RefillSource::Member)).collect()
+    }
+
+    async fn rebuild(&self, quarantine: &Path) -> io::Result<()> {
+        let (path, reader) = (self.raft.refill_path(), self.raft.reader());
+        host::blocking(move || check_space(&path, reader.engine_bytes().unwrap_or(0))).await??;
+        self.raft.rebuild_state(quarantine).await
     }
 
     /// Downloads a snapshot that covers everything applied here, so that no local snapshot is needed any more, and the
@@ -115,7 +167,6 @@ impl Verifier {
                 _ => "it does not answer".to_owned(),
             })
         };
-        self.set_progress(VerifyPhase::Refilling, 0, 0);
         let position = self.raft.applied().borrow().position;
         let (sha256, file_bytes) = match self.ask_patiently(source, Request::Offer(position)).await {
             Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),

@@ -105,6 +105,8 @@ struct Scrub<'a> {
     worked: Duration,
     /// Whether a majority has the same keys, even if other members have not answered.
     are_keys_confirmed: bool,
+    /// Whether a minority has other keys.
+    has_outvoted: bool,
     records: u64,
     bytes: u64,
 }
@@ -126,6 +128,7 @@ impl Verifier {
             replacements: self.raft.integrity().status().replacements,
             worked: Duration::ZERO,
             are_keys_confirmed: false,
+            has_outvoted: false,
             records: 0,
             bytes: 0,
         };
@@ -150,13 +153,17 @@ impl Scrub<'_> {
             Err(Fault::Incomplete(why)) => ScrubResult::Incomplete(why),
             Err(Fault::Corrupt(what)) => ScrubResult::Corrupt(what),
         };
-        let (verifier, replacements) = (self.verifier, self.replacements);
-        let records = result_of(Box::pin(self.check_records()).await);
-        if let ScrubResult::Corrupt(what) = &records {
-            verifier.doubt(FindingKind::Corrupt, replacements, what.clone());
+        let verifier = self.verifier;
+        let checks_index = verifier.others().is_empty() || verifier.state().finding.is_some();
+        let records = result_of(self.judge_records(checks_index).await);
+        if matches!(records, ScrubResult::Corrupt(_)) {
             return records;
         }
-        let keys = result_of(Box::pin(self.compare_keys()).await);
+        let mut keys = result_of(Box::pin(self.compare_keys()).await);
+        if self.has_outvoted && !checks_index && !matches!(keys, ScrubResult::Corrupt(_)) {
+            // The majority may be wrong.
+            keys = keys.max(result_of(self.judge_records(true).await));
+        }
         if matches!(keys, ScrubResult::Corrupt(_)) {
             return keys;
         }
@@ -211,7 +218,16 @@ impl Scrub<'_> {
         }
     }
 
-    async fn check_records(&mut self) -> Result<(), Fault> {
+    /// Checks the records, and reports corruption as a finding.
+    async fn judge_records(&mut self, checks_index: bool) -> Result<(), Fault> {
+        let checked = Box::pin(self.check_records(checks_index)).await;
+        if let Err(Fault::Corrupt(what)) = &checked {
+            self.verifier.doubt(FindingKind::Corrupt, self.replacements, what.clone());
+        }
+        checked
+    }
+
+    async fn check_records(&mut self, checks_index: bool) -> Result<(), Fault> {
         let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
         verifier.set_progress(VerifyPhase::Records, 0, 0);
         let (source, others) = (reader.clone(), verifier.others());
@@ -220,8 +236,7 @@ impl Scrub<'_> {
         if verifier.state().pending.is_some() {
             tokio::time::sleep(verifier.transfers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
         }
-        let mut scrub =
-            self.work(move || source.drop_engine_caches().map(|()| source.scrub(others.is_empty()))).await?;
+        let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub(checks_index))).await?;
         // Reopening the engine mostly waits for the disk.
         self.worked = Duration::ZERO;
         let mut held = Duration::ZERO;
@@ -267,6 +282,7 @@ impl Scrub<'_> {
                 tracing::warn!(member = odd.get(), "a member's keys differ from the majority's; asking it to scrub");
                 verifier.ask(odd, Request::Status { start: Some(ScrubSpeed::Full) }).await;
                 members.remove(&odd);
+                self.has_outvoted = true;
             }
             // Each other member makes this one read the same slice.
             self.worked *= u32::try_from(members.len() + 1).unwrap_or(1);

@@ -1,4 +1,4 @@
-//! Repairs a running member: refills its state from another member's snapshot, and replaces corrupt files.
+//! Repairs a running member: refills its state from a snapshot, its own or another member's, and replaces corrupt files.
 //!
 //! A refill keeps the log, the vote and the member id. It loads the snapshot into a new generation of the state store,
 //! replays the local log on top, and swaps the two states between two applies, at the same log position. openraft
@@ -19,13 +19,14 @@ use crate::raft::background;
 use crate::raft::integrity::Integrity;
 use crate::raft::log_store::{LogScrub, READ_BYTES_MAX};
 use crate::raft::read::barrier::BarrierError;
+use crate::raft::store::copy_marker::CopyMarker;
 use crate::raft::store::generations::Generation;
 use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
-use crate::raft::store::startup::StartedMachine;
+use crate::raft::store::startup::{StartedMachine, mark_if_corrupt};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::{AppliedTo, LogError};
-use crate::state::snapshot::{self, SnapshotReader};
-use crate::state::{self, LogContent, LogEntry, StateConfig, StateMachine};
+use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
+use crate::state::{self, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::types::LogPosition;
 
 /// How long a refill waits for the local log to reach the snapshot.
@@ -34,10 +35,18 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 /// How often the new state chases the old one before applying pauses for the rest.
 const REPLAY_ROUNDS: usize = 4;
 
+/// Fills an empty generation.
+type Loader = Box<dyn FnOnce(&Generation) -> io::Result<()> + Send>;
+
 impl RaftNode {
     /// The state marks and the fence of this replica.
     pub(crate) fn integrity(&self) -> &Integrity {
         &self.0.state.integrity
+    }
+
+    /// Whether this replica is an unconfirmed copy of another.
+    pub(crate) fn copy_marker(&self) -> &CopyMarker {
+        &self.0.state.snapshots.copy_marker
     }
 
     /// The snapshot files that are not known to be corrupt.
@@ -90,11 +99,33 @@ impl RaftNode {
         if !matches!(tokio::time::timeout(CATCH_UP_TIME, caught_up).await, Ok(Ok(_))) {
             return Err(io::Error::other("the local log has not reached the snapshot"));
         }
+        let (path, snapshots) = (self.refill_path(), Arc::clone(&self.0.state.snapshots));
+        let old_snapshots = quarantine.join("snapshots");
+        let load = move |engine: &Generation| {
+            load_file(engine, &path).map_err(io::Error::other)?;
+            // Only now: the load has proven that the file can replace the others.
+            snapshots.replace_with_copy(&path, sha256, &old_snapshots)
+        };
+        self.replace_state(Box::new(load), quarantine).await
+    }
+
+    /// Like [`Self::refill`], from this member's newest snapshot and its log. That snapshot is from before any stored
+    /// record changed, because writing it has checked the records against the state hash.
+    pub(crate) async fn rebuild_state(&self, quarantine: &Path) -> io::Result<()> {
+        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let load = move |engine: &Generation| {
+            let Some(file) = snapshots.newest() else { return Ok(()) };
+            load_file(engine, file.path()).inspect_err(|error| mark_if_corrupt(&file, error)).map_err(io::Error::other)
+        };
+        self.replace_state(Box::new(load), quarantine).await
+    }
+
+    async fn replace_state(&self, load: Loader, quarantine: &Path) -> io::Result<()> {
         let _snapshots = self.integrity().lock_snapshots().await;
         // In the state machine's task, which opens a generation too when it installs a snapshot.
         let opened = self.0.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
         let (generation, config) = opened.await.map_err(io::Error::other)??;
-        let filled = self.fill(Arc::clone(&generation), config, sha256, quarantine.to_owned()).await;
+        let filled = self.fill(Arc::clone(&generation), config, load, quarantine.to_owned()).await;
         filled.inspect_err(|_| generation.retire())
     }
 
@@ -102,19 +133,15 @@ impl RaftNode {
         &self,
         generation: Arc<Generation>,
         config: StateConfig,
-        sha256: [u8; 32],
+        load: Loader,
         quarantine: PathBuf,
     ) -> io::Result<()> {
-        let (path, engine) = (self.refill_path(), Arc::clone(&generation));
-        let (snapshots, old_snapshots) = (Arc::clone(&self.0.state.snapshots), quarantine.join("snapshots"));
-        let load = move || {
-            let mut reader = SnapshotReader::open(&path).map_err(io::Error::other)?.without_sha256();
-            state::load(&*engine, &reader.meta().applied(), &mut reader).map_err(io::Error::other)?;
-            // Only now: the load has proven that the file can replace the others.
-            snapshots.replace_with_copy(&path, sha256, &old_snapshots)?;
+        let engine = Arc::clone(&generation);
+        let open = move || {
+            load(&engine)?;
             StateMachine::open(engine, config).map_err(io::Error::other)
         };
-        let mut machine = background::run("refill", load).await??;
+        let mut machine = background::run("refill", open).await??;
         for _ in 0..REPLAY_ROUNDS {
             machine = self.replay(machine).await?;
         }
@@ -146,6 +173,11 @@ impl RaftNode {
         // Fails only if Raft has stopped.
         let _ = self.0.raft.trigger().snapshot().await;
     }
+}
+
+fn load_file(engine: &Generation, path: &Path) -> Result<(), LoadError<SnapshotError>> {
+    let mut reader = SnapshotReader::open(path).map_err(LoadError::Records)?.without_sha256();
+    state::load(engine, &reader.meta().applied(), &mut reader).map(drop)
 }
 
 /// Applies entries to a machine that has no checkpoint thread yet.

@@ -173,6 +173,14 @@ impl Recovered {
         let name = file_name_at(Some(self.position));
         Ok(snapshot::inspect(&data_dir.join(SNAPSHOTS).join(name))?.hash)
     }
+
+    /// The names of the backup targets and of the syncs in a new cluster that has not started. Blocks on the disk.
+    pub(crate) fn suspended(data_dir: &Path) -> Result<[Vec<String>; 2], storage::Error> {
+        let engine = Generations::new(&data_dir.join(ENGINES), ENGINE_CACHE_BYTES).open_newest()?;
+        let applied = StateMachine::open(engine, StateConfig::default())?.applied().clone();
+        let targets = applied.targets.iter().map(|(name, _)| name.to_owned()).collect();
+        Ok([targets, applied.mirrors.iter().map(|(name, _)| name.to_owned()).collect()])
+    }
 }
 
 fn joined<T>(thread: thread::Result<T>) -> T {

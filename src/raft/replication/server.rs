@@ -224,6 +224,9 @@ impl PeerServer {
             Batch::from(commands).decode().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
         let outcomes = self.proposer.submit_from(origin, commands, false, deadline).await;
+        if outcomes.is_ok() && self.state.integrity.is_fenced() {
+            return Err(ForwardRefusal::Unknown("the leader's replica was quarantined during the write".into()));
+        }
         outcomes.map(|outcomes| outcomes_that_fit(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {
             ProposeError::NotLeader(hint) => ForwardRefusal::NotLeader(hint),
             ProposeError::Unknown(reason) => ForwardRefusal::Unknown(reason),

@@ -1,6 +1,7 @@
 //! Storage of the state machine: the state store, checkpoints, snapshot files, log retention, disk space and startup.
 
 pub(super) mod checkpoint;
+pub(super) mod copy_marker;
 pub(super) mod generations;
 pub(super) mod membership;
 pub(super) mod preload;

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
+use super::copy_marker::CopyMarker;
 use super::membership::{MembershipError, decode_membership};
 use super::preload::PreloadedState;
 use super::retention::is_outgrown;
@@ -259,6 +260,7 @@ pub struct SnapshotStore {
     /// Snapshots are stamped as commands are: a restore to a time goes by both.
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) disk: DiskGauge,
+    pub(in crate::raft) copy_marker: CopyMarker,
 }
 
 impl SnapshotStore {
@@ -297,7 +299,8 @@ impl SnapshotStore {
         }
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
         let (clocks, disk) = (Clocks::default(), DiskGauge::default());
-        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks, disk })
+        let copy_marker = CopyMarker::open(dir).map_err(io)?;
+        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks, disk, copy_marker })
     }
 
     /// Why a file that reaches as far as `purged` was passed over, if it may be whole, and only can't be read by this program or
@@ -451,6 +454,7 @@ impl SnapshotStore {
         // Before the rename: a file of another cluster under a final name would keep this node from starting.
         let handle = SnapshotHandle::new(path.clone(), meta, file_bytes, Some(sha256), self.cluster)?;
         let io = |source| SnapshotStoreError::Dir { path: path.display().to_string(), source };
+        self.copy_marker.set(handle.meta().position.unwrap_or_default().index).map_err(io)?;
         std::fs::rename(incoming, &path).map_err(io)?;
         std::fs::File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
         self.add(handle.clone());

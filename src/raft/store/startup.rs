@@ -175,7 +175,7 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
 
 /// Has a snapshot that could not be loaded passed over from now on, if the file itself is bad, rather than unreadable at
 /// the moment or from a newer program.
-fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
+pub(in crate::raft) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
     tracing::error!(file = %snapshot.path().display(), %error, "can't load a snapshot");
     if matches!(error, LoadError::Records(error) if error.is_damage()) {
         snapshot.mark_damaged(error);

@@ -15,14 +15,15 @@ use crate::state::machine::commit_effects;
 use crate::state::permissions::{KeySpan, Permission};
 use crate::state::record::Change;
 use crate::state::rejection::Rejection;
+use crate::state::scan::LiveScan;
 use crate::state::schema::Applied;
 use crate::state::store::Store;
 use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::state::view::StateView;
-use crate::storage::Error;
+use crate::storage::{Error, Order};
 use crate::types::fencing::UNSEEN_REVISIONS;
 use crate::types::limits::{JSON_INTEGER_MAX, TTL_SECONDS_MAX};
-use crate::types::{Key, LeaseId, Revision, WallTime};
+use crate::types::{Key, KeyRange, LeaseId, Revision, WallTime};
 
 /// The kinds of internal records of this module: the first byte of their keys on disk.
 const SOURCE_LEASE: u8 = 20;
@@ -120,6 +121,20 @@ impl StateView {
         let found: Option<(Key, SourceLease)> =
             internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.internal_revision)?;
         Ok(found.map(|(_, lease)| lease))
+    }
+
+    /// Whether a key of a mirror has a lease that a promotion at level 9 would shorten. Blocks on the disk.
+    pub(crate) fn has_long_source_lease(&self, mirror: &str) -> Result<bool, Error> {
+        let range = KeyRange::prefix(lease_prefix(mirror)).map_err(|error| Error::Damaged(error.to_string()))?;
+        let (space, at) = (&self.store.internal, internal::revision_of(self.internal_revision));
+        let mut scan = LiveScan::new(space, &range, at, Order::Ascending, KEYS_AT_ONCE);
+        while let Some((key, live)) = scan.next()? {
+            let (_, lease): (Key, SourceLease) = internal::decode(&space.value(&key, live)?)?;
+            if lease.ttl_ms > UNKNOWN_TTL_MS {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -187,9 +187,10 @@ for n in 1 2 3; do at $n && systemctl kill quorate; done
 printed recovery 'quorate recover --data-dir /var/lib/quorate'
 types "$old_cluster"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
-printed recovery 'systemctl start'
+told 'quorate sync resume shop' 'quorate sync resume hook'
+printed recovery 'systemctl start quorate && quorate status'
 at 1
-printed recovery 'mv /var/lib/quorate'
+printed recovery 'mv -T'
 give_sync_files
 at 2
 rm -r /var/lib/quorate

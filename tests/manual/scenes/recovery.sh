@@ -7,6 +7,7 @@ for n in 1 2 3; do member $n; done
 ready
 quorate put some/prefix/1 kept
 says kept quorate get some/prefix/1
+quorate backup add main "file://$PWD/archive"
 quorate snapshot save last.snapshot
 first=$(cluster_id)
 for n in 1 2; do on $n; systemctl kill quorate; done
@@ -17,14 +18,16 @@ printed recovery 'quorate recover --data-dir /var/lib/quorate'
 told '^role: +voter' ^uncommitted_writes: ^last_log: ^revision_max: ^last_write_at: '^lost_end_bytes: +0'
 types "$first"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
+told 'Join n1, n2 with an empty directory' "join must contain $HOST:7481" "status --wait 10m --endpoint $QUORATE_ENDPOINT"
+told 'quorate backup set main'
 test -d /var/lib/quorate/before-recovery-1
-printed recovery 'systemctl start'
+printed recovery 'systemctl start quorate && quorate status'
 told some/prefix/1
 second=$(cluster_id)
 test "$second" != "$first"
 
 on 1
-printed recovery 'mv /var/lib/quorate'
+printed recovery 'mv -T'
 eventually says 'n1 +(voter|leader)' quorate member list
 says kept quorate get some/prefix/1
 

@@ -315,7 +315,7 @@ async fn what_is_appended_while_a_target_is_emptied_is_told_only_where_that_came
         let after = worker.shipped;
         let entries = node.inner.lock().log[10..].to_vec();
         let object = store_entries(&repository, CLUSTER, after, entries, None, &Recipients::default()).await.unwrap();
-        let shipment = LogUpload { after, upto: node.reached().unwrap(), at: clock::now() };
+        let shipment = LogUpload { is_confirmed: None, after, upto: node.reached().unwrap(), at: clock::now() };
         faults.set(Fault::EmptiedBehind(requests));
         let told = worker.finish(JobOutcome::Shipped(shipment, UploadedObject { object, at: clock::wall() })).await;
         (told.is_ok(), faults.is_clear())

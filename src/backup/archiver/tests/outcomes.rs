@@ -52,7 +52,7 @@ async fn an_object_that_was_stored_long_ago_is_not_named_but_sent_again() {
     let (after, entries) = (worker.shipped, node.inner.lock().log[10..].to_vec());
     let keys = Recipients::default();
     let object = store_entries(&repository, CLUSTER, after, entries, None, &keys).await.unwrap();
-    let shipment = LogUpload { after, upto: node.reached().unwrap(), at: clock::now() };
+    let shipment = LogUpload { is_confirmed: None, after, upto: node.reached().unwrap(), at: clock::now() };
     let ago = |seconds: u64| WallTime::new(clock::wall().get() - seconds * 1000);
     let stored = |seconds| JobOutcome::Shipped(shipment, UploadedObject { object: object.clone(), at: ago(seconds) });
     let error = worker.finish(stored(3_601)).await.unwrap_err();

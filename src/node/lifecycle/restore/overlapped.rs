@@ -9,7 +9,8 @@ use std::path::Path;
 
 use tokio::task::JoinHandle;
 
-use super::{BuildMemory, Request, RestoreDirectory, RestoreError, RestoredCluster};
+use super::{BuildMemory, ReplayJob, Request, RestoreDirectory, RestoreError, RestoredCluster};
+use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError};
 use crate::backup::stage::StagedFiles;
@@ -57,7 +58,7 @@ impl OverlappedRestore {
         let _ = fs::remove_dir_all(self.preparation.path());
     }
 
-    /// Like [`RestoreDirectory::restore`].
+    /// Like [`RestoreDirectory::restore`], but returns the hashes that do not match.
     pub(crate) async fn finish(
         self,
         staged: StagedFiles,
@@ -65,22 +66,30 @@ impl OverlappedRestore {
         member: Member,
         raise: RevisionBump,
         seen: impl Fn(usize) + Send + 'static,
-    ) -> Result<RestoredCluster, RestoreError> {
+    ) -> Result<(RestoredCluster, HashMismatches), RestoreError> {
+        let mut mismatches = HashMismatches::default();
         let Self { directory, preparation, loading, abort: _abort } = self;
         let Some((mut machine, draft)) = joined(loading).await else {
-            return directory.restore(staged, target, member, raise, seen).await;
+            let keep = |found| {
+                mismatches = found;
+                Ok(())
+            };
+            let replay = ReplayJob { staged, target, seen: Box::new(seen) };
+            return Ok((directory.restore_with(BuildMemory::AMPLE, replay, member, raise, keep).await?, mismatches));
         };
         let request = Request::new(staged.cluster, target, &member.name);
         let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
-        let replay =
-            move || rebuild::replay(&mut machine, staged.steps(), target, seen).map(|reached| (machine, reached));
+        let replay = move || {
+            rebuild::replay_unchecked(&mut machine, staged.steps(), target, seen).map(|reached| (machine, reached))
+        };
         let place = preparation.path();
         let made = async {
-            let (machine, reached) = joined(tokio::task::spawn_blocking(replay)).await?;
+            let (machine, (reached, found)) = joined(tokio::task::spawn_blocking(replay)).await?;
+            mismatches = found;
             Ok((raft::create_cluster(machine, draft, &founder, raise, &place, LogConfig::default()).await?, reached))
         };
         let made = made.await;
-        directory.conclude(preparation, &request, founder, made)
+        Ok((directory.conclude(preparation, &request, founder, made)?, mismatches))
     }
 }
 

@@ -203,9 +203,8 @@ async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
         let founder = InitialMember { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
         let preparation = swap::begin(&scene.data_dir()).unwrap();
         let raise = RevisionBump::To(scene.plan.revision_unseen(WallTime::ZERO));
-        make(BuildMemory::AMPLE, staged, RestorePoint::Latest, &founder, raise, &preparation.path(), |_| ())
-            .await
-            .unwrap();
+        let replay = ReplayJob { staged, target: RestorePoint::Latest, seen: Box::new(|_| ()) };
+        make(BuildMemory::AMPLE, replay, &founder, raise, &preparation.path(), HashMismatches::check).await.unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
         write_identity(&preparation.path(), &identity, Level::FIRST).unwrap();
         let exchange = preparation.complete().unwrap();

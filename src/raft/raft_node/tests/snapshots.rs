@@ -82,7 +82,7 @@ async fn a_member_far_behind_is_brought_up_by_a_snapshot() {
     let status = cluster.node(behind).status();
     assert!(status.snapshot() >= file.meta().position, "it keeps the file it was sent");
     assert!(status.purged() >= file.meta().position);
-    assert_eq!(incoming(&cluster, behind), Vec::<String>::new());
+    assert_eq!(incoming(&cluster, behind), ["copy.unconfirmed"]);
     // And again after a restart, from what it has now.
     cluster.stop(behind).await;
     cluster.open(behind).await;
@@ -91,18 +91,20 @@ async fn a_member_far_behind_is_brought_up_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disputed_replica_sends_no_snapshot_until_the_dispute_ends() {
+async fn a_quarantined_replica_sends_no_snapshot_and_a_disputed_one_sends_an_unconfirmed_copy() {
     let (mut cluster, behind, _file) = one_behind(1).await;
     let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
     running.iter().for_each(|node| node.integrity().set_disputed(true));
+    running.iter().for_each(|node| node.integrity().set_fenced(true));
     cluster.open(behind).await;
     // Long enough for the leader to find that the member needs a snapshot.
     let heartbeats = || cluster.gate(behind).calls(Channel::Heartbeat);
     let before = heartbeats();
     until("the leader has called the member", || heartbeats() >= before + 15).await;
     assert_eq!(cluster.gate(behind).calls(Channel::Snapshot), 0);
-    running.into_iter().for_each(|node| node.integrity().set_disputed(false));
+    running.into_iter().for_each(|node| node.integrity().set_fenced(false));
     caught_up(&cluster, behind).await;
+    assert!(cluster.node(behind).copy_marker().is_set());
     cluster.stop_all().await;
 }
 
@@ -302,7 +304,7 @@ async fn the_next_leader_finishes_a_transfer() {
     cluster.leader_among(&[third, behind]).await;
     cluster.network.heal_all();
     caught_up(&cluster, behind).await;
-    assert_eq!(incoming(&cluster, behind), Vec::<String>::new());
+    assert_eq!(incoming(&cluster, behind), ["copy.unconfirmed"]);
     cluster.stop_all().await;
 }
 

@@ -78,13 +78,18 @@ pub(in crate::raft) async fn send(
     };
     let sent = tokio::select! {
         biased;
-        () = outgoing.integrity.wait_for(|status| status.is_fenced || status.is_disputed) => {
-            return Err(unreachable(&std::io::Error::other("this replica is in doubt, and sends no snapshot")).into());
+        () = outgoing.integrity.wait_for(|status| status.is_fenced) => {
+            return Err(unreachable(&std::io::Error::other("this replica is quarantined, and sends no snapshot")).into());
         }
         sent = sent => sent,
     };
     match sent {
-        Ok(response) => Ok(response),
+        Ok(response) => {
+            if outgoing.integrity.status().is_disputed {
+                tracing::warn!("sent a snapshot of a replica that differs from another; run 'quorate verify --status'");
+            }
+            Ok(response)
+        }
         Err(SendError::Source(error)) => {
             handle.mark_damaged(&error);
             Err(unreachable(&error).into())

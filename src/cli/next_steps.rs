@@ -1,0 +1,72 @@
+//! The commands that follow `recover` and `restore`, filled in.
+
+use std::path::Path;
+
+use super::failure::note;
+use crate::node::NewCluster;
+use crate::raft::Recovered;
+use crate::types::Revision;
+use crate::{clock, encryption};
+
+/// A word for the shell.
+fn quoted(word: &str) -> String {
+    match word.chars().all(|character| character.is_ascii_alphanumeric() || "/:._-".contains(character)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// Warns on standard error, so that it shows with JSON output too.
+pub(super) fn warn_of_clock(created: &NewCluster) {
+    if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
+        note(
+            "warning: the new revision is ahead of this machine's clock, so a later recovery from other data may reuse \
+             revisions. Check the clock; see docs/recovery.md#revisions-after-a-recovery",
+        );
+    }
+}
+
+/// `others` are the names of the former members, if they are known.
+pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String]) -> String {
+    let (member, dir) = (&created.founder.member, quoted(data_dir.display().to_string().trim_end_matches('/')));
+    // After an interrupted attempt, only the name is known.
+    let (name, address) =
+        (&member.name, quoted(if member.peer_addr.is_empty() { "HOST:PORT" } else { &member.peer_addr }));
+    let endpoint = match member.client_url.as_str() {
+        "" => String::new(),
+        url => format!(" --endpoint {}", quoted(url)),
+    };
+    let key = if encryption::keyring_of(data_dir).is_some() { ", and the same --encryption-key-from" } else { "" };
+    let others = if others.is_empty() { "each other node".to_owned() } else { others.join(", ") };
+    let mut lines = vec![
+        format!(
+            "\n{name} is the only member of a new cluster. Give 'quorate' your usual --cacert and token, if any.\n"
+        ),
+        format!("1. Start it as before. It needs --name {name} --data-dir {dir} --advertise-peer-addr {address}{key}."),
+        format!("     systemctl start quorate && quorate status --wait 10m{endpoint}"),
+        format!(
+            "2. Join {others} with an empty directory. Never start one with its old data. Its --initial-cluster or"
+        ),
+        format!("   --join must contain {address}. On each of those machines, with that node's directory:"),
+        format!("     mv -T {dir} {dir}.old; test ! -e {dir} && systemctl start quorate"),
+        "   If the directory is a mount point, move its contents away instead.".to_owned(),
+    ];
+    let unknown = || vec!["NAME".to_owned()];
+    let [targets, syncs] = Recovered::suspended(data_dir).unwrap_or_else(|_| [unknown(), unknown()]);
+    let resume = if targets.is_empty() && syncs.is_empty() { "" } else { " Then resume the backups and syncs:" };
+    lines.push(format!("3. Check the data.{resume}"));
+    lines.extend(targets.iter().map(|target| format!("     quorate backup set {target}{endpoint}")));
+    lines.extend(syncs.iter().map(|sync| format!("     quorate sync resume {sync}{endpoint}")));
+    lines.extend(created.aside.iter().map(|aside| format!("4. Remove {}, and the old directories.", aside.display())));
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_with_spaces_or_quotes_stays_one_word() {
+        assert_eq!(["/var/lib/quorate", "a b", "it's"].map(quoted), ["/var/lib/quorate", "'a b'", r"'it'\''s'"]);
+    }
+}

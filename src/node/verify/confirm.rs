@@ -1,0 +1,135 @@
+//! Has a majority of the voters confirm data before it leaves the cluster: a state hash for the archive, or the digest
+//! of a key range for a mirror.
+//!
+//! Unlike in a verdict, an unconfirmed copy counts. Otherwise nothing could be confirmed while a member is down. A
+//! disputed replica neither gets nor gives a confirmation.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::messages::{Request, Response};
+use super::{ScrubSpeed, Verifier, verdict};
+use crate::clock;
+use crate::state::{Digest, Level, StateView};
+use crate::storage;
+use crate::types::{KeyRange, LogIndex, NodeId, Revision};
+
+/// A digest ends after this many bytes of keys and values. All members must use the same limit.
+const DIGEST_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The upload of the log waits this long for a confirmation, where elections are quicker.
+const STATE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
+/// Differing digests start scrubs at most this often, because any reader can repeat the request.
+const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(600);
+
+/// What the other replicas say about data of this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Confirmation {
+    Confirmed,
+    /// There is no other voter, or the others may run a release that does not know the request.
+    Impossible,
+    /// Too few members have answered.
+    Unanswered,
+    /// A replica differs, and no majority agrees with this one.
+    Disputed,
+}
+
+/// The arguments of a digest of keys and values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DigestScope {
+    pub(crate) at: Revision,
+    pub(crate) range: KeyRange,
+    pub(crate) skip: usize,
+    pub(crate) keys: usize,
+}
+
+impl DigestScope {
+    /// Blocks on the disk.
+    pub(crate) fn read(&self, view: &StateView) -> Result<Digest, storage::Error> {
+        view.digest(&self.range, self.skip, self.keys, DIGEST_BYTES_MAX)
+    }
+}
+
+impl Verifier {
+    /// Confirms the revision and the state hash after a recent entry.
+    pub(in crate::node) async fn confirm_state(&self, index: LogIndex, state: (Revision, u128)) -> Confirmation {
+        let is_known = self.raft.reader().applied().level >= Level::CONFIRMATIONS;
+        let request = if is_known { Request::UndisputedMark(index) } else { Request::Mark(index) };
+        let is_equal = |response| match response {
+            Response::Mark { mark, .. } => Some((mark.revision, mark.hash) == state),
+            _ => None,
+        };
+        let asked = self.confirm(request, Level::CHECKED_APPLY, is_equal);
+        let timeout = self.transfers.timers.election_max.max(STATE_TIMEOUT_MIN);
+        tokio::time::timeout(timeout, asked).await.map_or(Confirmation::Unanswered, |(confirmation, _)| confirmation)
+    }
+
+    /// Confirms a digest. Members that differ scrub themselves, to find out which is corrupt.
+    pub(in crate::node) async fn confirm_digest(&self, scope: DigestScope, digest: &Digest) -> Confirmation {
+        // Clients must not take all the connections that snapshots use too.
+        let _permit = self.digest_calls.acquire().await;
+        let mine = Response::of_digest(digest);
+        let is_equal = |response| matches!(response, Response::RangeDigest { .. }).then(|| response == mine);
+        let (confirmation, differing) = self.confirm(Request::RangeDigest(scope), Level::CONFIRMATIONS, is_equal).await;
+        if !differing.is_empty() && self.state().digests_differed_at.is_none_or(|at| at.elapsed() > SCRUB_INTERVAL_MIN)
+        {
+            self.state().digests_differed_at = Some(clock::now());
+            tracing::error!(members = self.names(&differing).join(","), "a digest differs between replicas; scrubbing");
+            self.request_scrub(ScrubSpeed::Full);
+            let start = |id| self.ask(id, Request::Status { start: Some(ScrubSpeed::Full) });
+            join_all(differing.into_iter().map(start)).await;
+        }
+        confirmation
+    }
+
+    /// Asks the other voters until a majority agrees. From the level `known_from` on, all members know the request.
+    /// Also returns the members that differ.
+    async fn confirm(
+        &self,
+        request: Request,
+        known_from: Level,
+        is_equal: impl Fn(Response) -> Option<bool>,
+    ) -> (Confirmation, BTreeSet<NodeId>) {
+        let status = self.raft.integrity().status();
+        if status.is_fenced || status.is_disputed {
+            return (Confirmation::Disputed, BTreeSet::new());
+        }
+        let (roster, request) = (self.raft.roster(), &request);
+        let mut others = &roster.voters | &roster.leaving_voters.clone().unwrap_or_default();
+        others.remove(&self.raft.id());
+        let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;
+        // A dropped call closes its connection, so the last majority is asked first.
+        let (first, ask_all) = (&self.state().confirmed_by.clone(), &CancellationToken::new());
+        let ask = |id| async move {
+            if !first.is_empty() && !first.contains(&id) {
+                let _ = tokio::time::timeout(self.transfers.timers.heartbeat * 2, ask_all.cancelled()).await;
+            }
+            (id, self.ask_patiently(id, request.clone()).await)
+        };
+        let mut responses: FuturesUnordered<_> = others.into_iter().map(ask).collect();
+        let (mut equal, mut differing) = (BTreeSet::from([self.raft.id()]), BTreeSet::new());
+        while let Some((id, response)) = responses.next().await {
+            let agrees = response.and_then(&is_equal);
+            if agrees != Some(true) {
+                differing.extend(agrees.map(|_| id));
+                ask_all.cancel();
+            } else if equal.insert(id) && verdict::is_majority(&roster, &equal) {
+                self.state().confirmed_by = equal;
+                return (Confirmation::Confirmed, differing);
+            }
+        }
+        let confirmation = match (differing.is_empty(), is_possible) {
+            (false, _) => Confirmation::Disputed,
+            (true, true) => Confirmation::Unanswered,
+            (true, false) => Confirmation::Impossible,
+        };
+        (confirmation, differing)
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps a mirror from inheriting the fault of one replica of its source.
+//!
+//! A comparison writes only keys that a majority of the source has confirmed. A watch can't wait for that, so the mirror
+//! compares all keys whenever the source has quarantined or repaired a replica.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::mirror::check_source_identity;
+use super::runner::{Interrupt, SyncRunner};
+use super::source::Source;
+use super::switchover::is_denied;
+use crate::state::{Digest, MirrorProgress};
+use crate::types::{KeyRange, Revision};
+use crate::wire::{Code, ReplicaState, ScrubResult, SyncPart};
+
+/// How often the source's alarms are read, and the status of its scrub.
+const ALARMS_INTERVAL: Duration = Duration::from_secs(10);
+const SCRUB_POLL: Duration = Duration::from_millis(250);
+
+/// Quarantines at the source: the member, and when it found the difference.
+pub(super) type Repairs = BTreeSet<(u64, u64)>;
+
+/// A page of keys that one member of the source has returned.
+pub(super) struct PageDigest {
+    /// It starts where the page starts.
+    pub(super) range: KeyRange,
+    pub(super) skip: usize,
+    pub(super) digest: Digest,
+    pub(super) has_more: bool,
+    /// Whether it corrects a local key, and does not only extend the first copy.
+    pub(super) repairs: bool,
+}
+
+/// What one comparison has done about unconfirmed pages.
+#[derive(Default)]
+pub(super) struct Fallback {
+    /// `None` until the source was asked for a scrub.
+    is_scrubbed: Option<bool>,
+    has_warned: bool,
+}
+
+impl Source {
+    /// The repairs that the source reports, if one of them is not `known`.
+    async fn new_repairs(&self, known: &Repairs) -> Option<Repairs> {
+        let mut alarms = self.client.alarms().await.ok()?.value.alarms;
+        alarms.retain(|alarm| matches!(alarm.name.as_str(), "replica_quarantined" | "replica_repaired"));
+        let repairs: Repairs = alarms.iter().map(|alarm| (alarm.node_id, alarm.since_unix_ms)).collect();
+        (!repairs.is_subset(known)).then_some(repairs)
+    }
+
+    pub(super) async fn wait_for_repair(&self, known: &Repairs) -> Repairs {
+        loop {
+            if let Some(repairs) = self.new_repairs(known).await {
+                return repairs;
+            }
+            tokio::time::sleep(ALARMS_INTERVAL).await;
+        }
+    }
+
+    /// Has the source scrub its replicas. Returns `false` if it can't, or does not allow it.
+    async fn scrub(&self) -> Result<bool, Interrupt> {
+        let mut members = match self.client.start_verify(false).await {
+            Err(error) if is_denied(&error) || error.code() == Some(Code::NotFound) => return Ok(false),
+            started => started?.value.members,
+        };
+        while members.iter().any(|member| member.pending) {
+            tokio::time::sleep(SCRUB_POLL).await;
+            members = self.client.verify_status().await?.value.members;
+        }
+        for member in members {
+            let is_corrupt = member.last_scrub.is_some_and(|scrub| scrub.result == ScrubResult::Corrupt);
+            if is_corrupt || matches!(member.state, ReplicaState::Mismatch | ReplicaState::Quarantined) {
+                return Err(Interrupt::Failed(format!(
+                    "the member {} of the source has corrupt data, so no key was changed here; run 'quorate verify' there",
+                    member.name
+                )));
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl SyncRunner {
+    /// Fails unless a majority of the source has this page. A source that has no majority to ask scrubs itself instead,
+    /// before the first page that repairs a key.
+    pub(super) async fn confirm_page(
+        &mut self,
+        source: &Source,
+        page: PageDigest,
+        revision: Revision,
+        fallback: &mut Fallback,
+    ) -> Result<(), Interrupt> {
+        // The extra key shows if the last page lacks one.
+        let keys = (page.digest.keys as usize + usize::from(!page.has_more)).max(1);
+        let is_confirmed = match source.client.confirmed_digest(&page.range, (page.skip, keys), revision.get()).await {
+            Ok(there) if there.value.reply.digest == page.digest.to_hex() => there.value.confirmed == Some(true),
+            Ok(_) => {
+                self.member += 1;
+                let why = "the replicas of the source differ, so no key was changed here; run 'quorate verify' there";
+                return Err(Interrupt::Failed(why.to_owned()));
+            }
+            Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
+            // An earlier release.
+            Err(error) if matches!(error.code(), Some(Code::BadRequest | Code::NotFound)) => false,
+            Err(error) => return Err(error.into()),
+        };
+        if !is_confirmed && page.repairs && fallback.is_scrubbed.is_none() {
+            fallback.is_scrubbed = Some(source.scrub().await?);
+        }
+        if !is_confirmed && fallback.is_scrubbed != Some(true) && !std::mem::replace(&mut fallback.has_warned, true) {
+            tracing::warn!(sync = self.name, "copying keys from one replica of the source, which nothing confirms");
+        }
+        Ok(())
+    }
+
+    /// Ends the round with a comparison if the source reports a new repair.
+    pub(super) async fn check_repairs(&mut self, source: &Source, parts: &[SyncPart]) -> Result<(), Interrupt> {
+        match source.new_repairs(&self.source_repairs).await {
+            Some(repairs) => Box::pin(self.compare_after_repair(source, parts, repairs)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Starts a comparison, because the mirror may have followed the replica that was wrong.
+    pub(super) async fn compare_after_repair(
+        &mut self,
+        source: &Source,
+        parts: &[SyncPart],
+        repairs: Repairs,
+    ) -> Result<(), Interrupt> {
+        let (cluster, newest) = source.identify(parts).await?;
+        let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
+        if at.source.is_some() {
+            // That replica may have reached revisions that the others have not. An earlier repair is no such
+            // explanation: the source may have lost data since, of which this is the only copy.
+            let is_recent = repairs.difference(&self.source_repairs).any(|(_, since)| *since > self.started_at.get());
+            let revision = if is_recent { at.revision.min(newest) } else { at.revision };
+            let now = MirrorProgress { revision, comparing: Some(Default::default()), ..at.clone() };
+            let own = self.node.status_without_sizes().cluster_id;
+            check_source_identity(&now, own, cluster, newest).map_err(Interrupt::Failed)?;
+            tracing::warn!(sync = self.name, "the source has had a corrupt replica; comparing all keys");
+            self.save_progress(&mut at, now).await?;
+            self.forget_revisions_after(revision);
+        }
+        self.source_repairs.extend(repairs);
+        Err(Interrupt::Changed)
+    }
+}

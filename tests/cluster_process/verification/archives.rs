@@ -1,0 +1,149 @@
+//! The archive of a cluster whose archiving member is corrupt.
+
+use super::no_majority::diverge_without_trace;
+use super::*;
+
+async fn with_corrupt_archiver(members: usize) -> (Cluster, String) {
+    with_archiver(members, 0).await
+}
+
+/// A cluster whose first member serves [`WRONG`], and in which only one archives. Returns the archive's URL too.
+async fn with_archiver(members: usize, archiver: usize) -> (Cluster, String) {
+    let mut cluster = cluster_of(members, &["--verify-interval", "off"]).await;
+    let (folder, config) = (cluster.dir.path().join("archive"), cluster.dir.path().join("quorate.toml"));
+    let url = format!("file://{}", folder.display());
+    fs::create_dir(&folder).unwrap();
+    fs::write(&config, format!("[[backup]]\nname = 'main'\nurl = '{url}'\n")).unwrap();
+    cluster.nodes[archiver].settings.flags.extend(["--config".to_owned(), config.display().to_string()]);
+    cluster.start_all().await;
+    fill(&cluster, 0).await;
+    archived(&cluster.nodes[0]).await;
+    plant(&mut cluster.nodes[0], wrong_value).await;
+    cluster.ready().await;
+    (cluster, url)
+}
+
+async fn backup_status(node: &Member) -> Option<Value> {
+    serde_json::from_str(&get(node, "", "/v1/backups/main").await?.1).ok()
+}
+
+/// Waits until everything that a node has applied is archived, and returns that index.
+async fn archived(node: &Member) -> u64 {
+    get(node, "", "/v1/kv/barrier").await.unwrap();
+    let applied = node.status().await.unwrap().applied_index.unwrap();
+    until("the upload", async || backup_status(node).await?["archived_index"].as_u64().filter(|at| *at >= applied))
+        .await
+}
+
+async fn put_offsite(node: &Member, key: &str, timeout: &str) -> u16 {
+    let request = http().put(node.url(&format!("/v1/kv/{key}?durability=offsite")));
+    request.header("quorate-timeout", timeout).body("x").send().await.unwrap().status().as_u16()
+}
+
+/// Restores into a new directory, and returns the JSON and the warnings.
+async fn restore(node: &Member, url: &str, flags: &str) -> (Value, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let new_node = format!("--name n1 --peer-addr 127.0.0.1:1 --data-dir {}/new", dir.path().display());
+    let (code, output) =
+        quorate(node, "", &format!("restore --output json --yes --from {url} {new_node}{flags}")).await;
+    assert_eq!(code, 0, "{output}");
+    let mut values = serde_json::Deserializer::from_str(&output).into_iter();
+    (values.next().unwrap().unwrap(), output[values.byte_offset()..].to_owned())
+}
+
+async fn repair(node: &Member) {
+    assert_eq!(quorate(node, "", "verify").await.0, 4);
+    serves(node, KEY, VALUE).await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_corrupt_member_archives_the_log_but_neither_its_hash_nor_its_revision() {
+    let (cluster, url) = with_corrupt_archiver(3).await;
+    let (archiver, healthy) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let before = healthy.status().await.unwrap();
+    diverge_revisions(healthy).await;
+    let index = archived(archiver).await;
+    assert_eq!(backup_status(archiver).await.unwrap()["archived_revision"], before.revision);
+    let (restored, _) = restore(healthy, &url, &format!(" --to-index {index}")).await;
+    assert_eq!((&restored["revision_before"], &restored["state_mismatches"]), (&before.revision.into(), &Value::Null));
+
+    repair(archiver).await;
+    assert_eq!(put_offsite(archiver, "later", "50s").await, 201);
+    let (restored, _) = restore(healthy, &url, "").await;
+    assert_eq!(restored["state_hash"], cluster.converged().await.state_hash);
+    assert_eq!(restored["state_mismatches"], Value::Null);
+}
+
+/// A single member archives wrong hashes, as every member of release 0.2.0 did.
+#[apply(concurrent_test!)]
+async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
+    let (cluster, url) = with_corrupt_archiver(1).await;
+    let node = &cluster.nodes[0];
+    diverge(node).await;
+    archived(node).await;
+    assert_eq!(quorate(node, "", &format!("backup verify {url}")).await.0, 4);
+    let (restored, warnings) = restore(node, &url, "").await;
+    assert!(warnings.contains("no hash confirms it") && warnings.contains("failed a check"), "{warnings}");
+    assert_eq!(restored["state_confirmed"], false);
+    repair(node).await;
+    assert_eq!(restored["state_hash"], node.status().await.unwrap().state_hash);
+
+    assert_eq!(put_offsite(node, "later", "50s").await, 201);
+    let (code, output) = quorate(node, "", &format!("backup verify {url}")).await;
+    assert!(code == 0 && output.contains("a later hash matches"), "{code}: {output}");
+    let (restored, warnings) = restore(node, &url, "").await;
+    assert!(warnings.contains("the restored state is right") && !warnings.contains("failed a check"), "{warnings}");
+    assert_eq!(restored["state_hash"], node.status().await.unwrap().state_hash);
+}
+
+#[apply(concurrent_test!)]
+async fn a_restore_can_start_before_a_wrong_snapshot() {
+    let (mut cluster, url) = with_corrupt_archiver(1).await;
+    diverge_without_trace(&mut cluster, 0).await;
+    let node = &cluster.nodes[0];
+    let index = archived(node).await;
+    assert_eq!(quorate(node, "", "backup run main").await.0, 0);
+    let revision = node.status().await.unwrap().revision;
+    until("the snapshot", async || backup_status(node).await.filter(|status| status["full"]["revision"] == revision))
+        .await;
+    let line = format!("restore --yes --from {url} --prefix outcome --replace --into {} --full-before", node.url(""));
+    assert_eq!(quorate(node, "", &format!("{line} 0")).await.0, 2);
+    let (code, output) = quorate(node, "", &format!("{line} {index}")).await;
+    assert!(code == 0 && output.contains("does not match"), "{code}: {output}");
+    serves(node, "outcome", "equal").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_corrupt_leader_acknowledges_no_offsite_write_that_is_not_archived() {
+    let (cluster, url) = with_archiver(3, 2).await;
+    let node = &cluster.nodes[0];
+    make_leader(&cluster, 0).await;
+    let txn = json!({
+        "compare": [{"key": KEY, "target": "value", "op": "==", "value": VALUE}],
+        "success": [{"put": {"key": "outcome", "value": "equal"}}],
+    });
+    for _ in 0..3 {
+        http().post(node.url("/v1/txn")).json(&txn).send().await.unwrap().error_for_status().unwrap();
+    }
+    archived(node).await;
+    for writer in &cluster.nodes[..2] {
+        assert_eq!(put_offsite(writer, &writer.name, "50s").await, 201);
+        let (restored, _) = restore(node, &url, "").await;
+        serves(&cluster.nodes[1], &writer.name, "x").await;
+        assert_eq!(restored["state_hash"], cluster.nodes[1].status().await.unwrap().state_hash);
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_revision_is_restored_although_higher_ones_were_archived_before_it() {
+    let (cluster, url) = with_corrupt_archiver(1).await;
+    let node = &cluster.nodes[0];
+    for _ in 0..3 {
+        diverge_revisions(node).await;
+    }
+    archived(node).await;
+    repair(node).await;
+    assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("the revision 6 became 3"));
+    assert_eq!(put_offsite(node, "later", "50s").await, 201);
+    assert_eq!(restore(node, &url, " --to-revision 4").await.0["state_hash"], node.status().await.unwrap().state_hash);
+}

@@ -72,6 +72,7 @@ impl World {
             Fault::DiskFailure { place, .. } => self.machines[*place].fail_disk(),
             Fault::Damage { place, what, back_after } if strikes => self.damage(*place, *what, *back_after)?,
             Fault::Damage { .. } => {}
+            Fault::Corrupt { place } => self.corrupt(*place)?,
             Fault::Clock { place, by_ms } => self.machines[*place].skew = *by_ms,
             Fault::Transfer { .. } | Fault::Snapshot { .. } | Fault::Remove { .. } | Fault::Vote { .. } => {
                 self.order(fault);

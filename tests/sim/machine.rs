@@ -203,12 +203,14 @@ pub(crate) struct Machine {
     ended: Option<Arc<AtomicBool>>,
     /// The source and the sink of syncs, in a run with users.
     pub(crate) outside: Option<Outside>,
+    /// Whether a standby sends it requests.
+    pub(crate) is_mirrored: bool,
     /// The newest format level that it claims to know.
     level: Arc<AtomicU8>,
     host: SimulatedHost,
     /// The object store as this machine reaches it.
     store: Arc<dyn ObjectStore>,
-    engines: MemoryEngines,
+    pub(crate) engines: MemoryEngines,
     folder: PathBuf,
     random: SmallRng,
     /// When the orders that wait for the disk are done.
@@ -237,6 +239,7 @@ impl Machine {
             harmed_at: None,
             ended: None,
             outside: None,
+            is_mirrored: false,
             level: Arc::new(AtomicU8::new(state::Level::NEWEST.get())),
             host: SimulatedHost::new(seed),
             store: store.line(place),
@@ -313,7 +316,7 @@ impl Machine {
             }
         });
         let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
-        let router = self.outside.is_some().then(|| {
+        let router = (self.outside.is_some() || self.is_mirrored).then(|| {
             let metrics = Metrics::new().register(ApiMetrics::register);
             let api = Api::new(node.clone(), ApiConfig::default(), metrics, String::new);
             api.set_jwt_keys(crate::jwt::keys());

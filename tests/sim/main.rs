@@ -5,6 +5,7 @@
 
 mod calls;
 mod clients;
+mod corruption;
 mod episodes;
 mod faults;
 mod geography;
@@ -20,6 +21,7 @@ mod repair;
 mod requests;
 mod scenarios;
 mod shrink;
+mod standby;
 mod store;
 mod syncs;
 mod trace;
@@ -84,13 +86,17 @@ impl RunOptions {
 
     /// What is run of a seed.
     fn plan(&self, seed: u64) -> Plan {
-        let plan = Plan::draw(seed, self.steps);
+        let plan = plan_of(seed, self.steps);
         let count = plan.actions.len();
         if let Some(none) = self.only.iter().flatten().find(|number| **number >= count) {
             panic!("seed {seed} has {count} actions in {} steps, numbered from 0: there is no {none}", self.steps);
         }
         self.only.as_ref().map_or_else(|| plan.clone(), |kept| plan.only(kept))
     }
+}
+
+fn plan_of(seed: u64, steps: u64) -> Plan {
+    corruption::plan(seed).unwrap_or_else(|| Plan::draw(seed, steps))
 }
 
 fn command(seed: u64, steps: u64, only: Option<&[usize]>) -> String {

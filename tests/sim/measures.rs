@@ -48,6 +48,8 @@ pub(crate) struct Sample {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Measures {
+    /// Corrupt replicas that were quarantined and refilled.
+    pub(crate) repairs: u64,
     pub(crate) fast_paths: FastPaths,
     /// In the order of their responses.
     pub(crate) writes: Vec<Sample>,

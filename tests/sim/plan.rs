@@ -80,6 +80,8 @@ pub(crate) enum Fault {
     DiskFailure { place: MachineIndex, back_after: u64 },
     /// A process is killed, and its disk damaged while it is gone. Once in a run at most.
     Damage { place: MachineIndex, what: Damage, back_after: u64 },
+    /// A process is killed, a stored value changes, and it starts again. Only the plans of `corruption` have it.
+    Corrupt { place: MachineIndex },
     /// A wall clock jumps.
     Clock { place: MachineIndex, by_ms: i64 },
     /// The leadership is to move there.
@@ -116,6 +118,7 @@ impl Fault {
             | Self::SlowDisk { place, .. }
             | Self::DiskFailure { place, .. }
             | Self::Damage { place, .. }
+            | Self::Corrupt { place }
             | Self::Clock { place, .. }
             | Self::Transfer { to: place }
             | Self::Snapshot { place }

@@ -4,6 +4,7 @@
 //! smallest there is, which would take too long, and fewer clients, which would be another run altogether.
 
 use crate::plan::Plan;
+use crate::plan_of;
 use crate::world::{Failure, Options, run};
 
 /// Runs that shrinking may take.
@@ -31,11 +32,11 @@ pub(crate) fn shrink(plan: &Plan, failure: Failure, options: Options) -> Shrunk 
     let mut smallest = Shrunk { steps: plan.steps, kept: (0..plan.actions.len()).collect(), failure: failure.clone() };
     // A plan of fewer steps is the beginning of the longer one.
     let steps = failure.step.min(plan.steps);
-    let shorter = Plan::draw(plan.seed, steps);
+    let shorter = plan_of(plan.seed, steps);
     if let Some(failure) = fails(&shorter) {
         smallest = Shrunk { steps, kept: (0..shorter.actions.len()).collect(), failure: *failure };
     }
-    let whole = Plan::draw(plan.seed, smallest.steps);
+    let whole = plan_of(plan.seed, smallest.steps);
     let mut chunk = smallest.kept.len().div_ceil(2);
     while chunk > 0 {
         let mut at = 0;

@@ -1,8 +1,7 @@
 //! A mirror and a feed.
 //!
 //! The feed is the product's, with a sink in memory that is slow and fails. The mirror's source is a function of the revision: each
-//! leader proposes its steps, some twice, and some with keys that no store accepts. Leaves out: the mirror's HTTP client, and so
-//! comparison and switchover.
+//! leader proposes its steps, some twice, and some with keys that no store accepts. `standby` runs the product's mirror.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -18,12 +18,14 @@ use tempfile::TempDir;
 
 use crate::calls::Client;
 use crate::clients::{Ends, LEASE_MS};
+use crate::corruption::Corruption;
 use crate::faults::ActiveFault;
 use crate::invariants::{Checks, Events, Violation, check_converged, is_converged};
 use crate::machine::{Crash, Machine, WALL_BEGIN};
 use crate::measures::Measures;
 use crate::network::{Load, MachineIndex, Network};
 use crate::plan::{Kind, MACHINES, Plan, random_for};
+use crate::standby::Standby;
 use crate::store::Store;
 use crate::syncs::Outside;
 use crate::trace::Trace;
@@ -171,6 +173,8 @@ pub(crate) struct World {
     pub(crate) lost: Option<(MachineIndex, NodeId)>,
     /// Set once a disk was damaged: another one must not be.
     pub(crate) was_damaged: bool,
+    pub(crate) corruption: Corruption,
+    pub(crate) standby: Option<Standby>,
     /// Machines whose node is or was to be a member.
     pub(crate) members: Vec<bool>,
     pub(crate) crashes: u64,
@@ -250,12 +254,19 @@ impl World {
         let (clients, lease_steps) = (Client::all(&plan), plan.settings.geography.shortest(LEASE_MS));
         let founders = plan.settings.founders;
         let checks_max = if options.planted == Some(Planted::SpinningTask) { 30 } else { CHECKS_MAX };
+        let corruption = Corruption::of(&plan);
+        let standby = corruption.first.map(|first| Standby::start(&plan, home.path(), &store, first));
+        machines.iter_mut().for_each(|machine| machine.is_mirrored = standby.is_some());
+        let mut checks = Checks::new(MACHINES, plan.settings.archive.map(|_| &store), home.path(), lease_steps);
+        if 2 * corruption.planned > founders {
+            checks.allow_wrong_archived_hashes();
+        }
         Self {
             now: 0,
             machines,
             wire,
             trace: Trace::new(options.loud),
-            checks: Checks::new(MACHINES, plan.settings.archive.map(|_| &store), home.path(), lease_steps),
+            checks,
             store,
             random: random_for(plan.seed, 3),
             options,
@@ -268,7 +279,10 @@ impl World {
             struck: (0, 0),
             clients,
             ends: Ends::default(),
-            watchers: Watcher::all(),
+            // A corrupt replica delivers wrong events until it is found.
+            watchers: if corruption.planned == 0 { Watcher::all() } else { Vec::new() },
+            corruption,
+            standby,
             users: Users::new(plan.seed),
             outside,
             compactions: Compactions::default(),
@@ -358,6 +372,7 @@ impl World {
         self.count_all()?;
         self.remove_all()?;
         self.archive_all()?;
+        self.check_standby()?;
         Ok(converged_after)
     }
 
@@ -436,7 +451,7 @@ impl World {
     }
 
     /// A millisecond passes.
-    fn step(&mut self, clients_call: bool) -> Result<(), Violation> {
+    pub(crate) fn step(&mut self, clients_call: bool) -> Result<(), Violation> {
         self.now += 1;
         self.watchdog.begin_step(self.now);
         if self.options.planted == Some(Planted::SpinningTask) && self.now == FORMED {
@@ -461,6 +476,8 @@ impl World {
         self.deliver();
         self.clients_call(clients_call);
         self.users_call(clients_call);
+        self.use_corruptible_value();
+        self.step_standby()?;
         for place in 0..self.machines.len() {
             self.machines[place].run(self.now);
             self.look_at_log(place)?;
@@ -538,11 +555,13 @@ impl World {
         }
         // Before, Raft's own figures are those of a node that knows nothing.
         let started = matches!(self.machines[place].started(), Some(Ok(())));
-        if !started {
+        if !started || self.is_corrupt(place)? {
             return Ok(());
         }
         self.checks.status(place, &status)?;
-        if let Some(replica) = self.machines[place].node().and_then(Node::local_verification) {
+        if self.corruption.planned == 0
+            && let Some(replica) = self.machines[place].node().and_then(Node::local_verification)
+        {
             self.checks.verification(&self.machines[place], &status, &replica)?;
         }
         self.checks.quotas(place, &status, &quotas)

@@ -49,6 +49,8 @@ pub(crate) struct Archive {
     seen: BTreeSet<String>,
     entries: u64,
     restored: u64,
+    /// Whether log objects may have wrong hashes. The snapshots and the restored states must still be right.
+    pub(super) has_wrong_hashes: bool,
 }
 
 fn wrong(what: impl Into<String>) -> Violation {
@@ -63,7 +65,17 @@ impl Archive {
         let scratch = home.join("archive");
         std::fs::create_dir_all(&scratch).expect("a folder");
         let (known, seen) = (None, BTreeSet::new());
-        Self { store: store.clone(), repository, runtime, scratch, known, seen, entries: 0, restored: 0 }
+        Self {
+            store: store.clone(),
+            repository,
+            runtime,
+            scratch,
+            known,
+            seen,
+            entries: 0,
+            restored: 0,
+            has_wrong_hashes: false,
+        }
     }
 
     /// Objects and entries in them that were read, and points that were restored.
@@ -87,7 +99,7 @@ impl Archive {
             }
             let told = object.state.map(StateMark::from).map(|state| (state.revision, state.hash));
             let expected = reference.behind(object.last.index).map(|state| (state.revision, state.hash));
-            if told.is_some_and(|told| Some(told) != expected) {
+            if told.is_some_and(|told| Some(told) != expected) && !(self.has_wrong_hashes && object.kind == Kind::Log) {
                 return Err(wrong(format!(
                     "{} tells of {told:?} behind its last entry, not {expected:?}",
                     object.name
@@ -197,7 +209,10 @@ impl Archive {
         let config = StateConfig::new(64 << 20, 0);
         let loaded = rebuild::load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None);
         let (mut machine, _) = loaded.map_err(|error| told(&error))?;
-        let reached = rebuild::replay(&mut machine, staged.steps(), target, |_| ()).map_err(|error| told(&error))?;
+        // Unlike `quorate restore`, the library fails if the last hash is wrong.
+        let skips_hashes = self.has_wrong_hashes && target != Target::Latest;
+        let steps = staged.steps().filter(|step| !(skips_hashes && matches!(step, Ok(rebuild::Step::Mark(..)))));
+        let reached = rebuild::replay(&mut machine, steps, target, |_| ()).map_err(|error| told(&error))?;
         stage.remove().map_err(|error| told(&error))?;
         let (oldest, level) = (machine.applied().compacted, machine.applied().level);
         Ok((reached.position.index.get(), Summary { revision: reached.revision, hash: reached.hash, oldest, level }))

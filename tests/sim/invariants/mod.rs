@@ -30,7 +30,7 @@ use std::path::Path;
 use quorate::node::{NodeStatus, ReplicaStatus, Wanted, WriteError};
 use quorate::raft::types::{Entry, Membership, Vote};
 use quorate::raft::{LogRecord, MemoryLog};
-use quorate::state::{Level, Mirrors, Quotas, Removed, StateMachine};
+use quorate::state::{Level, Mirrors, Quotas, Removed, StateMachine, StateView};
 use quorate::types::{LeaseId, LogPosition, NodeId, Revision};
 use rand::rngs::SmallRng;
 
@@ -311,6 +311,11 @@ impl Checks {
         self.reference.newest().1
     }
 
+    /// The keys after all that is committed.
+    pub(crate) fn true_state(&self) -> StateView {
+        self.reference.at(self.reference.newest().0).expect("the newest revision exists")
+    }
+
     /// The syncs after all that is committed.
     pub(crate) fn mirrors(&self) -> &Mirrors {
         self.reference.mirrors()
@@ -360,6 +365,11 @@ impl Checks {
     /// That everything is archived, where anything is.
     pub(crate) fn all_archived(&self) -> Result<(), Violation> {
         self.archive.as_ref().map_or(Ok(()), |archive| archive.is_complete(&self.committed_log, self.purged))
+    }
+
+    /// For a run in which a majority is corrupt, and so confirms a wrong state.
+    pub(crate) fn allow_wrong_archived_hashes(&mut self) {
+        self.archive.iter_mut().for_each(|archive| archive.has_wrong_hashes = true);
     }
 
     /// Restores the archive.

@@ -1,6 +1,6 @@
 //! Replica verification never doubts a healthy replica, whatever crashes, partitions, compactions and snapshots there are.
 //!
-//! No fault of the simulation changes a stored record, so any report of a difference is false. A corrupt file may be
+//! It is checked in runs that change no stored record, so any report of a difference is false. A corrupt file may be
 //! reported only on a machine whose disk was damaged.
 
 use std::collections::BTreeMap;

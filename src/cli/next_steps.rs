@@ -28,7 +28,8 @@ pub(super) fn warn_of_clock(created: &NewCluster) {
 
 /// `others` are the names of the former members, if they are known.
 pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String]) -> String {
-    let (member, dir) = (&created.founder.member, quoted(data_dir.display().to_string().trim_end_matches('/')));
+    let absolute = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let (member, dir) = (&created.founder.member, quoted(absolute.display().to_string().trim_end_matches('/')));
     // After an interrupted attempt, only the name is known.
     let (name, address) =
         (&member.name, quoted(if member.peer_addr.is_empty() { "HOST:PORT" } else { &member.peer_addr }));
@@ -53,7 +54,7 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
     ];
     let unknown = || vec!["NAME".to_owned()];
     let [targets, syncs] = Recovered::suspended(data_dir).unwrap_or_else(|_| [unknown(), unknown()]);
-    let resume = if targets.is_empty() && syncs.is_empty() { "" } else { " Then resume the backups and syncs:" };
+    let resume = if targets.is_empty() && syncs.is_empty() { "" } else { " Then resume what was active before:" };
     lines.push(format!("3. Check the data.{resume}"));
     lines.extend(targets.iter().map(|target| format!("     quorate backup set {target}{endpoint}")));
     lines.extend(syncs.iter().map(|sync| format!("     quorate sync resume {sync}{endpoint}")));

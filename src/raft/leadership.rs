@@ -84,7 +84,8 @@ pub(super) struct Leadership {
     leader_lacks_quorum: Arc<AtomicBool>,
     /// Whether this node's last probe of the leader got no response.
     leader_is_unreachable: Arc<AtomicBool>,
-    checkpoint_waits: Arc<AtomicBool>,
+    /// When an append last found a checkpoint waiting for disk space.
+    checkpoint_wait_ms: Arc<AtomicU64>,
     /// When this node rejected the leader's last entries or snapshot for lack of disk space.
     rejected_ms: Arc<AtomicU64>,
     /// What [`Self::watch_quorum`] found.
@@ -105,7 +106,7 @@ impl Leadership {
             contacts,
             leader_lacks_quorum,
             leader_is_unreachable: Arc::default(),
-            checkpoint_waits: Arc::default(),
+            checkpoint_wait_ms: Arc::new(AtomicU64::new(NEVER)),
             rejected_ms: Arc::new(AtomicU64::new(NEVER)),
             outage,
             detector: FailureDetector::default(),
@@ -145,13 +146,16 @@ impl Leadership {
 
     /// Records whether accepted entries can't be applied, because their checkpoint waits for disk space.
     pub(super) fn note_checkpoint_wait(&self, is_waiting: bool) {
-        self.checkpoint_waits.store(is_waiting, Ordering::Relaxed);
+        match is_waiting {
+            true => self.note(&self.checkpoint_wait_ms),
+            false => self.checkpoint_wait_ms.store(NEVER, Ordering::Relaxed),
+        }
     }
 
     /// Whether the disk is too full for what the leader sends.
     pub(super) fn rejects_data(&self) -> bool {
-        self.since(&self.rejected_ms).is_some_and(|age| age < REJECTION_AGE_MAX)
-            || self.checkpoint_waits.load(Ordering::Relaxed)
+        let is_recent = |moment: &AtomicU64| self.since(moment).is_some_and(|age| age < REJECTION_AGE_MAX);
+        is_recent(&self.rejected_ms) || is_recent(&self.checkpoint_wait_ms)
     }
 
     /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.

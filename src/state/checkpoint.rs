@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -153,8 +154,8 @@ impl Checkpointer {
         Ok(self.run_if(|_| true)?.expect("it always fits"))
     }
 
-    /// Like [`Self::run`], unless `fits` rejects the disk space that it takes. The next run then writes only these
-    /// records.
+    /// Like [`Self::run`], unless it has kept values and `fits` rejects the disk space that it takes. The next run then
+    /// writes only these records. The space for all other records was reserved when they were logged.
     pub(crate) fn run_if(&self, fits: impl FnOnce(u64) -> bool) -> Result<Option<CheckpointReport>, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
@@ -163,10 +164,8 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
-            // Rows take twice their size, because sled pads its pages.
-            let in_files: usize = frozen[0].layer.long_values().iter().map(|long| long.value.len()).sum();
-            let all: usize = frozen.iter().map(|frozen| frozen.layer.bytes()).sum();
-            if !fits((2 * all - in_files) as u64) {
+            let has_copies = self.store.last_copy.load(Ordering::Relaxed) > durable.revision.get();
+            if has_copies && !fits(frozen.iter().map(|frozen| disk_bytes(frozen)).sum()) {
                 return Ok(None);
             }
             let [users, internal] = self.store.spaces();
@@ -190,6 +189,13 @@ impl Checkpointer {
         self.store.wake();
         Ok(Some(CheckpointReport { records, bytes, applied: Arc::clone(applied) }))
     }
+}
+
+/// Rows take twice their size, because sled pads its pages. Long values from the log are only linked.
+fn disk_bytes(frozen: &FrozenLayer) -> u64 {
+    let long_values = frozen.layer.long_values().iter();
+    let saved: usize = long_values.map(|long| long.value.len() * (1 + usize::from(long.origin.is_some()))).sum();
+    (2 * frozen.layer.bytes() - saved) as u64
 }
 
 /// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to

@@ -53,6 +53,7 @@ impl Store {
     /// Counts the copies of a command that is being applied, by an upper estimate.
     pub(super) fn count_copies(&self, command: &Command, effects: &TxnEffects) {
         if command.keeps_values() {
+            self.last_copy.fetch_max(effects.records.last().map_or(0, |last| last.revision.get()), Ordering::Relaxed);
             let bytes: usize = effects.records.iter().map(VersionedRecord::payload_len).sum();
             self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }

@@ -61,6 +61,8 @@ pub(super) struct Store {
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// See `copies`.
     pub(super) copied_bytes: AtomicU64,
+    /// The newest revision that may have kept a value.
+    pub(super) last_copy: AtomicU64,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
 }
@@ -194,6 +196,7 @@ impl Store {
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
             copied_bytes: AtomicU64::new(0),
+            last_copy: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
             read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),

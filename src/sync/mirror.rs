@@ -72,9 +72,6 @@ impl SyncRunner {
         at: &MirrorProgress,
     ) -> Result<Revision, Interrupt> {
         let (cluster, newest) = source.identify(parts).await?;
-        if newest < at.revision {
-            self.check_repairs(source, parts).await?;
-        }
         self.observe_revision(newest);
         check_source_identity(at, self.node.status_without_sizes().cluster_id, cluster, newest)
             .map_err(Interrupt::Failed)?;

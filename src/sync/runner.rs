@@ -24,7 +24,7 @@ use crate::state::{
 };
 use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{KeyRange, Revision, WallTime, redact_urls};
+use crate::types::{KeyRange, Revision, redact_urls};
 use crate::wire::{Code, SyncDeclaration};
 
 /// How long one command may take.
@@ -60,7 +60,6 @@ pub(super) struct SyncRunner {
     pub(super) attempt: SwitchoverAttempt,
     /// The repairs at the source for which this runner has started a comparison.
     pub(super) source_repairs: Repairs,
-    pub(super) started_at: WallTime,
     /// The source revisions that are not synced yet, with the time at which they were first seen; oldest first.
     unsynced: VecDeque<(Instant, Revision)>,
     /// The revisions and bytes received so far.
@@ -127,7 +126,6 @@ impl SyncRunner {
             member: 0,
             attempt,
             source_repairs: Repairs::new(),
-            started_at: clock::wall(),
             unsynced,
             received: (0, 0),
         }
@@ -201,12 +199,6 @@ impl SyncRunner {
             self.unsynced.push_back((clock::now(), revision));
         }
         self.report(self.status.trouble.clone());
-    }
-
-    /// Drops the later revisions of the source from the status.
-    pub(super) fn forget_revisions_after(&mut self, revision: Revision) {
-        (self.status.revision, self.status.reached) = (revision, revision);
-        self.unsynced.clear();
     }
 
     /// Updates the average size of a revision.

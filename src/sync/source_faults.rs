@@ -10,13 +10,17 @@ use super::mirror::check_source_identity;
 use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
 use super::switchover::is_denied;
+use crate::clock;
 use crate::state::{Digest, MirrorProgress};
 use crate::types::{KeyRange, Revision};
-use crate::wire::{Code, ReplicaState, ScrubResult, SyncPart};
+use crate::wire::{Code, ReplicaInfo, ReplicaState, ScrubResult, SyncPart};
 
 /// How often the source's alarms are read, and the status of its scrub.
 const ALARMS_INTERVAL: Duration = Duration::from_secs(10);
 const SCRUB_POLL: Duration = Duration::from_millis(250);
+
+/// A scrub that takes longer shows in the status of the mirror.
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Quarantines at the source: the member, and when it found the difference.
 pub(super) type Repairs = BTreeSet<(u64, u64)>;
@@ -58,18 +62,25 @@ impl Source {
         }
     }
 
-    /// Has the source scrub its replicas. Returns `false` if it can't, or does not allow it.
+    /// Has the source scrub its replicas. Returns `false` if it can't check everything, or does not allow it.
     async fn scrub(&self) -> Result<bool, Interrupt> {
         let mut members = match self.client.start_verify(false).await {
             Err(error) if is_denied(&error) || error.code() == Some(Code::NotFound) => return Ok(false),
             started => started?.value.members,
         };
+        let deadline = clock::now() + SCRUB_TIMEOUT;
         while members.iter().any(|member| member.pending) {
+            if clock::now() > deadline {
+                return Err(Interrupt::Failed(
+                    "waiting for the source's scrub; see 'quorate verify --status' there".into(),
+                ));
+            }
             tokio::time::sleep(SCRUB_POLL).await;
             members = self.client.verify_status().await?.value.members;
         }
-        for member in members {
-            let is_corrupt = member.last_scrub.is_some_and(|scrub| scrub.result == ScrubResult::Corrupt);
+        let result = |member: &ReplicaInfo| member.last_scrub.as_ref().map(|scrub| scrub.result);
+        for member in &members {
+            let is_corrupt = result(member) == Some(ScrubResult::Corrupt);
             if is_corrupt || matches!(member.state, ReplicaState::Mismatch | ReplicaState::Quarantined) {
                 return Err(Interrupt::Failed(format!(
                     "the member {} of the source has corrupt data, so no key was changed here; run 'quorate verify' there",
@@ -77,7 +88,11 @@ impl Source {
                 )));
             }
         }
-        Ok(true)
+        // A member without a result has restarted, and is asked again.
+        if members.iter().any(|member| member.state == ReplicaState::Ok && result(member).is_none()) {
+            return Err(Interrupt::Changed);
+        }
+        Ok(members.iter().all(|member| result(member) == Some(ScrubResult::Ok)))
     }
 }
 
@@ -132,16 +147,12 @@ impl SyncRunner {
         let (cluster, newest) = source.identify(parts).await?;
         let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
         if at.source.is_some() {
-            // That replica may have reached revisions that the others have not. An earlier repair is no such
-            // explanation: the source may have lost data since, of which this is the only copy.
-            let is_recent = repairs.difference(&self.source_repairs).any(|(_, since)| *since > self.started_at.get());
-            let revision = if is_recent { at.revision.min(newest) } else { at.revision };
-            let now = MirrorProgress { revision, comparing: Some(Default::default()), ..at.clone() };
+            // Never at a lower revision: the source may also have lost data, of which this is the only copy.
+            let now = MirrorProgress { comparing: Some(Default::default()), ..at.clone() };
             let own = self.node.status_without_sizes().cluster_id;
             check_source_identity(&now, own, cluster, newest).map_err(Interrupt::Failed)?;
             tracing::warn!(sync = self.name, "the source has had a corrupt replica; comparing all keys");
             self.save_progress(&mut at, now).await?;
-            self.forget_revisions_after(revision);
         }
         self.source_repairs.extend(repairs);
         Err(Interrupt::Changed)

@@ -52,7 +52,7 @@ async fn series(node: &Member, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
-async fn reaches(node: &Member, name: &str, value: f64) {
+pub(crate) async fn reaches(node: &Member, name: &str, value: f64) {
     let deadline = Instant::now() + PATIENCE;
     while series(node, name).await != Some(value) {
         assert!(Instant::now() < deadline, "{name} is {:?}, not {value}", series(node, name).await);

@@ -172,13 +172,14 @@ async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space(
         sleep(POLL).await;
     }
     assert!(node.terminate().await.success(), "the wait does not hold up a shutdown");
-    let waits = |node: &Member| node.said().matches("no disk space for a checkpoint").count();
+    let waits = |node: &Member| node.said().matches("too full for the leader's entries").count();
     let before = waits(node);
     node.start();
     while waits(node) == before {
         assert!(node.is_running() && Instant::now() < deadline + PATIENCE, "it does not wait after a restart");
         sleep(POLL).await;
     }
+    assert_eq!(send(http().get(node.url("/v1/kv/data/0/?consistency=stale"))).await.0, 200);
     fs::remove_file(other).unwrap();
     node.ready().await;
     write_all(node, Data::LongValue, 1).await;
@@ -195,6 +196,10 @@ async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
         cluster.converged().await;
     }
     cluster.nodes[0].terminate().await;
+    // Until then, the others check writes against its disk.
+    for node in &cluster.nodes[1..] {
+        crate::alarms::reaches(node, "quorate_member_reachable{member=\"n1\"}", 0.0).await;
+    }
     write_all(&cluster.nodes[1], Data::LongValue, 2).await;
     let unused: Vec<_> =
         (0..8).map(|at| json!({ "put": { "key": format!("long/{at}"), "keep_value": true } })).collect();

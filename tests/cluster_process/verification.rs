@@ -103,6 +103,10 @@ async fn fill(cluster: &Cluster, victim: usize) {
 /// Stops a node, changes one row of its state store, and starts it again.
 async fn plant(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
     assert!(node.terminate().await.success());
+    plant_and_start(node, change);
+}
+
+fn plant_and_start(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
     let (state, config) = (node.dir.join("state/1"), SledConfig::default());
     let engine: Box<dyn Engine> = if node.dir.join(KEYRING).exists() {
         let masters = source(1).parse::<KeyFrom>().unwrap().0.read_for(&node.dir).unwrap();

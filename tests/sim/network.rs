@@ -45,7 +45,7 @@ pub(crate) fn address(place: MachineIndex) -> String {
     format!("n{}:1", place + 1)
 }
 
-fn place_of(address: &str) -> Option<MachineIndex> {
+pub(crate) fn place_of(address: &str) -> Option<MachineIndex> {
     address.strip_prefix('n')?.strip_suffix(":1")?.parse::<MachineIndex>().ok()?.checked_sub(1)
 }
 

@@ -22,7 +22,7 @@ use tower::ServiceExt as _;
 use crate::clients::everything;
 use crate::invariants::Violation;
 use crate::machine::{Machine, Settings};
-use crate::network::{MachineIndex, Network};
+use crate::network::{MachineIndex, Network, place_of};
 use crate::plan::{Plan, random_for};
 use crate::store::Store;
 use crate::world::World;
@@ -47,7 +47,7 @@ impl Standby {
         let outbox = Network::new(random_for(plan.seed, 12), plan.weather).outbox;
         machine.boot(0, &Settings { founders: 1, archive: None, ..plan.settings }, &outbox).expect("it starts");
         let founders = plan.settings.founders;
-        let source: Vec<_> = (0..founders).map(|at| format!("http://n:{}", (first + at) % founders + 1)).collect();
+        let source: Vec<_> = (0..founders).map(|at| format!("http://n{}", (first + at) % founders + 1)).collect();
         let declaration = json!({ "source": source, "data": [{ "from": "", "into": "" }] });
         let declaration: SyncDeclaration = serde_json::from_value(declaration).expect("a declaration");
         let add = declaration.add(&MIRROR.parse().expect("a name"), false, true).expect("a valid declaration");
@@ -59,7 +59,8 @@ impl Standby {
     /// Delivers its requests, and lets it run for a step.
     pub(crate) fn step(&mut self, now: u64, source: &[Machine]) {
         for (request, reply) in std::mem::take(&mut *self.requests.lock()) {
-            let machine = &source[usize::from(request.url().port().expect("a port")) - 1];
+            let address = format!("{}:1", request.url().host_str().expect("a host"));
+            let machine = &source[place_of(&address).expect("a machine")];
             if let Some(router) = machine.router() {
                 machine.within(|_, runtime| runtime.spawn(exchange(router, request, reply)));
             }
@@ -115,7 +116,9 @@ async fn mirror(node: Node, add: MirrorChange, requests: Requests) {
 }
 
 /// Runs on the machine that is asked, so that its crash ends the response.
-async fn exchange(router: Router, request: reqwest::Request, reply: oneshot::Sender<reqwest::Response>) {
+async fn exchange(router: Router, mut request: reqwest::Request, reply: oneshot::Sender<reqwest::Response>) {
+    let host = request.url().authority().parse().expect("a header value");
+    request.headers_mut().insert(http::header::HOST, host);
     let Ok(response) = router.oneshot(http::Request::try_from(request).expect("a valid request").map(Body::new)).await;
     let ((head, body), (sender, chunks)) = (response.into_parts(), mpsc::unbounded());
     if reply.send(http::Response::from_parts(head, reqwest::Body::wrap_stream(chunks)).into()).is_ok() {

@@ -123,7 +123,10 @@ impl Verifier {
         let after = *self.raft.applied().borrow();
         if after.revision < before.revision || (after.position == before.position && after.hash != before.hash) {
             let (before, after) = (before.revision, after.revision);
-            report.reason += &format!("; writes had wrong outcomes here, and the revision {before} became {after}");
+            report.reason += "; writes had wrong outcomes here";
+            if before != after {
+                report.reason += &format!(", and the revision {before} became {after}");
+            }
         }
         self.raft.request_snapshot().await;
         Ok(report)

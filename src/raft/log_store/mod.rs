@@ -238,6 +238,9 @@ impl LogError {
 pub struct LogStore {
     inner: Arc<Inner>,
     enabling: AuthEntries,
+    /// Whether openraft starts without the committed mark, as after a power cut that lost it. It then applies the log only
+    /// once a leader commits it again.
+    pub(super) hides_committed: bool,
 }
 
 impl fmt::Debug for LogStore {
@@ -324,7 +327,7 @@ impl LogStore {
             context: Arc::new(context),
             archived: Mutex::new(Some(0)),
         };
-        Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default() }, lost))
+        Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default(), hides_committed: false }, lost))
     }
 
     /// Whether there was no log in the directory. A node with an identity that knows better must not start.

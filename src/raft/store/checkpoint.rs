@@ -40,6 +40,8 @@ const SPACE_POLL: Duration = Duration::from_millis(100);
 pub(in crate::raft) struct CheckpointDisk {
     pub(super) folder: PathBuf,
     pub(super) gauge: DiskGauge,
+    /// See [`super::snapshot_store::SnapshotStore::wait_marker`].
+    pub(super) wait_marker: PathBuf,
 }
 
 /// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
@@ -118,6 +120,9 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         let run = || self.checkpointer.run_if(|bytes| checkpoint_fits(&self.disk.folder, bytes));
         let mut result = run();
         if matches!(result, Ok(None)) {
+            if let Err(error) = std::fs::write(&self.disk.wait_marker, "") {
+                tracing::warn!(%error, "can't record that a checkpoint waits; the next start will wait too");
+            }
             tracing::error!("no disk space for a checkpoint; applying the log waits until there is: free disk space");
             while matches!(result, Ok(None)) && self.checkpointer.poll_work().is_some() {
                 self.disk.gauge.set_checkpoint_waiting(true);
@@ -127,6 +132,10 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             self.disk.gauge.set_checkpoint_waiting(false);
             // For what was applied during the wait.
             self.checkpointer.request();
+        }
+        if matches!(&result, Ok(Some(report)) if report.records > 0) && self.disk.wait_marker.exists() {
+            // If this fails, the next start only leaves the replay to Raft.
+            let _ = std::fs::remove_file(&self.disk.wait_marker);
         }
         result
     }

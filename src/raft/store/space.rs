@@ -221,7 +221,9 @@ impl DiskGauge {
     }
 
     pub(crate) fn report(&self) -> DiskReport {
-        self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report)
+        let report = self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report);
+        // This member could not apply deletes, so the others must not wait for them.
+        if self.is_checkpoint_waiting() { DiskReport { is_short: true, is_own_data: false, ..report } } else { report }
     }
 
     pub(crate) fn usage(&self) -> Option<DiskUsage> {

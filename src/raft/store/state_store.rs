@@ -475,7 +475,11 @@ fn checkpoints_of(
     fatal: Fatal,
 ) -> io::Result<CheckpointThread> {
     let generation = Arc::clone(generation);
-    let disk = CheckpointDisk { folder: generation.path.clone(), gauge: snapshots.disk.clone() };
+    let disk = CheckpointDisk {
+        folder: generation.path.clone(),
+        gauge: snapshots.disk.clone(),
+        wait_marker: snapshots.wait_marker(),
+    };
     CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.mark_corrupt(error))
 }
 

@@ -160,7 +160,7 @@ fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
         lease: crate::types::LeaseId::ZERO,
     }));
     let checkpointer = harness.machine.checkpointer();
-    checkpointer.run().unwrap();
+    assert!(checkpointer.run_if(|_| false).unwrap().is_some(), "puts and deletes never wait");
     for _ in 0..3 {
         harness.done(keep.clone());
     }

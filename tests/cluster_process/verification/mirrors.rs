@@ -67,8 +67,9 @@ async fn changes_from_a_diverged_replica_are_undone_after_its_repair() {
     let copy = &standby.nodes[0];
     serves(copy, "extra", "x").await;
     assert_eq!(quorate(&source.nodes[1], "", "verify").await.0, 4);
-    serves(copy, "outcome", "equal").await;
+    // The mirror waits until the source has reached the revision of the wrong replica.
     put(&source.nodes[1], "later", "x".into()).await;
+    serves(copy, "outcome", "equal").await;
     serves(copy, "later", "x").await;
     assert_eq!(get(copy, "", "/v1/kv/extra").await.unwrap().0, 404);
 }

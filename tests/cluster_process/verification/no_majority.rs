@@ -22,7 +22,10 @@ pub(super) async fn diverge_without_trace(cluster: &mut Cluster, victim: usize) 
     http().get(node.url("/v1/snapshot")).header("quorate-timeout", "500ms").send().await.unwrap();
     until("a checkpoint", async || (counter(node, "checkpoint_records").await > before).then_some(())).await;
     node.settings.flags.pop();
-    plant(node, right_value).await;
+    assert!(node.terminate().await.success());
+    // The failed snapshot may have led to a comparison.
+    let _ = fs::remove_file(node.dir.join("disputed.json"));
+    plant_and_start(node, right_value);
     serves(node, "outcome", "different").await;
 }
 

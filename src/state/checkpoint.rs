@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -154,7 +153,7 @@ impl Checkpointer {
         Ok(self.run_if(|_| true)?.expect("it always fits"))
     }
 
-    /// Like [`Self::run`], unless it has kept values and `fits` rejects the disk space that it takes. The next run then
+    /// Like [`Self::run`], unless it has `copies` and `fits` rejects the disk space that it takes. The next run then
     /// writes only these records. The space for all other records was reserved when they were logged.
     pub(crate) fn run_if(&self, fits: impl FnOnce(u64) -> bool) -> Result<Option<CheckpointReport>, Error> {
         let mut durable = self.store.durable.lock();
@@ -164,8 +163,7 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
-            let has_copies = self.store.last_copy.load(Ordering::Relaxed) > durable.revision.get();
-            if has_copies && !fits(frozen.iter().map(|frozen| disk_bytes(frozen)).sum()) {
+            if self.store.has_copies_after(&durable) && !fits(frozen.iter().map(|frozen| disk_bytes(frozen)).sum()) {
                 return Ok(None);
             }
             let [users, internal] = self.store.spaces();
@@ -191,11 +189,10 @@ impl Checkpointer {
     }
 }
 
-/// Rows take twice their size, because sled pads its pages. Long values from the log are only linked.
+/// Rows take twice their size, because sled pads its pages. Long values count once, because linking them can fail.
 fn disk_bytes(frozen: &FrozenLayer) -> u64 {
-    let long_values = frozen.layer.long_values().iter();
-    let saved: usize = long_values.map(|long| long.value.len() * (1 + usize::from(long.origin.is_some()))).sum();
-    (2 * frozen.layer.bytes() - saved) as u64
+    let in_files: usize = frozen.layer.long_values().iter().map(|long| long.value.len()).sum();
+    (2 * frozen.layer.bytes() - in_files) as u64
 }
 
 /// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to

@@ -61,7 +61,7 @@ pub(super) struct Store {
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// See `copies`.
     pub(super) copied_bytes: AtomicU64,
-    /// The newest revision that may have kept a value.
+    /// See [`Self::has_copies_after`].
     pub(super) last_copy: AtomicU64,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,

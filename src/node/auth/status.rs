@@ -47,7 +47,7 @@ enum Uncertainty {
 /// Whether the node is a member and has applied the log up to the entry that says so.
 fn has_joined(raft: &RaftNode) -> bool {
     let roster = raft.committed_roster();
-    roster.members.contains_key(&raft.id()) && raft.applied().borrow().position >= roster.position
+    roster.members.contains_key(&raft.id()) && raft.reader().applied().position >= roster.position
 }
 
 impl AuthState {
@@ -169,6 +169,7 @@ impl AuthState {
                     Ok(()) => break,
                     // Stale reads must work without a quorum, so the node's own log decides then.
                     Err(BarrierError::NoLeader | BarrierError::NoQuorum) if has_joined(&raft) => break,
+                    Err(BarrierError::Lagging) if raft.disk().is_checkpoint_waiting() && has_joined(&raft) => break,
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }

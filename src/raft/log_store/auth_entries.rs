@@ -40,10 +40,11 @@ impl AuthEntries {
 }
 
 impl LogStore {
-    /// Reads the entries after the committed mark, which a starting node does not apply. To be called before anything is appended.
+    /// Reads the entries that a starting node does not apply. To be called before anything is appended.
     pub(in crate::raft) async fn find_enabling_entries(&self) -> Result<(), LogError> {
         let Some(last) = self.last() else { return Ok(()) };
-        let mut from = self.committed().max(self.purged()).map_or(LogIndex::ZERO, |known| known.index.next());
+        let replayed = self.committed().filter(|_| !self.hides_committed);
+        let mut from = replayed.max(self.purged()).map_or(LogIndex::ZERO, |known| known.index.next());
         while from <= last.index {
             let entries = self.read(from, last.index.next(), READ_BYTES_MAX).await?;
             let Some(newest) = entries.last() else { break };
@@ -51,6 +52,13 @@ impl LogStore {
             entries.iter().for_each(|entry| self.enabling.note(entry));
         }
         Ok(())
+    }
+
+    /// Makes openraft start without the committed mark, as after a power cut that lost it. It then applies the log only once
+    /// a leader commits it again.
+    pub(in crate::raft) async fn skip_replay(&mut self) -> Result<(), LogError> {
+        self.hides_committed = true;
+        self.find_enabling_entries().await
     }
 
     /// Whether an entry after `applied` enables authentication.

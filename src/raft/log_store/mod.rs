@@ -238,9 +238,8 @@ impl LogError {
 pub struct LogStore {
     inner: Arc<Inner>,
     enabling: AuthEntries,
-    /// Whether openraft starts without the committed mark, as after a power cut that lost it. It then applies the log only
-    /// once a leader commits it again.
-    pub(super) hides_committed: bool,
+    /// See [`Self::skip_replay`].
+    hides_committed: bool,
 }
 
 impl fmt::Debug for LogStore {

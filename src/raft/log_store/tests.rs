@@ -88,19 +88,38 @@ async fn openrafts_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }
 
-#[tokio::test]
-async fn an_entry_that_enables_authentication_is_found_after_the_committed_mark_until_it_is_truncated() {
+fn enabling_entry() -> Entry {
     use crate::state::{Batch, Command, Operation, Principal, Token, UserChange};
     let token = Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };
     let operation = Operation::Users(UserChange::TurnOn { id: "0123456789abcdef".into(), token });
     let proposed_at = crate::types::WallTime::ZERO;
     let command = Command { proposed_at, principal: Principal::Anonymous, request: None, operation };
-    let enabling = Entry { log_id: id(1, 2), payload: Payload::Normal(Batch::encode(&[command])) };
+    Entry { log_id: id(1, 2), payload: Payload::Normal(Batch::encode(&[command])) }
+}
+
+#[tokio::test]
+async fn a_start_without_replay_finds_a_committed_entry_that_enables_authentication() {
+    let dir = tempfile::tempdir().unwrap();
+    {
+        let mut store = open(dir.path());
+        append(&mut store, [entry(1, 0), entry(1, 1), enabling_entry(), entry(1, 3)]).await.unwrap();
+        store.save_committed(Some(id(1, 3))).await.unwrap();
+        store.sync().await.unwrap();
+    }
+    let mut store = open(dir.path());
+    assert_eq!(store.read_committed().await.unwrap(), Some(id(1, 3)));
+    store.skip_replay().await.unwrap();
+    assert_eq!(store.read_committed().await.unwrap(), None);
+    assert!(store.enables_auth_after(Some(LogIndex::new(1))));
+}
+
+#[tokio::test]
+async fn an_entry_that_enables_authentication_is_found_after_the_committed_mark_until_it_is_truncated() {
     let after = |store: &LogStore, applied| store.enables_auth_after(Some(LogIndex::new(applied)));
     let dir = tempfile::tempdir().unwrap();
     {
         let mut store = open(dir.path());
-        append(&mut store, [entry(1, 0), entry(1, 1), enabling, entry(1, 3)]).await.unwrap();
+        append(&mut store, [entry(1, 0), entry(1, 1), enabling_entry(), entry(1, 3)]).await.unwrap();
         assert!(after(&store, 1) && !after(&store, 2));
         store.save_committed(Some(id(1, 1))).await.unwrap();
         store.sync().await.unwrap();

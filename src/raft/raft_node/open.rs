@@ -199,7 +199,9 @@ async fn open_state(
     // First, because loading a snapshot may need the space.
     home.remove_temporary();
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
-    log.hides_committed = snapshots.wait_marker().exists();
+    if snapshots.wait_marker().exists() {
+        log.skip_replay().await?;
+    }
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
 }

@@ -169,6 +169,18 @@ fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
 }
 
 #[test]
+fn a_checkpoint_with_records_in_a_stored_response_can_be_put_off() {
+    let (mut harness, past) = churned();
+    let checkpointer = harness.machine.checkpointer();
+    let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };
+    harness.done(Command { request: request("once"), ..command(txn) });
+    assert!(checkpointer.run_if(|_| false).unwrap().is_none());
+    checkpointer.run().unwrap();
+    harness.done(put("k", "w"));
+    assert!(checkpointer.run_if(|_| false).unwrap().is_some());
+}
+
+#[test]
 fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
     let (mut harness, past) = churned();
     let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };

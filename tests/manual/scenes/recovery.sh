@@ -7,6 +7,7 @@ for n in 1 2 3; do member $n; done
 ready
 quorate put some/prefix/1 kept
 says kept quorate get some/prefix/1
+mkdir archive
 quorate backup add main "file://$PWD/archive"
 quorate snapshot save last.snapshot
 first=$(cluster_id)

@@ -361,7 +361,7 @@ impl MaintenanceState {
         Ok((health, summaries))
     }
 
-    /// How deep what a report tells of went. A drill reads and replays what it restores.
+    /// How deep the reported check went. A drill reads and replays what it restores.
     async fn level(&mut self, repository: &Repository, summary: &ReportSummary) -> Result<u8, StoreError> {
         if summary.kind == ReportKind::Drill {
             return Ok(Level::Replay.number());

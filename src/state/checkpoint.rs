@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::history;
 use super::level::Level;
 use super::long_values::{UsageDeltas, ValueWriter};
-use super::overlay::Layer;
+use super::overlay::{Layer, RECORD_OVERHEAD_BYTES};
 use super::record::Change;
 use super::rows::{FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
 use super::schema::{Applied, StorageKey};
@@ -153,8 +153,8 @@ impl Checkpointer {
         Ok(self.run_if(|_| true)?.expect("it always fits"))
     }
 
-    /// Like [`Self::run`], unless it has `copies` and `fits` rejects the disk space that it takes. The next run then
-    /// writes only these records. The space for all other records was reserved when they were logged.
+    /// Like [`Self::run`], unless `fits` rejects the disk space that it takes. The next run then
+    /// writes only these records.
     pub(crate) fn run_if(&self, fits: impl FnOnce(u64) -> bool) -> Result<Option<CheckpointReport>, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
@@ -163,7 +163,8 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
-            if self.store.has_copies_after(&durable) && !fits(frozen.iter().map(|frozen| disk_bytes(frozen)).sum()) {
+            let has_copies = self.store.has_copies_after(&durable);
+            if !fits(frozen.iter().map(|frozen| disk_bytes(frozen, has_copies)).sum()) {
                 return Ok(None);
             }
             let [users, internal] = self.store.spaces();
@@ -190,9 +191,12 @@ impl Checkpointer {
 }
 
 /// Rows take twice their size, because sled pads its pages. Long values count once, because linking them can fail.
-fn disk_bytes(frozen: &FrozenLayer) -> u64 {
+///
+/// Without `copies` it is a lower bound instead: deletes that fit must not wait, because they are what frees a full disk.
+fn disk_bytes(frozen: &FrozenLayer, has_copies: bool) -> u64 {
     let in_files: usize = frozen.layer.long_values().iter().map(|long| long.value.len()).sum();
-    (2 * frozen.layer.bytes() - in_files) as u64
+    let (bytes, overhead) = (frozen.layer.bytes(), frozen.layer.len() * RECORD_OVERHEAD_BYTES);
+    (if has_copies { 2 * bytes } else { bytes - overhead } - in_files) as u64
 }
 
 /// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to

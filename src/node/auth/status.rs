@@ -169,7 +169,8 @@ impl AuthState {
                     Ok(()) => break,
                     // Stale reads must work without a quorum, so the node's own log decides then.
                     Err(BarrierError::NoLeader | BarrierError::NoQuorum) if has_joined(&raft) => break,
-                    Err(BarrierError::Lagging) if raft.disk().is_checkpoint_waiting() && has_joined(&raft) => break,
+                    // A leader's log has every committed entry.
+                    Err(BarrierError::Lagging) if raft.leads() && raft.disk().is_checkpoint_waiting() => break,
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }

@@ -161,7 +161,10 @@ impl Verifier {
         match verdict::witnesses(&self.raft.roster(), &kind, mine, answers.votes()) {
             Some(witnesses) if self.config.repairs => {
                 let witnesses = self.set_witnesses(&witnesses);
-                tracing::error!(witnesses, "this replica stands alone; it is quarantined and will be refilled");
+                tracing::error!(
+                    witnesses,
+                    "this replica differs from the majority; it is quarantined and will be repaired"
+                );
                 self.fence();
                 self.record_quarantine().await;
             }

@@ -160,7 +160,8 @@ fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
         lease: crate::types::LeaseId::ZERO,
     }));
     let checkpointer = harness.machine.checkpointer();
-    assert!(checkpointer.run_if(|_| false).unwrap().is_some(), "puts and deletes never wait");
+    assert!(checkpointer.run_if(|_| false).unwrap().is_none());
+    assert!(checkpointer.run_if(|bytes| bytes < 100).unwrap().is_some(), "a logged long value may need no space");
     for _ in 0..3 {
         harness.done(keep.clone());
     }
@@ -174,10 +175,10 @@ fn a_checkpoint_with_records_in_a_stored_response_can_be_put_off() {
     let checkpointer = harness.machine.checkpointer();
     let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };
     harness.done(Command { request: request("once"), ..command(txn) });
-    assert!(checkpointer.run_if(|_| false).unwrap().is_none());
+    assert!(checkpointer.run_if(|bytes| bytes < 1000).unwrap().is_none());
     checkpointer.run().unwrap();
     harness.done(put("k", "w"));
-    assert!(checkpointer.run_if(|_| false).unwrap().is_some());
+    assert!(checkpointer.run_if(|bytes| bytes == 2).unwrap().is_some());
 }
 
 #[test]

@@ -75,7 +75,9 @@ pub(crate) async fn run(node: Node, outside: Outside) {
 async fn take(outside: Outside, event: Bytes) -> Result<(), String> {
     sleep(Duration::from_millis(host::random() % 20)).await;
     let fate = if outside.is_quiet.load(Ordering::Relaxed) { u64::MAX } else { host::random() % 20 };
-    let is_lost = fate == 2 && outside.planted == Some(Planted::LostEvent);
+    // By content, because the feed's next delivery of the event would undo a random loss.
+    let checksum: u64 = event.iter().copied().map(u64::from).sum();
+    let is_lost = checksum.is_multiple_of(20) && outside.planted == Some(Planted::LostEvent);
     if fate != 0 && !is_lost {
         outside.events.lock().push(event);
     }

@@ -317,7 +317,12 @@ pub(in crate::node) async fn form(
         if !coordinates && let Some(identity) = local.identity() {
             return Ok(BootstrapOutcome { identity, members: None });
         }
-        match attempt_once(local, transport, first_members, coordinates).await? {
+        let result = attempt_once(local, transport, first_members, coordinates).await;
+        if matches!(result, Err(BootstrapError::OtherList { .. })) {
+            // The other node's list may be the wrong one. It reports that only if its next probe gets a response.
+            tokio::time::sleep(CALL_TIMEOUT * 2 + RETRY_PAUSE).await;
+        }
+        match result? {
             Attempt::BootstrapOutcome(formed) => return Ok(formed),
             Attempt::Waiting(reason) if attempt % ATTEMPTS_PER_NOTICE == 0 => {
                 tracing::warn!(waiting_for = reason, "the cluster is not bootstrapped yet");

@@ -235,6 +235,23 @@ async fn differing_lists_and_wrong_addresses_are_told_by_name() {
     assert!(desks.iter().all(|local| local.identity().is_none()));
 }
 
+#[tokio::test(start_paused = true)]
+async fn both_nodes_report_differing_lists_whichever_probes_first() {
+    let (network, seats, mut other) = (Network::new(), NAMES.map(Seat::new), first_members());
+    other.insert("d".into(), "d:1".into());
+    let (early, late) = (seats[0].start(&network), seats[1].start_with(&network, &other));
+    let exits = async {
+        assert!(run(&early, &network).await.is_err());
+        network.stop(&address("a"));
+    };
+    let probes_later = async {
+        tokio::time::sleep(CALL_TIMEOUT + RETRY_PAUSE).await;
+        let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&address("b")));
+        tokio::time::timeout(PATIENCE, form(&late, &transport, &other)).await
+    };
+    assert!(matches!(tokio::join!(biased; exits, probes_later).1, Ok(Err(BootstrapError::OtherList { .. }))));
+}
+
 #[tokio::test]
 async fn an_identity_of_another_cluster_is_not_overwritten() {
     let network = Network::new();

@@ -4,6 +4,7 @@
 //! followed from that revision on (`mirror`).
 
 use std::cmp::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -12,6 +13,7 @@ use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, boun
 use super::source::Source;
 use super::source_faults::{Fallback, PageDigest};
 use crate::client::{Client, ListOptions, ReadOptions};
+use crate::clock;
 use crate::host;
 use crate::state::{self, ComparisonProgress, MirrorProgress, MirrorStep};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -22,6 +24,13 @@ const DIGEST_KEYS: u32 = 10_000;
 
 /// How many repaired keys a comparison logs.
 const KEYS_LOGGED: u64 = 10;
+
+/// The time for a page, which can have 24 MiB of JSON: at first, and after a page has failed. One member gets half of it.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+const SLOW_PAGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// After this many failures a page has one key.
+const FAILED_PAGES_MAX: u32 = 4;
 
 /// The result of comparing the digests of a key range.
 enum DigestComparison {
@@ -75,7 +84,14 @@ impl SyncRunner {
                 }
                 continue;
             }
-            let there = source_page(&source.client, part, &comparing, at.revision, &mut listing).await?;
+            let (options, asked) = (page_options(at.revision, self.failed_pages), clock::now());
+            let there = source_page(&source.client, part, &comparing, options, &mut listing).await;
+            self.failed_pages = match there {
+                Err(_) => self.failed_pages.saturating_add(1).min(FAILED_PAGES_MAX),
+                Ok(_) if asked.elapsed() < PAGE_TIMEOUT / 8 => self.failed_pages.saturating_sub(1),
+                Ok(_) => self.failed_pages,
+            };
+            let there = there?;
             let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
             let (repaired, mut page) =
                 (comparing.repaired, there.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
@@ -174,20 +190,26 @@ fn without_prefix(key: &Bytes, prefix: &str) -> Bytes {
 /// An unfinished listing at the source: its range, last key and cursor. A new listing would count all keys again.
 type Listing = (KeyRange, Option<Bytes>, String);
 
+/// A page that a slow link can't carry in time would fail forever. So it first gets more time, and then fewer keys.
+fn page_options(revision: Revision, failed_pages: u32) -> ListOptions {
+    let timeout = Some(if failed_pages == 0 { PAGE_TIMEOUT } else { SLOW_PAGE_TIMEOUT });
+    let read = ReadOptions { revision: Some(revision), timeout, ..ReadOptions::default() };
+    let records = (BATCH_KEYS_MAX as u32).div_ceil(8_u32.pow(failed_pages.saturating_sub(1)));
+    ListOptions { read, page_records: Some(records), ..ListOptions::default() }
+}
+
 /// A page of the source's keys at a revision.
 async fn source_page(
     source: &Client,
     part: &SyncPart,
     comparing: &ComparisonProgress,
-    revision: Revision,
+    options: ListOptions,
     listing: &mut Option<Listing>,
 ) -> Result<KeyPage, Interrupt> {
-    if revision == Revision::ZERO {
+    if options.read.revision == Some(Revision::ZERO) {
         // The source was empty, and revision 0 cannot be requested.
         return Ok(KeyPage { records: Vec::new(), more: false });
     }
-    let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
-    let options = ListOptions { read, page_records: Some(BATCH_KEYS_MAX as u32), ..ListOptions::default() };
     let (range, cursor) = match listing.take().filter(|(_, behind, _)| *behind == comparing.behind) {
         Some((range, _, cursor)) => (range, Some(cursor)),
         None => (range(&part.from, comparing.behind.as_ref())?, None),

@@ -57,6 +57,8 @@ pub(super) struct SyncRunner {
     pub(super) status: SourceStatus,
     /// The position of the source's member that is tried first.
     pub(super) member: usize,
+    /// Rises with each page of the source that fails, and falls with each that is quick.
+    pub(super) failed_pages: u32,
     pub(super) attempt: SwitchoverAttempt,
     /// The repairs at the source for which this runner has started a comparison.
     pub(super) source_repairs: Repairs,
@@ -124,6 +126,7 @@ impl SyncRunner {
             stopping,
             status,
             member: 0,
+            failed_pages: 0,
             attempt,
             source_repairs: Repairs::new(),
             unsynced,

@@ -184,7 +184,7 @@ impl Node {
             writer: Writer::new(context.clone(), level.clone()),
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
-            auth: Arc::new(AuthState::new(context.clone())),
+            auth: Arc::new(AuthState::new(context.clone(), prober.clone())),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
             sync_checker: OnceLock::new(),
             alarms: alarms::Board::default(),

@@ -111,7 +111,10 @@ impl PeerRouter {
                 let answer = self.bootstrap.handle(&request);
                 Box::pin(std::future::ready(answer))
             }
-            (Some(&ECHO), _) => Box::pin(std::future::ready(probes::echo(&request, self.free_space.report()))),
+            (Some(&ECHO), running) => {
+                let auth_index = running.and_then(|running| running.group.auth_index()).unwrap_or(0);
+                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth_index)))
+            }
             (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
             (Some(&SERIES), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
             (Some(&TRANSFER), Some(running)) => {

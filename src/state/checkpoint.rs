@@ -13,10 +13,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::disk_budget::{DiskBudget, Placement, WaitForSpace};
 use super::history;
 use super::level::Level;
 use super::long_values::{UsageDeltas, ValueWriter};
-use super::overlay::{Layer, RECORD_OVERHEAD_BYTES};
+use super::overlay::Layer;
 use super::record::Change;
 use super::rows::{FileRef, encode_pointer, encode_record, encode_with_file_ref, parts};
 use super::schema::{Applied, StorageKey};
@@ -150,12 +151,11 @@ impl Checkpointer {
     /// # Errors
     /// The local disk failed. Nothing is lost from memory, but after a failed flush the disk can't be trusted.
     pub fn run(&self) -> Result<CheckpointReport, Error> {
-        Ok(self.run_if(|_| true)?.expect("it always fits"))
+        self.run_within(&|_| Some(u64::MAX))
     }
 
-    /// Like [`Self::run`], unless `fits` rejects the disk space that it takes. The next run then
-    /// writes only these records.
-    pub(crate) fn run_if(&self, fits: impl FnOnce(u64) -> bool) -> Result<Option<CheckpointReport>, Error> {
+    /// Like [`Self::run`], within the free disk space. Fails if `wait_for_space` gives up.
+    pub(crate) fn run_within(&self, wait_for_space: WaitForSpace<'_>) -> Result<CheckpointReport, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
         self.store.signal.lock().requested = false;
@@ -163,20 +163,18 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
-            let has_copies = self.store.has_copies_after(&durable);
-            if !fits(frozen.iter().map(|frozen| disk_bytes(frozen, has_copies)).sum()) {
-                return Ok(None);
-            }
+            let budget = &mut DiskBudget::new(&*self.store.engine, wait_for_space);
             let [users, internal] = self.store.spaces();
-            let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision)?;
+            let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision, budget)?;
             // Long values of internal records are stored in rows, not in files.
-            let (beside, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision())?;
+            let (beside, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
             let uses = self.store.compaction.lock().files.with(&added)?;
             let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, uses.rows())?;
             bytes = written + beside + marker;
             self.store.compaction.lock().files.note(uses);
             self.store.flush()?;
             *durable = Arc::clone(applied);
+            self.store.checkpointed.store(Arc::clone(applied));
             self.store.mark_durable(&durable);
             self.store.compaction.lock().note_written(records);
         }
@@ -186,31 +184,29 @@ impl Checkpointer {
         drop(durable);
         // The overlay has capacity again.
         self.store.wake();
-        Ok(Some(CheckpointReport { records, bytes, applied: Arc::clone(applied) }))
+        Ok(CheckpointReport { records, bytes, applied: Arc::clone(applied) })
     }
-}
-
-/// Rows take twice their size, because sled pads its pages. Long values count once, because linking them can fail.
-///
-/// Without `copies` it is a lower bound instead: deletes that fit must not wait, because they are what frees a full disk.
-fn disk_bytes(frozen: &FrozenLayer, has_copies: bool) -> u64 {
-    let in_files: usize = frozen.layer.long_values().iter().map(|long| long.value.len()).sum();
-    let (bytes, overhead) = (frozen.layer.bytes(), frozen.layer.len() * RECORD_OVERHEAD_BYTES);
-    (if has_copies { 2 * bytes } else { bytes - overhead } - in_files) as u64
 }
 
 /// Writes a layer to an engine whose marker is at revision `newest`. Returns the bytes written, and the usage added to
 /// value files.
-fn write_layer(engine: &dyn Engine, frozen: &FrozenLayer, newest: Revision) -> Result<(usize, UsageDeltas), Error> {
+fn write_layer(
+    engine: &dyn Engine,
+    frozen: &FrozenLayer,
+    newest: Revision,
+    budget: &mut DiskBudget<'_>,
+) -> Result<(usize, UsageDeltas), Error> {
     let level = frozen.applied.level;
-    let (mut writer, mut value_writer) =
-        (BatchWriter::new(|batch| engine.commit(batch)), ValueWriter::new(engine, level));
+    let mut value_writer = ValueWriter::new(engine, level);
     // Versions above the engine's marker were left by an interrupted checkpoint.
     let chain = |key: &Bytes| history::chain_at(engine, key, newest);
-    let filed = value_writer.file(frozen.layer.long_values())?;
+    let filed = value_writer.file(frozen.layer.long_values(), budget)?;
+    let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Appended));
     let pointers = write_records(&mut writer, &frozen.layer, level, chain, &filed)?;
+    let bytes = writer.bytes + value_writer.changes.added() as usize;
+    let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Scattered));
     write_pointers(&mut writer, pointers)?;
-    Ok((writer.bytes + value_writer.changes.added() as usize, value_writer.changes))
+    Ok((bytes + writer.bytes, value_writer.changes))
 }
 
 /// Why a layer was not written completely.

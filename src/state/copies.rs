@@ -8,7 +8,6 @@ use super::permissions::{KeySpan, Permission};
 use super::reader::StateReader;
 use super::record::VersionedRecord;
 use super::responses::RESPONSE_BYTES_MAX;
-use super::schema::Applied;
 use super::store::Store;
 use super::txn::{READ_BYTES_MAX, TxnEffects};
 use crate::storage::Error;
@@ -50,29 +49,14 @@ impl Command {
     }
 }
 
-/// Rises with each change of a key or of an internal record.
-fn changes(applied: &Applied) -> u64 {
-    applied.revision.get() + applied.internal.turn.get()
-}
-
 impl Store {
-    /// Whether `apply` has copied anything since that state.
-    pub(super) fn has_copies_after(&self, applied: &Applied) -> bool {
-        self.last_copy.load(Ordering::Relaxed) > changes(applied)
-    }
-
     /// Counts the copies of a command that is being applied, by an upper estimate.
-    pub(super) fn count_copies(&self, command: &Command, effects: &TxnEffects, before: &Applied) {
-        let note_copy = || self.last_copy.store(changes(before) + 1, Ordering::Relaxed);
+    pub(super) fn count_copies(&self, command: &Command, effects: &TxnEffects) {
         if command.keeps_values() {
-            if !effects.records.is_empty() {
-                note_copy();
-            }
             let bytes: usize = effects.records.iter().map(VersionedRecord::payload_len).sum();
             self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         if command.stores_records() {
-            note_copy();
             let bytes: usize = effects.reply.responses.iter().map(OpReply::memory_bytes).sum();
             self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }

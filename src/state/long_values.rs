@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::disk_budget::DiskBudget;
 use super::level::Level;
 use super::overlay::LongValue;
 use super::rows::{FileRef, decode_file_ref, relocate};
@@ -31,6 +32,9 @@ use crate::types::Revision;
 
 /// The most chunks that one checkpoint links: each file takes a write in the batch of the marker.
 const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
+
+/// The most bytes that a file stores beside a value, with encryption.
+const VALUE_OVERHEAD_BYTES: u64 = 128;
 
 /// The format byte of a file's usage record.
 const USE_FORMAT: u8 = 1;
@@ -215,10 +219,15 @@ impl<'a> ValueWriter<'a> {
     }
 
     /// Writes values and returns their locations.
-    pub(super) fn file(&mut self, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
+    pub(super) fn file(
+        &mut self,
+        long: &[LongValue],
+        budget: &mut DiskBudget<'_>,
+    ) -> Result<BTreeMap<RecordId, FileRef>, Error> {
         let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
         let mut filed = link(values, long)?;
         let rest: Vec<_> = long.iter().filter(|long| !filed.contains_key(&long.record_id)).collect();
+        budget.take(rest.iter().map(|long| long.value.len() as u64 + VALUE_OVERHEAD_BYTES).sum())?;
         let owned: Vec<_> = rest.iter().map(|long| (owner(long.record_id), long.value.clone())).collect();
         filed.extend(rest.into_iter().zip(values.append(&owned)?).map(file_ref_at));
         filed.values().for_each(|filed| self.changes.add(&filed.location));

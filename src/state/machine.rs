@@ -207,7 +207,7 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
             return Ok(Err(rejection));
         }
     }
-    store.count_copies(command, &done, applied);
+    store.count_copies(command, &done);
     commit_effects(store, applied, done, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
 }
 

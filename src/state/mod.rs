@@ -19,6 +19,7 @@ mod compat;
 mod copies;
 mod cost;
 mod counts;
+mod disk_budget;
 mod gaps;
 mod history;
 mod history_hold;

@@ -18,7 +18,7 @@ use crate::types::Revision;
 
 /// What one record costs beside key and value, in bytes: tree node, version, index row, reference counts (measured: 190 to
 /// 230), and 80 while a checkpoint writes it.
-pub(super) const RECORD_OVERHEAD_BYTES: usize = 320;
+const RECORD_OVERHEAD_BYTES: usize = 320;
 
 /// Bounds of a range of plain keys.
 pub(super) type Bounds = (Bound<Bytes>, Bound<Bytes>);

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use super::checkpoint::Checkpointer;
 use super::compaction::CompactionHold;
 use super::record::VersionedRecord;
 use super::scan::ChangeScan;
@@ -46,6 +47,15 @@ impl PinnedState {
     #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.applied
+    }
+
+    /// Requests a checkpoint of this state, and returns the size of the overlay; `None` once the engine has this state.
+    pub(crate) fn request_checkpoint(&self) -> Option<u64> {
+        if self.store.checkpointed.load().position >= self.applied.position {
+            return None;
+        }
+        Checkpointer::new(Arc::clone(&self.store)).request();
+        Some(self.store.overlay_bytes() as u64)
     }
 
     /// How many keys have a value. Reads every pointer, the first time: blocks on the disk for about a second a million keys.

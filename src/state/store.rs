@@ -51,6 +51,8 @@ pub(super) struct Store {
     pub(super) boundary: Mutex<Applied>,
     /// Held while a checkpoint runs. The value is the engine's durable marker.
     pub(super) durable: Mutex<Arc<Applied>>,
+    /// The same marker, for threads that must not wait for a checkpoint.
+    pub(super) checkpointed: ArcSwap<Applied>,
     /// Wakes the checkpointer, and a writer that waits for capacity. Locked before `layers`, never after.
     pub(super) signal: Mutex<CheckpointSignal>,
     pub(super) signalled: Condvar,
@@ -61,8 +63,6 @@ pub(super) struct Store {
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// See `copies`.
     pub(super) copied_bytes: AtomicU64,
-    /// See [`Self::has_copies_after`].
-    pub(super) last_copy: AtomicU64,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
 }
@@ -192,11 +192,11 @@ impl Store {
             internal,
             published: ArcSwap::new(Arc::clone(&shared)),
             boundary: Mutex::new(applied.clone()),
+            checkpointed: ArcSwap::new(Arc::clone(&shared)),
             durable: Mutex::new(shared),
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
             copied_bytes: AtomicU64::new(0),
-            last_copy: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),
             read_epoch: ArcSwap::from_pointee(ReadEpoch(own)),

@@ -3,7 +3,8 @@
 //! `small_disk.c` limits the size of a data directory.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::PathBuf;
 use std::process::Command;
 
 use rand::SeedableRng;
@@ -184,6 +185,87 @@ async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space(
     node.ready().await;
     write_all(node, Data::LongValue, 1).await;
     cluster.converged().await;
+}
+
+/// Adds another file to a member's disk, so that about this many bytes stay free.
+fn leave_free(node: &Member, bytes: u64) -> PathBuf {
+    let sizes = files(&node.dir).into_iter().filter_map(|file| file.metadata().ok());
+    let used: u64 = sizes.map(|file| file.len().next_multiple_of(4096) / file.nlink()).sum();
+    let other = node.dir.join("other");
+    fs::File::create(&other).unwrap().set_len(DISK_BYTES as u64 - used - bytes).unwrap();
+    other
+}
+
+/// The delete has a few bytes in the log, and two rows for each key in the state.
+#[apply(concurrent_test!)]
+async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks_its_start() {
+    let mut cluster = start(1).await;
+    write_all(&cluster.nodes[1], Data::LongKeys, 16).await;
+    cluster.converged().await;
+    // This starts a checkpoint, so that the next start has nothing to write.
+    assert_eq!(send(http().get(cluster.nodes[0].url("/v1/snapshot"))).await.0, 200);
+    cluster.nodes[0].terminate().await;
+    let deadline = Instant::now() + PATIENCE;
+    while let (300.., problem) = send(http().delete(cluster.nodes[1].url("/v1/kv?prefix=data/"))).await {
+        assert!(Instant::now() < deadline, "{problem}");
+    }
+    crate::catch_up::put(&cluster.nodes[1], "after", Vec::new()).await;
+    let node = &mut cluster.nodes[0];
+    let other = leave_free(node, 1_200_000);
+    for _ in 0..2 {
+        let waits = |node: &Member| node.said().matches("no disk space for a checkpoint").count();
+        let (before, deadline) = (waits(node), Instant::now() + PATIENCE);
+        node.start();
+        while waits(node) == before || stale_read(node).await != 200 {
+            assert!(node.is_running() && Instant::now() < deadline, "it does not wait and serve");
+            sleep(POLL).await;
+        }
+        assert!(node.terminate().await.success());
+    }
+    fs::remove_file(other).unwrap();
+    node.start();
+    node.ready().await;
+    assert_eq!(send(http().get(node.url("/v1/kv?count_only"))).await.1["count"], 1);
+    // A snapshot checks every record against the state hash.
+    assert_eq!(send(http().get(node.url("/v1/snapshot"))).await.0, 200);
+    cluster.converged().await;
+}
+
+/// The status, or zero if the member does not listen.
+async fn stale_read(node: &Member) -> u16 {
+    let request = http().get(node.url("/v1/kv?limit=1&consistency=stale")).header("quorate-timeout", "1s");
+    request.timeout(PATIENCE).send().await.map_or(0, |response| response.status().as_u16())
+}
+
+#[apply(concurrent_test!)]
+async fn a_member_that_has_no_space_for_the_entry_that_enables_authentication_stops_serving_strangers() {
+    let mut cluster = start(1).await;
+    // The first user raises the format level, which needs all members.
+    let admin = json!({ "roles": ["admin"], "password": "long enough" });
+    let deadline = Instant::now() + PATIENCE;
+    while let (300.., problem) = send(http().put(cluster.nodes[1].url("/v1/auth/users/first")).json(&admin)).await {
+        assert!(Instant::now() < deadline, "{problem}");
+    }
+    cluster.converged().await;
+    cluster.nodes[0].terminate().await;
+    crate::alarms::reaches(&cluster.nodes[1], "quorate_member_reachable{member=\"n1\"}", 0.0).await;
+    write_all(&cluster.nodes[1], Data::LongValue, 32).await;
+    let other = leave_free(&cluster.nodes[0], 700_000);
+    cluster.nodes[0].start();
+    let responds = async |status| {
+        let deadline = Instant::now() + PATIENCE;
+        while stale_read(&cluster.nodes[0]).await != status {
+            assert!(Instant::now() < deadline, "no {status}");
+            sleep(POLL).await;
+        }
+    };
+    responds(200).await;
+    let (status, problem) =
+        send(http().post(cluster.nodes[1].url("/v1/auth/enable")).json(&json!({ "user": "root" }))).await;
+    assert!(status < 300, "{problem}");
+    responds(503).await;
+    fs::remove_file(other).unwrap();
+    responds(401).await;
 }
 
 /// A cluster whose member with a small disk is down, and a transaction whose unused branch would copy a sixth of that disk.

@@ -9,12 +9,14 @@ mod users;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::cluster::probes::Prober;
 use super::context::Context;
 use crate::latest_value;
 
 /// Reads and changes users, and tracks whether authentication is enabled.
 pub(super) struct AuthState {
     context: Arc<Context>,
+    prober: Arc<Prober>,
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
     confirmed: latest_value::Sender<bool>,
     /// Whether clients are served on another address than loopback.
@@ -22,8 +24,8 @@ pub(super) struct AuthState {
 }
 
 impl AuthState {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
+    pub(super) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
+        Self { context, prober, confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
     }
 
     pub(super) fn mark_exposed(&self) {

@@ -42,6 +42,8 @@ enum Uncertainty {
     CatchingUp,
     /// Its log enables authentication in an entry that it has not applied.
     BeingEnabled,
+    /// Another member has applied such an entry, which this node lacks.
+    EnabledElsewhere,
 }
 
 /// Whether the node is a member and has applied the log up to the entry that says so.
@@ -61,6 +63,8 @@ impl AuthState {
             AuthStatus::Unknown(Uncertainty::BeingEnabled)
         } else if self.context.removal.get().is_some() {
             AuthStatus::Unknown(Uncertainty::NotRunning)
+        } else if self.prober.reports_auth_after(applied.position) {
+            AuthStatus::Unknown(Uncertainty::EnabledElsewhere)
         } else if self.is_auth_confirmed(raft) {
             AuthStatus::Disabled
         } else {
@@ -68,9 +72,9 @@ impl AuthState {
         }
     }
 
-    /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
+    /// Whether the node is starting, catching up or removed, and its own log does not enable authentication.
     pub(in crate::node) fn is_starting_or_removed(&self) -> bool {
-        matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::NotRunning | Uncertainty::CatchingUp))
+        matches!(self.auth_status(), AuthStatus::Unknown(why) if why != Uncertainty::BeingEnabled)
     }
 
     fn is_auth_confirmed(&self, raft: &RaftNode) -> bool {
@@ -85,7 +89,9 @@ impl AuthState {
     /// Whether authentication is enabled. Waits, at most until `deadline`, where the node is about to find out.
     pub(in crate::node) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
         let status = match self.auth_status() {
-            AuthStatus::Unknown(Uncertainty::CatchingUp) => Box::pin(self.await_auth_status(deadline)).await,
+            AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::EnabledElsewhere) => {
+                Box::pin(self.await_auth_status(deadline)).await
+            }
             // Such an entry is committed within a round trip, or there is no quorum to wait for.
             AuthStatus::Unknown(Uncertainty::BeingEnabled) => {
                 Box::pin(self.await_auth_status(deadline.min(clock::now() + self.context.timers.election_max))).await
@@ -101,7 +107,7 @@ impl AuthState {
     async fn await_auth_status(&self, deadline: Instant) -> AuthStatus {
         let Some(raft) = self.context.started() else { return self.auth_status() };
         let (mut applied, mut confirmed) = (raft.applied(), self.confirmed.subscribe());
-        while matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::BeingEnabled)) {
+        while matches!(self.auth_status(), AuthStatus::Unknown(why) if why != Uncertainty::NotRunning) {
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(deadline) => break,
@@ -121,6 +127,9 @@ impl AuthState {
             Uncertainty::CatchingUp => ReadError::NotReady(
                 "it has not caught up with the leader, so it does not know whether authentication is enabled; try another node"
                     .into(),
+            ),
+            Uncertainty::EnabledElsewhere => ReadError::NotReady(
+                "authentication is enabled, and it has not caught up with that yet; try another node".into(),
             ),
             Uncertainty::BeingEnabled => ReadError::NotReady(
                 "its log enables authentication, and no quorum has confirmed that yet; try another node".into(),

@@ -7,7 +7,8 @@
 //! ```text
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
 //!                                         format level (1), whether its disk is nearly full (1), whether the cluster's
-//!                                         data is most of it (1), and its spare bytes (8); more may follow
+//!                                         data is most of it (1), its spare bytes (8), and its applied index if
+//!                                         authentication is enabled, or else zero (8); more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -16,6 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +29,7 @@ use crate::node::context::Context;
 use crate::raft::{ClockReading, DiskReport, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
-use crate::types::{NodeId, WallTime};
+use crate::types::{LogPosition, NodeId, WallTime};
 
 /// The first byte of these messages. (The ones below it are free for questions that mean something.)
 pub(in crate::node) const ECHO: u8 = 0xF8;
@@ -99,6 +101,8 @@ pub(in crate::node) struct ProbeReply {
     /// The newest format level that it knows.
     pub(in crate::node) level: Level,
     pub(in crate::node) disk: DiskReport,
+    /// A log index at which authentication is enabled; zero if the member knows none.
+    auth_index: u64,
 }
 
 impl ProbeReply {
@@ -111,9 +115,15 @@ impl ProbeReply {
             if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
                 (disk.is_own_data, disk.spare) = (is_own_data != 0, u64::from_le_bytes(*spare));
             }
-            Some(Self { wall: Some(WallTime::new(u64::from_le_bytes(*time))), level: Level::new(level), disk })
+            let auth_index = rest.get(9..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
+            Some(Self {
+                wall: Some(WallTime::new(u64::from_le_bytes(*time))),
+                level: Level::new(level),
+                disk,
+                auth_index,
+            })
         };
-        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN })
+        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth_index: 0 })
     }
 }
 
@@ -142,11 +152,11 @@ impl ProbeReplies {
 }
 
 /// The answer to an echo; `None` for what is none.
-pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport) -> Option<Bytes> {
+pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth_index: u64) -> Option<Bytes> {
     if message == TIME_QUESTION {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
-        return Some([&[ECHO, VERSION][..], &time, &status, &spare].concat().into());
+        return Some([&[ECHO, VERSION][..], &time, &status, &spare, &auth_index.to_le_bytes()].concat().into());
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
 }
@@ -162,11 +172,18 @@ pub(in crate::node) struct Prober {
     context: Arc<Context>,
     fsyncs: FsyncLatency,
     replies: ProbeReplies,
+    /// The highest [`ProbeReply::auth_index`] of the last replies. Every request reads it.
+    auth_index: AtomicU64,
 }
 
 impl Prober {
     pub(in crate::node) fn new(context: Arc<Context>) -> Self {
-        Self { context, fsyncs: FsyncLatency::default(), replies: ProbeReplies::default() }
+        Self {
+            context,
+            fsyncs: FsyncLatency::default(),
+            replies: ProbeReplies::default(),
+            auth_index: AtomicU64::new(0),
+        }
     }
 
     /// The round-trip time to each other member.
@@ -192,6 +209,12 @@ impl Prober {
     /// The disks of the other members, as of their last replies.
     pub(in crate::node) fn disk_reports(&self) -> Vec<DiskReport> {
         self.replies.disks()
+    }
+
+    /// Whether another member has authentication enabled at a later entry. A member that can't store entries finds out
+    /// only in this way.
+    pub(in crate::node) fn reports_auth_after(&self, applied: Option<LogPosition>) -> bool {
+        self.auth_index.load(Ordering::Relaxed) > applied.map_or(0, |applied| applied.index.get())
     }
 
     pub(super) fn measure_fsyncs(&self, raft: &RaftNode) {
@@ -220,6 +243,8 @@ impl Prober {
         raft.clocks().note(&others, readings);
         let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
         self.replies.note(&others, &said);
+        let auth_index = self.replies.0.lock().values().map(|(reply, _)| reply.auth_index).max();
+        self.auth_index.store(auth_index.unwrap_or(0), Ordering::Relaxed);
         said
     }
 
@@ -275,7 +300,7 @@ mod tests {
 
     #[test]
     fn an_echo_comes_back_and_nothing_else() {
-        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN);
+        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, 0);
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
         for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[ECHO; 65]] {
@@ -288,10 +313,10 @@ mod tests {
         let before = clock::wall();
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
-            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk).unwrap();
+            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk, 300).unwrap();
             let said = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
-            assert_eq!((said.level, said.disk), (Level::NEWEST, disk));
+            assert_eq!((said.level, said.disk, said.auth_index), (Level::NEWEST, disk, 300));
             // 0.2.0 says less.
             assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
             // A later version may say more.
@@ -300,7 +325,7 @@ mod tests {
         for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
             assert_eq!(
                 ProbeReply::read(other, 0),
-                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN },
+                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth_index: 0 },
                 "{other:?}"
             );
         }
@@ -309,8 +334,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
         let (told, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
-        let said =
-            |level, is_short| ProbeReply { wall: None, level, disk: DiskReport { is_short, ..DiskReport::UNKNOWN } };
+        let said = |level, is_short| ProbeReply {
+            wall: None,
+            level,
+            disk: DiskReport { is_short, ..DiskReport::UNKNOWN },
+            auth_index: 0,
+        };
         let level = || told.recent(id, silence).map(|said| said.level);
         assert_eq!(level(), None);
         told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());

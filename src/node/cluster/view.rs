@@ -92,6 +92,12 @@ impl ViewHandler {
         Self { cluster, raft, transport, silence }
     }
 
+    /// The applied index, if authentication is enabled there.
+    pub(in crate::node) fn auth_index(&self) -> Option<u64> {
+        let applied = self.raft.reader().applied();
+        applied.position.filter(|_| applied.users.auth_enabled()).map(|position| position.index.get())
+    }
+
     /// `None` for what is no question to this member. A quarantined member does not answer either, so that no leader,
     /// of whatever release, transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {

@@ -199,9 +199,6 @@ async fn open_state(
     // First, because loading a snapshot may need the space.
     home.remove_temporary();
     let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
-    if snapshots.wait_marker().exists() {
-        log.skip_replay().await?;
-    }
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
 }
@@ -258,9 +255,12 @@ fn network(
 async fn start_openraft(
     config: &RaftConfig,
     network: NetworkFactory,
-    log: LogStore,
-    store: StateStore,
+    mut log: LogStore,
+    mut store: StateStore,
 ) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
+    if !store.replay(&mut log).await.map_err(|error| OpenError::Raft(error.to_string()))? {
+        log.skip_replay().await?;
+    }
     let raft_config = Arc::new(config.openraft().map_err(|error| OpenError::Raft(error.to_string()))?);
     let raft = openraft::Raft::new(network.peers.me, raft_config, network, log, store);
     raft.await.map_err(|error| OpenError::Raft(error.to_string()))

@@ -22,6 +22,7 @@ use crate::raft::read::barrier::BarrierError;
 use crate::raft::store::copy_marker::CopyMarker;
 use crate::raft::store::generations::Generation;
 use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
+use crate::raft::store::space::checkpoint_space;
 use crate::raft::store::startup::{StartedMachine, mark_if_corrupt};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::{AppliedTo, LogError};
@@ -143,12 +144,12 @@ impl RaftNode {
         };
         let mut machine = background::run("refill", open).await??;
         for _ in 0..REPLAY_ROUNDS {
-            machine = self.replay(machine).await?;
+            machine = self.replay(machine, &generation.path).await?;
         }
         let node = self.clone();
         let swapped = self.0.raft.with_state_machine(move |store: &mut StateStore| {
             Box::pin(async move {
-                let machine = node.replay(machine).await?;
+                let machine = node.replay(machine, &generation.path).await?;
                 store.swap(StartedMachine { machine, generation }, quarantine.join("state")).await
             })
         });
@@ -156,7 +157,7 @@ impl RaftNode {
     }
 
     /// Applies the log to another machine, up to the entry that this member has applied now.
-    async fn replay(&self, mut machine: StateMachine) -> io::Result<StateMachine> {
+    async fn replay(&self, mut machine: StateMachine, folder: &Path) -> io::Result<StateMachine> {
         let Some(LogPosition { index: upto, .. }) = self.applied().borrow().position else { return Ok(machine) };
         loop {
             let entries = self.committed_entries(machine.applied().position, upto, READ_BYTES_MAX);
@@ -164,7 +165,8 @@ impl RaftNode {
             if entries.is_empty() {
                 return Ok(machine);
             }
-            machine = host::blocking(move || apply(machine, entries)).await??;
+            let folder = folder.to_owned();
+            machine = host::blocking(move || apply(machine, entries, &folder)).await??;
         }
     }
 
@@ -181,7 +183,7 @@ fn load_file(engine: &Generation, path: &Path) -> Result<(), LoadError<SnapshotE
 }
 
 /// Applies entries to a machine that has no checkpoint thread yet.
-fn apply(mut machine: StateMachine, entries: Vec<LogEntry>) -> io::Result<StateMachine> {
+fn apply(mut machine: StateMachine, entries: Vec<LogEntry>, folder: &Path) -> io::Result<StateMachine> {
     for LogEntry { position, content } in entries {
         match content {
             LogContent::Blank => machine.apply_blank(position),
@@ -192,7 +194,7 @@ fn apply(mut machine: StateMachine, entries: Vec<LogEntry>) -> io::Result<StateM
         }
         if !machine.has_capacity() {
             machine.publish();
-            machine.checkpointer().run().map_err(io::Error::other)?;
+            machine.checkpointer().run_within(&|bytes| checkpoint_space(folder, bytes)).map_err(io::Error::other)?;
         }
     }
     machine.publish();

@@ -4,6 +4,7 @@
 //! that). A failed flush or a panic is fatal. Tasks that wait for space in the overlay are woken after each checkpoint.
 //! The work itself is in `state::Checkpointer`.
 
+use std::cell::Cell;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -14,13 +15,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task;
 
-use super::space::{DiskGauge, checkpoint_fits};
+use super::space::{DiskGauge, checkpoint_space};
 use crate::clock;
 use crate::host;
 use crate::raft::background::lower_thread_priority;
 use crate::raft::fatal::Fatal;
 use crate::raft::metrics::StateMetrics;
-use crate::state::{CheckpointReport, CheckpointWork, Checkpointer};
+use crate::state::{CheckpointWork, Checkpointer};
 use crate::storage;
 
 /// How often a simulation, which has no threads, looks whether a checkpoint is wanted.
@@ -33,15 +34,13 @@ const COMPACTION_RESTS: u32 = 3;
 const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
 
 /// How often a checkpoint that does not fit checks the free disk space.
-const SPACE_POLL: Duration = Duration::from_millis(100);
+pub(super) const SPACE_POLL: Duration = Duration::from_millis(100);
 
 /// The disk that checkpoints are written to.
 #[derive(Default)]
 pub(in crate::raft) struct CheckpointDisk {
     pub(super) folder: PathBuf,
     pub(super) gauge: DiskGauge,
-    /// See [`super::snapshot_store::SnapshotStore::wait_marker`].
-    pub(super) wait_marker: PathBuf,
 }
 
 /// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
@@ -108,7 +107,16 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
 
     fn checkpoint(&self) -> Result<(), storage::Error> {
         let started = clock::now();
-        let Some(report) = self.run_when_it_fits()? else { return Ok(()) };
+        let is_abandoned = Cell::new(false);
+        let result = self.checkpointer.run_within(&|bytes| {
+            let space = self.wait_for_space(bytes);
+            is_abandoned.set(space.is_none());
+            space
+        });
+        if is_abandoned.get() {
+            return Ok(());
+        }
+        let report = result?;
         self.metrics.checkpoint_seconds.observe(started.elapsed().as_secs_f64());
         self.metrics.checkpoint_records.inc_by(report.records as u64);
         tracing::debug!(records = report.records, bytes = report.bytes, "checkpoint");
@@ -116,28 +124,20 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
     }
 
     /// Waits for disk space, because a failed write is fatal. Returns `None` if the state is closed meanwhile.
-    fn run_when_it_fits(&self) -> Result<Option<CheckpointReport>, storage::Error> {
-        let run = || self.checkpointer.run_if(|bytes| checkpoint_fits(&self.disk.folder, bytes));
-        let mut result = run();
-        if matches!(result, Ok(None)) {
-            if let Err(error) = std::fs::write(&self.disk.wait_marker, "") {
-                tracing::warn!(%error, "can't record that a checkpoint waits; the next start will wait too");
-            }
+    fn wait_for_space(&self, bytes: u64) -> Option<u64> {
+        let mut space = checkpoint_space(&self.disk.folder, bytes);
+        if space.is_none() {
             tracing::error!("no disk space for a checkpoint; applying the log waits until there is: free disk space");
-            while matches!(result, Ok(None)) && self.checkpointer.poll_work().is_some() {
+            while space.is_none() && self.checkpointer.poll_work().is_some() {
                 self.disk.gauge.set_checkpoint_waiting(true);
+                // A replay at startup does not wait with it.
+                self.done.notify_waiters();
                 thread::sleep(SPACE_POLL);
-                result = run();
+                space = checkpoint_space(&self.disk.folder, bytes);
             }
             self.disk.gauge.set_checkpoint_waiting(false);
-            // For what was applied during the wait.
-            self.checkpointer.request();
         }
-        if matches!(&result, Ok(Some(report)) if report.records > 0) && self.disk.wait_marker.exists() {
-            // If this fails, the next start only leaves the replay to Raft.
-            let _ = std::fs::remove_file(&self.disk.wait_marker);
-        }
-        result
+        space
     }
 
     fn compact(&self) -> Result<(), storage::Error> {
@@ -201,7 +201,7 @@ impl CheckpointThread {
         self.handle.request();
     }
 
-    /// Waits for the next checkpoint to end, or for the failure after which there will be none.
+    /// Waits for the next checkpoint to end or to lack disk space, or for the failure after which there will be none.
     pub(in crate::raft) async fn wait_for_checkpoint(&self) {
         let done = self.done.notified();
         tokio::pin!(done);

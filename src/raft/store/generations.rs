@@ -61,7 +61,7 @@ pub(in crate::raft) struct Generations {
 
 /// An engine with its directory. The state machine holds its engine, so the last reader of a state closes it.
 pub(in crate::raft) struct Generation {
-    pub(super) path: PathBuf,
+    pub(in crate::raft) path: PathBuf,
     number: u64,
     retired: AtomicBool,
     /// Where its directory is moved, instead of being removed.

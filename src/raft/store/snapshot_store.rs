@@ -316,11 +316,6 @@ impl SnapshotStore {
         &self.dir
     }
 
-    /// An empty file that exists while a checkpoint waits for disk space. A replay at startup would wait too.
-    pub(in crate::raft) fn wait_marker(&self) -> PathBuf {
-        self.dir.join("checkpoint.waiting")
-    }
-
     /// The newest snapshot that is not known to be corrupt.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotHandle> {

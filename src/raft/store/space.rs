@@ -271,9 +271,16 @@ impl DiskGauge {
     }
 }
 
-/// Whether a checkpoint fits in this folder, and leaves the log space for votes. Below the floor it may still fit.
-pub(super) fn checkpoint_fits(folder: &Path, bytes: u64) -> bool {
-    disk_of(folder).is_none_or(|disk| disk.free >= bytes + floor(disk, 0) / 4)
+/// The space for a checkpoint in this folder, if that is at least `needed`. It leaves the log space for votes.
+pub(in crate::raft) fn checkpoint_space(folder: &Path, needed: u64) -> Option<u64> {
+    let free = disk_of(folder).map_or(u64::MAX, |disk| disk.free.saturating_sub(floor(disk, 0) / 4));
+    // The log and a snapshot may grow meanwhile.
+    (free >= needed).then(|| needed.max(free / 2))
+}
+
+/// Whether the checkpoint of an overlay of this size is far from filling the disk.
+pub(super) fn has_ample_space(data_dir: &Path, overlay: u64) -> bool {
+    disk_of(&data_dir.join(STATE)).is_none_or(|disk| disk.free >= margin(disk) + overlay * ROWS_TIMES_MAX)
 }
 
 /// Whether a second state store may not fit beside those in this folder.

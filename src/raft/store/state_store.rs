@@ -7,19 +7,21 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, RaftSnapshotBuilder};
+use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
-use super::checkpoint::{CheckpointDisk, CheckpointThread};
+use super::checkpoint::{CheckpointDisk, CheckpointThread, SPACE_POLL};
 use super::generations::{Generation, Generations};
 use super::membership::{decode_membership, encode_membership};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use super::space::{data_dir_of, has_ample_space};
 use super::startup::{StartedMachine, load_snapshot};
 use crate::clock;
 use crate::host;
@@ -28,7 +30,7 @@ use crate::raft::background;
 use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
 use crate::raft::fatal::Fatal;
 use crate::raft::integrity::Integrity;
-use crate::raft::log_store::Origins;
+use crate::raft::log_store::{LogStore, Origins};
 use crate::raft::metrics::StateMetrics;
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::state::snapshot::WriteError;
@@ -43,6 +45,9 @@ const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } el
 
 /// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
 const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
+
+/// The entries that a replay applies together.
+const REPLAY_ENTRIES: usize = 64;
 
 /// How far this node has applied the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -253,7 +258,34 @@ impl StateStore {
         self.machine.lock().has_capacity()
     }
 
-    async fn apply_all<S>(&mut self, mut entries: S) -> io::Result<()>
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk space.
+    /// openraft's own replay would wait, and the member could neither vote nor serve stale reads meanwhile.
+    pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
+        let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
+        let (from, to) = (next(self.applied.borrow().position), next(log.committed()));
+        for first in (from..to).step_by(REPLAY_ENTRIES) {
+            // openraft reports a log with a gap.
+            if first != next(self.applied.borrow().position) || first < next(log.purged()) {
+                break;
+            }
+            let entries = log.entries_stream(first..to.min(first + REPLAY_ENTRIES as u64)).await;
+            let entries = pin!(entries.map_ok(|entry| (entry, None)));
+            if !self.apply_all(entries, true).await.inspect_err(|error| self.fail(error))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn fail(&self, error: &io::Error) {
+        if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            self.generation.mark_corrupt(error);
+        }
+        self.fatal.raise(&format!("applying the log failed: {error}"));
+    }
+
+    /// Returns whether all entries were applied. Only a replay stops early.
+    async fn apply_all<S>(&mut self, mut entries: S, is_replay: bool) -> io::Result<bool>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
@@ -263,7 +295,11 @@ impl StateStore {
         while let Some((entry, responder)) = entries.try_next().await? {
             while !self.has_capacity() {
                 // What is applied must be visible before the checkpoint can move it.
-                self.machine.lock().publish();
+                let applied = self.machine.lock().publish();
+                if is_replay && self.snapshots.disk.is_checkpoint_waiting() {
+                    self.notify_subscribers(&applied);
+                    return Ok(false);
+                }
                 self.checkpoint.wait_for_checkpoint().await;
                 self.fatal.check()?;
             }
@@ -285,7 +321,7 @@ impl StateStore {
         deliveries.into_iter().for_each(Delivery::send);
         self.metrics.entries_per_apply.observe(f64::from(count));
         self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
-        Ok(())
+        Ok(true)
     }
 
     /// Publishes the applied state to all subscribers.
@@ -422,13 +458,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        let applied = self.apply_all(entries).await;
-        applied.inspect_err(|error| {
-            if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                self.generation.mark_corrupt(error);
-            }
-            self.fatal.raise(&format!("applying the log failed: {error}"));
-        })
+        self.apply_all(entries, false).await.map(drop).inspect_err(|error| self.fail(error))
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
@@ -475,11 +505,7 @@ fn checkpoints_of(
     fatal: Fatal,
 ) -> io::Result<CheckpointThread> {
     let generation = Arc::clone(generation);
-    let disk = CheckpointDisk {
-        folder: generation.path.clone(),
-        gauge: snapshots.disk.clone(),
-        wait_marker: snapshots.wait_marker(),
-    };
+    let disk = CheckpointDisk { folder: generation.path.clone(), gauge: snapshots.disk.clone() };
     CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.mark_corrupt(error))
 }
 
@@ -514,6 +540,15 @@ impl SnapshotGuard {
         pinned: PinnedState,
     ) -> io::Result<Option<Result<SnapshotHandle, SnapshotStoreError>>> {
         let (integrity, replacements) = (&self.integrity, self.replacements);
+        // Startup loads a snapshot that is ahead of the state store into a new store, which needs even more space.
+        while let Some(overlay) = pinned.request_checkpoint()
+            && !has_ample_space(&data_dir_of(snapshots.dir()), overlay)
+            && integrity.status().replacements == replacements
+        {
+            if tokio::time::timeout(SPACE_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
+                return Err(io::Error::other("the node is stopping"));
+            }
+        }
         let (lock, status) = (integrity.lock_snapshots().await, integrity.status());
         let mut pause = Duration::ZERO;
         if status.has_fenced_state() || status.replacements != replacements {

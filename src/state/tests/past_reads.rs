@@ -160,25 +160,29 @@ fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
         lease: crate::types::LeaseId::ZERO,
     }));
     let checkpointer = harness.machine.checkpointer();
-    assert!(checkpointer.run_if(|_| false).unwrap().is_none());
-    assert!(checkpointer.run_if(|bytes| bytes < 100).unwrap().is_some(), "a logged long value may need no space");
+    assert!(checkpointer.run_within(&|_| None).is_err());
+    checkpointer.run().unwrap();
     for _ in 0..3 {
         harness.done(keep.clone());
     }
-    assert!(checkpointer.run_if(|bytes| bytes < 300_000).unwrap().is_none());
-    assert_eq!(checkpointer.run_if(|bytes| bytes < 310_000).unwrap().unwrap().records, 3);
+    assert!(checkpointer.run_within(&|bytes| (bytes < 300_000).then_some(bytes)).is_err());
+    assert_eq!(checkpointer.run_within(&|bytes| (bytes < 310_000).then_some(bytes)).unwrap().records, 3);
 }
 
 #[test]
-fn a_checkpoint_with_records_in_a_stored_response_can_be_put_off() {
+fn a_checkpoint_counts_the_records_in_a_stored_response() {
     let (mut harness, past) = churned();
     let checkpointer = harness.machine.checkpointer();
     let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };
     harness.done(Command { request: request("once"), ..command(txn) });
-    assert!(checkpointer.run_if(|bytes| bytes < 1000).unwrap().is_none());
-    checkpointer.run().unwrap();
+    let charged = || {
+        let total = std::cell::Cell::new(0);
+        checkpointer.run_within(&|bytes| Some(bytes).inspect(|_| total.set(total.get() + bytes))).unwrap();
+        total.get()
+    };
+    let with_response = charged();
     harness.done(put("k", "w"));
-    assert!(checkpointer.run_if(|bytes| bytes == 2).unwrap().is_some());
+    assert!(with_response > charged() + 1000);
 }
 
 #[test]

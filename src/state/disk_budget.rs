@@ -1,0 +1,83 @@
+//! Keeps a checkpoint within the free disk space, because a failed write is fatal.
+//!
+//! What a row takes on disk is known only after a flush. So each row is charged a high estimate, and once those add up
+//! to the free space, the engine is flushed and the space is measured again. A checkpoint thus waits only if the disk is
+//! really full. That matters for deletes, which are what frees it.
+
+use std::io;
+
+use crate::storage::{Batch, Engine, Error, Write};
+
+/// A row at the end of its table takes up to this multiple of its size, because pages are padded.
+const APPENDED_TIMES: u64 = 3;
+
+/// Any other row makes the engine copy a page, which has about this many rows, or this size.
+const PAGE_ROWS: u64 = 64;
+const PAGE_BYTES: u64 = 64 * 1024;
+
+/// Returns the free bytes once at least the given number is free, or `None` to give up.
+pub(super) type WaitForSpace<'a> = &'a dyn Fn(u64) -> Option<u64>;
+
+/// Where the rows of a batch go in their table.
+#[derive(Clone, Copy)]
+pub(super) enum Placement {
+    Appended,
+    Scattered,
+}
+
+impl Placement {
+    fn cost(self, write: &Write) -> u64 {
+        let bytes = match write {
+            Write::Put(key, value) => key.len() + value.len(),
+            Write::Delete(key) => key.len(),
+        };
+        match self {
+            Self::Appended => bytes as u64 * APPENDED_TIMES,
+            Self::Scattered => PAGE_BYTES.max(bytes as u64 * PAGE_ROWS),
+        }
+    }
+}
+
+/// The disk space that one checkpoint may take before it measures again.
+pub(super) struct DiskBudget<'a> {
+    engine: &'a dyn Engine,
+    wait_for_space: WaitForSpace<'a>,
+    /// `None` until the first write.
+    left: Option<u64>,
+}
+
+impl<'a> DiskBudget<'a> {
+    pub(super) fn new(engine: &'a dyn Engine, wait_for_space: WaitForSpace<'a>) -> Self {
+        Self { engine, wait_for_space, left: None }
+    }
+
+    /// Charges bytes that are about to be written.
+    pub(super) fn take(&mut self, bytes: u64) -> Result<(), Error> {
+        if self.left < Some(bytes) {
+            if self.left.is_some() {
+                self.engine.flush()?;
+            }
+            self.left = (self.wait_for_space)(bytes);
+        }
+        let full = || Error::Io { action: "write a checkpoint".to_owned(), source: io::ErrorKind::StorageFull.into() };
+        self.left = Some(self.left.ok_or_else(full)?.saturating_sub(bytes));
+        Ok(())
+    }
+
+    /// Commits a batch that need not be atomic to a section of the engine, in as many pieces as the space requires.
+    pub(super) fn commit(&mut self, section: &dyn Engine, mut batch: Batch, placement: Placement) -> Result<(), Error> {
+        while !batch.is_empty() {
+            let mut fitting = 0;
+            for cost in batch.iter().map(|write| placement.cost(write)) {
+                if fitting > 0 && self.left < Some(cost) {
+                    break;
+                }
+                self.take(cost)?;
+                fitting += 1;
+            }
+            let rest = batch.split_off(fitting);
+            section.commit(std::mem::replace(&mut batch, rest))?;
+        }
+        Ok(())
+    }
+}

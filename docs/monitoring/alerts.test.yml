@@ -927,6 +927,18 @@ tests:
     alert_rule_test:
       - {alertname: QuorateSwitchoverFailed, eval_time: 4m, exp_alerts: []}
 
+  - name: an unconfirmed repair by a mirror is a warning at once
+    interval: 30s
+    input_series:
+      - {series: 'quorate_alarm{cluster="a", instance="a1", name="sync_unconfirmed", subject="shop"}', values: 1x4 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="QuorateSyncUnconfirmed", severity="warning", cluster="a", name="sync_unconfirmed", subject="shop"}', value: 1}
+    alert_rule_test:
+      - {alertname: QuorateSyncUnconfirmed, eval_time: 4m, exp_alerts: []}
+
   - name: certificates that expire in a day page once; in ten days they are a warning
     interval: 30s
     input_series:

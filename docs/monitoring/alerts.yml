@@ -634,6 +634,14 @@ groups:
           description: The mirror {{ $labels.subject }} of {{ $labels.cluster }} still follows its source.
           runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
 
+      - alert: QuorateSyncUnconfirmed
+        expr: cluster:quorate_alarm:active{name="sync_unconfirmed"}
+        labels: {severity: warning}
+        annotations:
+          summary: A mirror has repaired keys without a confirmation.
+          description: The source of the mirror {{ $labels.subject }} of {{ $labels.cluster }} may be corrupt.
+          runbook_url: docs/runbooks.md#a-mirror-or-feed-needs-attention
+
   - name: quorate-security
     interval: 15s
     rules:
@@ -716,7 +724,7 @@ groups:
             name!~"disk_low|disk_nearly_full|disk_filling|disk_slow|quota_nearly_full|quota_full|quota_filling",
             name!~"backup_failing|backup_behind|backup_gap|backup_lost|backup_broken|backup_damaged|backup_mismatch",
             name!~"backup_suspended|backup_unreadable|backup_unverified|backup_undrilled|backup_drill_failing",
-            name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed",
+            name!~"backup_unpruned|sync_stuck|sync_files_missing|sync_paused|sync_switch_failed|sync_unconfirmed",
             name!~"replica_mismatch|replica_quarantined|replica_repaired|scrub_corrupt_file|disk_stalled",
             name!~"open_files_low|open_access|certificate_expiring|certificate_rejected|audit_failing|clock_differs"
           }

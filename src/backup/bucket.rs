@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long one request may take: a part of a large object on a slow line. That the store says nothing is noticed earlier
 /// (`repository`). There is no limit for the time without a byte from the store: it would count while a part is sent, too.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How often a request is repeated that a store could not serve for now.
 const RETRIES_MAX: usize = 5;

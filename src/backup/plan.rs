@@ -210,6 +210,17 @@ impl Plan {
         (end.index.get() >= *self.index.end()).then(|| Self { full: full.clone(), segments, ..self })
     }
 
+    /// The same restore of a revision with all the log up to the next snapshot, for an archive whose recorded revisions
+    /// are too high; `None` if there is no more log.
+    pub(crate) fn with_later_log(&self, catalogue: &Catalogue) -> Option<Self> {
+        let RestorePoint::Revision(wanted) = self.target else { return None };
+        let next = catalogue.fulls().into_iter().find(|full| revision(full) > Some(wanted));
+        let end = next.map_or(RestorePoint::Latest, |full| RestorePoint::Index(LogIndex::new(full.last.index)));
+        let segments = cut(&self.full, catalogue.follow(self.full.last.into()).1, end);
+        (segments.len() > self.segments.len())
+            .then(|| Self { segments: segments.into_iter().cloned().collect(), ..self.clone() })
+    }
+
     /// The revision at which a restore continues. Unlike [`Self::revision_unseen`], it is also above those of clusters
     /// that have succeeded the archived one.
     pub(crate) fn new_revision(&self, now: WallTime) -> Revision {

@@ -408,12 +408,8 @@ impl Replay {
             machine.apply_blank(position);
             return Ok(0);
         }
-        let room = match self.target {
-            RestorePoint::Revision(wanted) => wanted.get() - machine.applied().revision.get(),
-            RestorePoint::Latest | RestorePoint::Time(_) | RestorePoint::Index(_) => u64::MAX,
-        };
-        // A command makes one revision at most.
-        if room >= commands.len() as u64 {
+        // One command can make or skip many revisions.
+        if !matches!(self.target, RestorePoint::Revision(_)) {
             machine.apply(position, commands)?;
             return Ok(commands.len());
         }

@@ -26,6 +26,7 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
 use self::resume::{Download, PartRetries};
+use super::bucket::REQUEST_TIMEOUT;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{WallTime, redact_urls};
 
@@ -578,7 +579,9 @@ impl Upload {
     /// [`StoreError`].
     pub async fn part(&mut self, content: Bytes) -> Result<(), StoreError> {
         let upload = self.upload.as_mut().expect("an upload that has ended takes no parts: its owner is gone");
-        let limit = sending(content.len());
+        // The client sends a hanging part again after its own timeout, which saves the parts before it.
+        let retried_after = if self.sent > 0 { REQUEST_TIMEOUT + ANSWER_TIMEOUT } else { Duration::ZERO };
+        let limit = sending(content.len()).max(retried_after);
         self.sent += content.len() as u64;
         let part = upload.put_part(PutPayload::from_bytes(content));
         self.retries.wait(limit, part).await?.map_err(|error| StoreError::of(&self.name, &error))

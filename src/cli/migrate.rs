@@ -51,6 +51,9 @@ pub(super) struct Migrate {
     /// Advertised client URL of the new node
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
+    /// Skip this many revisions. Give 1000000000 if etcd served writes after its snapshot was saved
+    #[arg(long, value_name = "COUNT")]
+    bump_revision: Option<u64>,
     /// Leave out users and roles. The new cluster then has authentication disabled
     #[arg(long)]
     without_users: bool,
@@ -92,6 +95,12 @@ impl Migrate {
         }
         let input = SnapshotInput::open(path).map_err(|error| Failure::usage(format!("{from}: {error}")))?;
         let migrated = Box::pin(input.migrate(self.begin()?, &self.source.prefix())).await?;
+        if self.bump_revision.is_none() {
+            note(
+                "if etcd served writes after this snapshot was saved, revisions and fencing tokens go back; then \
+                 migrate again into an empty directory, with --bump-revision 1000000000",
+            );
+        }
         self.print(global, &migrated)
     }
 
@@ -113,7 +122,7 @@ impl Migrate {
             ..Member::default()
         };
         let builder = ClusterBuilder::new(directory).map_err(Error::from)?;
-        Ok(Migration::new(builder, member, !self.without_users))
+        Ok(Migration::new(builder, member, !self.without_users, self.bump_revision))
     }
 
     async fn run_live(&self, connection: Connection) -> Result<(Migrated, Option<u64>), Failure> {

@@ -26,12 +26,13 @@ use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
 use crate::backup::point_in_time::ClockAnomaly;
+use crate::backup::rebuild::RebuildError;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::stage::StagedFiles;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
+use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoreError, RestoredCluster};
 use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
@@ -191,14 +192,24 @@ impl Restore {
         self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
         encryption.begin()?;
         let started = clock::now();
-        let (restore, staged) = download(emptied, &repository, &plan, &identities).await?;
-        let fetched = started.elapsed();
-        let bar = archive::bytes_bar("applying", staged.log_bytes());
-        let (counted, raise) = (bar.clone(), self.raise(&plan));
-        let restored =
-            restore.finish(staged, plan.target, node.member.clone(), raise, move |bytes| counted.inc(bytes as u64));
-        let (restored, mismatches) = restored.await.map_err(restore_failure)?;
-        bar.finish_and_clear();
+        let attempt = async |directory, plan: &Plan| {
+            let (restore, staged) = download(directory, &repository, plan, &identities).await?;
+            let (fetched, bar) = (started.elapsed(), archive::bytes_bar("applying", staged.log_bytes()));
+            let (counted, raise) = (bar.clone(), self.raise(plan));
+            let count = move |bytes| counted.inc(bytes as u64);
+            let restored = restore.finish(staged, plan.target, node.member.clone(), raise, count).await;
+            bar.finish_and_clear();
+            Ok::<_, Failure>((restored, fetched))
+        };
+        let (mut restored, mut fetched) = Box::pin(attempt(emptied, &plan)).await?;
+        if matches!(restored, Err(RestoreError::Rebuild(RebuildError::Mismatch { .. })))
+            && let Some(longer) = plan.with_later_log(&catalogue)
+            && let Ok(Restorable::Empty(directory)) = RestoreDirectory::open(&node.data_dir)
+        {
+            failure::note("a corrupt member has archived revisions that are too high; reading more of the log");
+            (restored, fetched) = Box::pin(attempt(directory, &longer)).await?;
+        }
+        let (restored, mismatches) = restored.map_err(restore_failure)?;
         let founded = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
         let mut result = recover::result(&founded);
         result.retain(|(name, _)| *name != "old_data");

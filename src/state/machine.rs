@@ -107,9 +107,11 @@ impl Command {
 }
 
 /// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have moved the
-/// revision and the compacted revision ahead together, and the first revision may have been taken without a change.
+/// revision and the compacted revision ahead together, and the first or a skipped revision has no change.
 pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, level: Level) -> bool {
-    compacted >= revision || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
+    compacted >= revision
+        || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
+        || level >= Level::SKIPPED_REVISIONS
 }
 
 /// Writes the named backup targets to internal records, if the format level has those.
@@ -184,6 +186,9 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     if applied.revision == Revision::ZERO && applied.level >= Level::CHECKED_APPLY && command.takes_first_revision(txn)
     {
         applied.revision = Revision::new(1);
+    }
+    if let Some(revision) = command.skip_target(txn).filter(|revision| applied.can_skip_to(*revision)) {
+        applied.revision = revision;
     }
     let (request, past_reads) = match command.request.as_ref().map(|request| PastReads::detach(request, applied.level))
     {

@@ -45,6 +45,7 @@ mod record;
 mod rejection;
 mod reply_size;
 mod responses;
+mod revision_skip;
 mod rows;
 mod scan;
 mod schema;

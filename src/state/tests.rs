@@ -18,5 +18,6 @@ mod model;
 mod naive;
 mod past_reads;
 mod quotas;
+mod revision_skip;
 mod scrub;
 mod totality;

@@ -46,16 +46,20 @@ pub(super) struct Fallback {
 
 impl Source {
     /// The repairs that the source reports, if one of them is not `known`.
-    async fn new_repairs(&self, known: &Repairs) -> Option<Repairs> {
-        let mut alarms = self.client.alarms().await.ok()?.value.alarms;
+    async fn new_repairs(&self, known: &Repairs) -> Result<Option<Repairs>, Interrupt> {
+        let mut alarms = match self.client.alarms().await {
+            // The first release has no alarms.
+            Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
+            response => response?.value.alarms,
+        };
         alarms.retain(|alarm| matches!(alarm.name.as_str(), "replica_quarantined" | "replica_repaired"));
         let repairs: Repairs = alarms.iter().map(|alarm| (alarm.node_id, alarm.since_unix_ms)).collect();
-        (!repairs.is_subset(known)).then_some(repairs)
+        Ok((!repairs.is_subset(known)).then_some(repairs))
     }
 
     pub(super) async fn wait_for_repair(&self, known: &Repairs) -> Repairs {
         loop {
-            if let Some(repairs) = self.new_repairs(known).await {
+            if let Ok(Some(repairs)) = self.new_repairs(known).await {
                 return repairs;
             }
             tokio::time::sleep(ALARMS_INTERVAL).await;
@@ -123,6 +127,9 @@ impl SyncRunner {
         if !is_confirmed && page.repairs && fallback.is_scrubbed.is_none() {
             fallback.is_scrubbed = Some(source.scrub().await?);
         }
+        if !is_confirmed && page.repairs && fallback.is_scrubbed != Some(true) {
+            self.node.note_unconfirmed_repair(&self.name);
+        }
         if !is_confirmed && fallback.is_scrubbed != Some(true) && !std::mem::replace(&mut fallback.has_warned, true) {
             tracing::warn!(sync = self.name, "copying keys from one replica of the source, which nothing confirms");
         }
@@ -131,7 +138,7 @@ impl SyncRunner {
 
     /// Ends the round with a comparison if the source reports a new repair.
     pub(super) async fn check_repairs(&mut self, source: &Source, parts: &[SyncPart]) -> Result<(), Interrupt> {
-        match source.new_repairs(&self.source_repairs).await {
+        match source.new_repairs(&self.source_repairs).await? {
             Some(repairs) => Box::pin(self.compare_after_repair(source, parts, repairs)).await,
             None => Ok(()),
         }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
+use crate::verification::until;
 
 const DISK_BYTES: usize = 24 * 1024 * 1024;
 
@@ -204,14 +205,21 @@ async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks
     cluster.converged().await;
     // This starts a checkpoint, so that the next start has nothing to write.
     assert_eq!(send(http().get(cluster.nodes[0].url("/v1/snapshot"))).await.0, 200);
+    let written = async || crate::catch_up::counter(&cluster.nodes[0], "checkpoint_records").await;
+    until("the checkpoint", async || (written().await >= 2_048).then_some(())).await;
+    // A nearly full member purges its log, which would free space for the delete later.
+    let other = leave_free(&cluster.nodes[0], 2_000_000);
+    let log = || files(&cluster.nodes[0].dir.join("log")).into_iter().filter_map(|file| file.metadata().ok());
+    until("the purge", async || (log().map(|file| file.len()).sum::<u64>() < 500_000).then_some(())).await;
     cluster.nodes[0].terminate().await;
+    fs::remove_file(other).unwrap();
     let deadline = Instant::now() + PATIENCE;
     while let (300.., problem) = send(http().delete(cluster.nodes[1].url("/v1/kv?prefix=data/"))).await {
         assert!(Instant::now() < deadline, "{problem}");
     }
     crate::catch_up::put(&cluster.nodes[1], "after", Vec::new()).await;
     let node = &mut cluster.nodes[0];
-    let other = leave_free(node, 1_200_000);
+    let other = leave_free(node, 500_000);
     for _ in 0..2 {
         let waits = |node: &Member| node.said().matches("no disk space for a checkpoint").count();
         let (before, deadline) = (waits(node), Instant::now() + PATIENCE);

@@ -206,6 +206,15 @@ async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_from_an_outdated_snapshot_skips_the_revisions_that_it_lacks() {
+    let (target, (last, keys)) = (Target::new(), content(&mut populated()));
+    target.migrate(&target.file("etcd.db", &populated().snapshot()), &["--bump-revision", "1000"]).exits_with(0);
+    let (_node, client) = target.serve().await;
+    assert_equal(&client, (last + 1_000, keys)).await;
+    assert_eq!(watch(&client, last + 5).await.message().await.unwrap().unwrap().compact_revision, last + 1_000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_from_a_running_etcd_continues_with_its_revisions_and_leases() {
     let (target, source) = (Target::new(), Source::start(populated()).await);
     let (_, errors) = target.migrate(&source.url, &[]).exits_with(0);

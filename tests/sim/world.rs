@@ -435,7 +435,8 @@ impl World {
             }
             self.step(false)?;
         }
-        self.checks.restores(&mut self.random)
+        self.checks.restores(&mut self.random)?;
+        if self.corruption.planned > 0 { self.checks.successors(&mut self.random) } else { Ok(()) }
     }
 
     fn members_all_run(&self, nodes: &[(MachineIndex, NodeStatus)]) -> bool {

@@ -48,6 +48,8 @@ pub(crate) struct Migration {
     builder: ClusterBuilder,
     member: Member,
     with_users: bool,
+    /// The revisions to skip after etcd's last one.
+    bump: Option<u64>,
     /// The revision whose changes are being collected.
     revision: Revision,
     changes: BTreeMap<Key, Change>,
@@ -65,9 +67,9 @@ fn valid_revision(revision: i64) -> Result<Revision, Error> {
 
 impl Migration {
     /// `member` is the first member of the new cluster.
-    pub(crate) fn new(builder: ClusterBuilder, member: Member, with_users: bool) -> Self {
+    pub(crate) fn new(builder: ClusterBuilder, member: Member, with_users: bool, bump: Option<u64>) -> Self {
         let (changes, leased, oversized) = Default::default();
-        Self { builder, member, with_users, revision: Revision::ZERO, changes, leased, oversized }
+        Self { builder, member, with_users, bump, revision: Revision::ZERO, changes, leased, oversized }
     }
 
     /// Adds one change. Its revision must not be below that of the previous one.
@@ -138,7 +140,7 @@ impl Migration {
         }
         let mut warnings = Vec::new();
         let users = metadata.auth.add_to(&mut self.builder, &mut warnings)?;
-        let cluster = self.builder.finish(valid_revision(last)?, self.member).await?;
+        let cluster = self.builder.finish(valid_revision(last)?, self.bump.unwrap_or(0), self.member).await?;
         Ok(Migrated { cluster, leases: leases.len(), users, warnings })
     }
 }

@@ -92,6 +92,11 @@ impl Node {
         self.0.mirrors.set_sync_file_problems(problems);
     }
 
+    /// Records that a mirror overwrites keys with those of one replica of its source.
+    pub(crate) fn note_unconfirmed_repair(&self, name: &str) {
+        self.0.mirrors.note_unconfirmed_repair(name);
+    }
+
     /// Records why a switchover was rolled back; `None` clears the record.
     pub(crate) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
         self.0.mirrors.set_failed_switch(name, reason);

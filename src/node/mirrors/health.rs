@@ -15,7 +15,7 @@ use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
 
-/// How long a failed switchover is reported, unless another one starts.
+/// How long an unconfirmed repair is reported, and a failed switchover unless another one starts.
 const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 
 /// A check ends this long before the request's deadline, so that the client receives the reason.
@@ -61,6 +61,8 @@ pub(super) struct Health {
     file_problems: Mutex<BTreeMap<String, String>>,
     /// When and why the last switchover was rolled back, by name.
     failed_switches: Mutex<BTreeMap<String, (Instant, String)>>,
+    /// When a mirror last repaired keys without a confirmation, by name.
+    unconfirmed_repairs: Mutex<BTreeMap<String, Instant>>,
     /// Why this node paused a feed, by name.
     pause_reasons: Mutex<BTreeMap<String, String>>,
 }
@@ -76,6 +78,10 @@ impl MirrorManager {
             Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
             None => drop(failed.remove(name)),
         }
+    }
+
+    pub(in crate::node) fn note_unconfirmed_repair(&self, name: &str) {
+        self.health.unconfirmed_repairs.lock().insert(name.to_owned(), clock::now());
     }
 
     pub(in crate::node) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
@@ -105,6 +111,7 @@ impl MirrorManager {
     /// The alarms of all syncs.
     pub(in crate::node) fn alarm_causes(&self) -> Causes {
         let mut found = Causes::new();
+        self.health.unconfirmed_repairs.lock().retain(|_, at| at.elapsed() < FAILURE_REPORTED_FOR);
         for (name, mirror) in self.mirrors().iter() {
             let mut raise = |alarm: &'static str, detail: &str, action: &'static str| {
                 let detail = detail.to_owned();
@@ -124,6 +131,10 @@ impl MirrorManager {
             }
             if let Some(reason) = self.failed_switch(name) {
                 raise("sync_switch_failed", &reason, "fix the cause, then run 'quorate sync switch' again");
+            }
+            if self.health.unconfirmed_repairs.lock().contains_key(name) {
+                let detail = "a comparison has overwritten keys with those of one replica, which nothing confirms";
+                raise("sync_unconfirmed", detail, "run 'quorate verify' at the source");
             }
             if mirror.is_paused && self.leads() {
                 let (detail, action) = paused(mirror);

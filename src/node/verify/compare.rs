@@ -92,6 +92,13 @@ impl Verifier {
             self.donor.expire_offers();
             self.forget_removed_evidence().await;
             board.update(AlarmSource::Verification, self.alarm_causes());
+            let returned = self
+                .state()
+                .report
+                .as_ref()
+                .filter(|report| report.repaired_at.is_some())
+                .map(|report| report.revision);
+            self.skip_revisions(returned.unwrap_or_default()).await;
             tokio::select! {
                 biased;
                 _ = tokio::time::timeout(tick, self.wake_comparison.notified()) => {}

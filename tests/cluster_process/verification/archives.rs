@@ -142,8 +142,12 @@ async fn a_revision_is_restored_although_higher_ones_were_archived_before_it() {
         diverge_revisions(node).await;
     }
     archived(node).await;
+    assert_eq!(put_offsite(node, "meanwhile", "50s").await, 201);
     repair(node).await;
-    assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("the revision 6 became 3"));
+    assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("the revision 7 became 4"));
+    let repaired = node.status().await.unwrap().state_hash;
+    until("the skip", async || node.status().await.filter(|status| status.revision == 7)).await;
     assert_eq!(put_offsite(node, "later", "50s").await, 201);
-    assert_eq!(restore(node, &url, " --to-revision 4").await.0["state_hash"], node.status().await.unwrap().state_hash);
+    assert_eq!(restore(node, &url, " --to-revision 4").await.0["state_hash"], repaired);
+    assert_eq!(restore(node, &url, " --to-revision 8").await.0["state_hash"], node.status().await.unwrap().state_hash);
 }

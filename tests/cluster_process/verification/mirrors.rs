@@ -51,6 +51,40 @@ async fn a_comparison_repairs_the_source_instead_of_copying_its_corrupt_value() 
 }
 
 #[apply(concurrent_test!)]
+async fn a_repair_that_nothing_confirms_raises_an_alarm_whose_advice_undoes_it() {
+    let mut source = source_of(1).await;
+    let mut standby = cluster_of(1, &[]).await;
+    standby.start_all().await;
+    let (node, copy) = (&mut source.nodes[0], &standby.nodes[0]);
+    let token = |(code, output): (i32, String)| {
+        assert_eq!(code, 0, "{output}");
+        let reply: Value = serde_json::Deserializer::from_str(&output).into_iter().next().unwrap().unwrap();
+        reply["token"].as_str().unwrap().to_owned()
+    };
+    let admin = token(quorate(node, "", "auth enable --output json").await);
+    for line in ["auth role set reader read:config/", "auth user set mirror --role reader"] {
+        let (code, output) = quorate(node, &admin, line).await;
+        assert_eq!(code, 0, "{output}");
+    }
+    let reader = token(quorate(node, &admin, "auth token create --user mirror --output json").await);
+    fs::create_dir_all(copy.dir.join("sync-files")).unwrap();
+    fs::write(copy.dir.join("sync-files/token"), reader).unwrap();
+    let add = format!("sync add dr --data config/ --remote-token-file token --from {}", node.url(""));
+    let (code, output) = quorate(copy, "", &add).await;
+    assert_eq!(code, 0, "{output}");
+    until("the first copy", async || get(copy, "", "/v1/syncs").await.filter(|reply| reply.1.contains("following")))
+        .await;
+    plant(node, wrong_value).await;
+    node.ready().await;
+    assert_eq!(quorate(copy, "", "sync verify dr").await.0, 0);
+    until("the alarm", async || get(copy, "", "/v1/alarms").await.filter(|reply| reply.1.contains("sync_unconfirmed")))
+        .await;
+    serves(copy, KEY, WRONG).await;
+    assert_eq!(quorate(node, &admin, "verify").await.0, 4);
+    serves(copy, KEY, VALUE).await;
+}
+
+#[apply(concurrent_test!)]
 async fn the_first_copy_takes_no_corrupt_value() {
     let mut source = source_of(3).await;
     corrupt(&mut source).await;
@@ -67,9 +101,9 @@ async fn changes_from_a_diverged_replica_are_undone_after_its_repair() {
     let copy = &standby.nodes[0];
     serves(copy, "extra", "x").await;
     assert_eq!(quorate(&source.nodes[1], "", "verify").await.0, 4);
-    // The mirror waits until the source has reached the revision of the wrong replica.
-    put(&source.nodes[1], "later", "x".into()).await;
+    // Without another write, because the source skips the revision of the wrong replica.
     serves(copy, "outcome", "equal").await;
+    put(&source.nodes[1], "later", "x".into()).await;
     serves(copy, "later", "x").await;
     assert_eq!(get(copy, "", "/v1/kv/extra").await.unwrap().0, 404);
 }

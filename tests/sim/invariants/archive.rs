@@ -28,9 +28,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use tokio::runtime::{Builder, Runtime};
 
-use super::Violation;
 use super::committed_log::CommittedLog;
 use super::reference::{Reference, Summary};
+use super::{Violation, successors};
 use crate::store::Store;
 
 const NAME: &str = "the archive is the log";
@@ -195,6 +195,14 @@ impl Archive {
             self.restored += 1;
         }
         Ok(())
+    }
+
+    pub(super) fn successors(&self, reference: &Reference, random: &mut SmallRng) -> Result<(), Violation> {
+        let window = self.known.as_ref().and_then(|known| windows(known).pop()).ok_or_else(|| wrong("it is empty"))?;
+        let (first, last) = (window.from.index.get(), window.to.index.get());
+        let point = |index| (index, reference.behind(index).expect("archived entries are committed"));
+        self.runtime.block_on(successors::copy_archive(&self.store, &self.scratch)).expect("memory does not fail");
+        successors::check(&self.scratch, [last, random.random_range(first..=last)].map(point))
     }
 
     /// The index of a state that was restored, and what it comes to.

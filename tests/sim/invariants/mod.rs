@@ -19,6 +19,7 @@ mod quotas;
 mod reads;
 mod reference;
 mod state_hash;
+mod successors;
 mod syncs;
 mod votes;
 mod watches;
@@ -376,6 +377,11 @@ impl Checks {
     pub(crate) fn restores(&mut self, random: &mut SmallRng) -> Result<(), Violation> {
         let Self { archive, reference, .. } = self;
         archive.as_mut().map_or(Ok(()), |archive| archive.restores(reference, random))
+    }
+
+    /// Restores and recovers with the real program.
+    pub(crate) fn successors(&self, random: &mut SmallRng) -> Result<(), Violation> {
+        self.archive.as_ref().map_or(Ok(()), |archive| archive.successors(&self.reference, random))
     }
 
     /// A node is gone, and its disk holds this now.

@@ -65,6 +65,7 @@ export const RUNBOOKS = {
     sync_paused: "A mirror or feed is paused",
     sync_files_missing: "A node lacks the files of a mirror or feed",
     sync_switch_failed: "A switchover was rolled back",
+    sync_unconfirmed: "A mirror has repaired keys without a confirmation",
   },
   "A certificate expires": { certificate_expiring: "A certificate expires soon, or has expired" },
   "A certificate is rejected": { certificate_rejected: "A certificate is rejected" },

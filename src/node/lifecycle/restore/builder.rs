@@ -94,13 +94,18 @@ impl ClusterBuilder {
         Ok(())
     }
 
-    /// Creates the cluster at this revision, with all earlier history compacted.
-    pub(crate) async fn finish(self, revision: Revision, member: Member) -> Result<NewCluster, RestoreError> {
+    /// Creates the cluster at this revision plus `bump`, with all earlier history compacted.
+    pub(crate) async fn finish(
+        self,
+        revision: Revision,
+        bump: u64,
+        member: Member,
+    ) -> Result<NewCluster, RestoreError> {
         let Self { mut machine, draft, preparation, directory } = self;
         machine.finish_adoption(revision);
         let (place, name) = (preparation.path(), member.name.clone());
         let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id: FIRST_ID, member };
-        let made = raft::create_cluster(machine, draft, &founder, RevisionBump::By(0), &place, LogConfig::default());
+        let made = raft::create_cluster(machine, draft, &founder, RevisionBump::By(bump), &place, LogConfig::default());
         let made = made.await?;
         write_identity(
             &place,

@@ -13,7 +13,7 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
 use crate::wire::{
-    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
+    AlarmInfo, AlarmsAndFault, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
     BackupsReply, Invalid, Problem,
 };
 
@@ -215,7 +215,7 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
 ///
 /// The alarms of all members, each with a recommended action.
 #[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
-    (status = 200, description = "all active alarms", body = AlarmsReply),
+    (status = 200, description = "all active alarms", body = AlarmsAndFault),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -223,5 +223,5 @@ pub(super) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Fail
     call.query(&[])?;
     let (alarms, silent) = api.service().alarms(&call.caller).await?;
     let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
-    json(StatusCode::OK, &AlarmsReply { alarms, silent })
+    json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision: api.service().fault_revision() })
 }

@@ -315,13 +315,15 @@ struct Replay {
     before: LogIndex,
     reached: ReplaySummary,
     mismatches: HashMismatches,
+    /// Whether the next command skips the wanted revision, which therefore has the keys of the current one.
+    is_skipped: bool,
 }
 
 impl Replay {
     fn new(target: RestorePoint) -> Self {
         // The snapshot's own hash was compared when it was loaded.
         let reached = ReplaySummary { compared: 1, ..ReplaySummary::default() };
-        Self { target, before: LogIndex::ZERO, reached, mismatches: HashMismatches::default() }
+        Self { target, before: LogIndex::ZERO, reached, mismatches: HashMismatches::default(), is_skipped: false }
     }
 
     fn take(
@@ -399,7 +401,7 @@ impl Replay {
 
     /// Applies commands of one entry, up to the revision if that is what is wanted; tells how many.
     fn apply_commands(
-        &self,
+        &mut self,
         machine: &mut StateMachine,
         position: LogPosition,
         commands: &[Command],
@@ -409,12 +411,14 @@ impl Replay {
             return Ok(0);
         }
         // One command can make or skip many revisions.
-        if !matches!(self.target, RestorePoint::Revision(_)) {
+        let RestorePoint::Revision(wanted) = self.target else {
             machine.apply(position, commands)?;
             return Ok(commands.len());
-        }
+        };
         for (done, command) in commands.iter().enumerate() {
-            if self.is_over(machine, position) {
+            self.is_skipped =
+                command.fault_revision(machine.applied()) > Some(wanted) && machine.applied().revision < wanted;
+            if self.is_skipped || self.is_over(machine, position) {
                 return Ok(done);
             }
             machine.apply(position, std::slice::from_ref(command))?;
@@ -444,7 +448,7 @@ impl Replay {
         let is_there = match self.target {
             RestorePoint::Latest | RestorePoint::Time(_) => true,
             RestorePoint::Index(index) => position.index == index,
-            RestorePoint::Revision(wanted) => revision == wanted,
+            RestorePoint::Revision(wanted) => revision == wanted || self.is_skipped,
         };
         if !is_there {
             // The plan has then relied on a wrong revision.

@@ -19,20 +19,19 @@ use super::output::Format;
 use super::prompt::ask;
 use super::recover::{self, Recover};
 use super::restore_prefix::PrefixArgs;
-use super::restore_warnings::{report_failed_check, report_mismatches};
+use super::restore_warnings::{needs_later_log, report_failed_check, report_mismatches};
 use super::scratch::{Scratch, scratch};
 use super::{Failure, failure, next_steps};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
 use crate::backup::point_in_time::ClockAnomaly;
-use crate::backup::rebuild::RebuildError;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::stage::StagedFiles;
 use crate::clock;
 use crate::config::{BaseUrl, HostPort, Name};
-use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoreError, RestoredCluster};
+use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster};
 use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
@@ -169,7 +168,7 @@ impl Restore {
             return interruptible(self.subtree.run(
                 global,
                 &repository,
-                &plan,
+                (&plan, plan.with_later_log(&catalogue)),
                 &identities,
                 asks,
                 self.encryption.source()?.is_some(),
@@ -202,11 +201,9 @@ impl Restore {
             Ok::<_, Failure>((restored, fetched))
         };
         let (mut restored, mut fetched) = Box::pin(attempt(emptied, &plan)).await?;
-        if matches!(restored, Err(RestoreError::Rebuild(RebuildError::Mismatch { .. })))
-            && let Some(longer) = plan.with_later_log(&catalogue)
+        if let Some(longer) = plan.with_later_log(&catalogue).filter(|_| needs_later_log(&restored))
             && let Ok(Restorable::Empty(directory)) = RestoreDirectory::open(&node.data_dir)
         {
-            failure::note("a corrupt member has archived revisions that are too high; reading more of the log");
             (restored, fetched) = Box::pin(attempt(directory, &longer)).await?;
         }
         let (restored, mismatches) = restored.map_err(restore_failure)?;

@@ -22,7 +22,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::fields::{self, size};
 use super::prompt::ask;
-use super::restore_warnings::report_mismatches;
+use super::restore_warnings::{needs_later_log, report_mismatches};
 use super::scratch::scratch;
 use crate::backup::plan::Plan;
 use crate::backup::repository::Repository;
@@ -60,7 +60,7 @@ impl PrefixArgs {
         self,
         global: &Global,
         repository: &Repository,
-        plan: &Plan,
+        (plan, longer): (&Plan, Option<Plan>),
         identities: &Identities,
         asks: bool,
         encrypts: bool,
@@ -76,14 +76,18 @@ impl PrefixArgs {
         if encrypts {
             encryption::unlock(folder.path(), Keyring::ephemeral());
         }
-        let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
-        let (point, state_dir, scanned) = (plan.target, folder.path().join("state"), prefix.clone());
-        let (machine, survey, reached, mismatches) = blocking(move || {
-            let (machine, reached, mismatches) = node::unchecked_state_at(&staged, point, &state_dir)?;
-            let survey = Survey::of(&machine.reader().view(), &scanned)?;
-            Ok((machine, survey, reached, mismatches))
-        })
-        .await?;
+        let build = async |plan: &Plan| {
+            let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
+            let (point, state_dir) = (plan.target, folder.path().join(format!("state-{}", plan.segments.len())));
+            blocking(move || Ok(node::unchecked_state_at(&staged, point, &state_dir))).await
+        };
+        let mut built = Box::pin(build(plan)).await?;
+        if let Some(longer) = longer.filter(|_| needs_later_log(&built)) {
+            built = Box::pin(build(&longer)).await?;
+        }
+        let (machine, reached, mismatches) = built.map_err(restore_failure)?;
+        let (view, scanned) = (machine.reader().view(), prefix.clone());
+        let survey = blocking(move || Ok(Survey::of(&view, &scanned)?)).await?;
         let (cluster, revision, warnings) = (plan.cluster, reached.revision, report_mismatches(&mismatches, plan));
         if survey.skipped_claims > 0 {
             note(&format!("lock and election claims are not restored; {} were skipped", survey.skipped_claims));

@@ -7,7 +7,9 @@ use super::fields::Field;
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::{Plan, rfc3339};
+use crate::backup::rebuild::RebuildError;
 use crate::backup::repository::Repository;
+use crate::node::RestoreError;
 use crate::types::ClusterId;
 
 /// Warns of a failed verification or drill. A plan reads only the manifests, so it can't see that fault itself.
@@ -31,10 +33,19 @@ pub(super) fn report_mismatches(mismatches: &HashMismatches, plan: &Plan) -> Vec
         true => "A later hash matches, so the restored state is right".to_owned(),
         false => format!(
             "The restored state is what the snapshot and the log give, and no hash confirms it. Check the data. To \
-             rule out a corrupt snapshot, restore again with --full-before {}",
+             rule out a corrupt snapshot, restore again with --full-before {}, if the archive has an earlier one",
             plan.full.last.index
         ),
     };
     note(&format!("warning: {mismatches}. {advice}"));
     vec![("state_mismatches", json!(mismatches.count())), ("state_confirmed", json!(mismatches.is_resolved()))]
+}
+
+/// Whether a replay has missed its revision because the plan relied on a wrong one. Says so if it has.
+pub(super) fn needs_later_log<T>(result: &Result<T, RestoreError>) -> bool {
+    let is_short = matches!(result, Err(RestoreError::Rebuild(RebuildError::Mismatch { .. })));
+    if is_short {
+        note("a corrupt member has archived revisions that are too high; reading more of the log");
+    }
+    is_short
 }

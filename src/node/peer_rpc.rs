@@ -112,8 +112,8 @@ impl PeerRouter {
                 Box::pin(std::future::ready(answer))
             }
             (Some(&ECHO), running) => {
-                let auth_index = running.and_then(|running| running.group.auth_index()).unwrap_or(0);
-                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth_index)))
+                let auth = running.and_then(|running| running.group.auth_mark()).unwrap_or_default();
+                Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth)))
             }
             (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
             (Some(&SERIES), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),

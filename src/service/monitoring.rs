@@ -177,6 +177,11 @@ impl Service {
         Ok((alarms.into_iter().map(raised).collect(), silent.into_iter().map(|id| self.node.member(id).name).collect()))
     }
 
+    /// The revision that recorded the last fault of a replica.
+    pub(crate) fn fault_revision(&self) -> Option<u64> {
+        Some(self.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
+    }
+
     /// The part of the metrics text that the caller may see.
     pub(crate) fn visible_metrics(&self, caller: &Caller, text: String) -> Result<String, ServiceError> {
         Ok(self.visibility(caller)?.redact_metrics(text))

@@ -151,11 +151,16 @@ impl Checkpointer {
     /// # Errors
     /// The local disk failed. Nothing is lost from memory, but after a failed flush the disk can't be trusted.
     pub fn run(&self) -> Result<CheckpointReport, Error> {
-        self.run_within(&|_| Some(u64::MAX))
+        self.run_within(0, &|_| Some(u64::MAX))
     }
 
-    /// Like [`Self::run`], within the free disk space. Fails if `wait_for_space` gives up.
-    pub(crate) fn run_within(&self, wait_for_space: WaitForSpace<'_>) -> Result<CheckpointReport, Error> {
+    /// Like [`Self::run`], within the free disk space. `page_bytes` is the engine's largest page. Fails if
+    /// `wait_for_space` gives up.
+    pub(crate) fn run_within(
+        &self,
+        page_bytes: u64,
+        wait_for_space: WaitForSpace<'_>,
+    ) -> Result<CheckpointReport, Error> {
         let mut durable = self.store.durable.lock();
         // Before freezing: a request that comes later may be for something that is applied later.
         self.store.signal.lock().requested = false;
@@ -163,7 +168,7 @@ impl Checkpointer {
         let applied = &frozen[0].applied;
         let (records, mut bytes) = (frozen.iter().map(|frozen| frozen.layer.len()).sum(), 0);
         if **applied != **durable {
-            let budget = &mut DiskBudget::new(&*self.store.engine, wait_for_space);
+            let budget = &mut DiskBudget::new(&*self.store.engine, page_bytes, wait_for_space);
             let [users, internal] = self.store.spaces();
             let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision, budget)?;
             // Long values of internal records are stored in rows, not in files.

@@ -378,6 +378,16 @@ impl Checkpointer {
     /// # Errors
     /// The local disk failed, or holds corrupt data.
     pub fn compact(&self) -> Result<CompactionReport, Error> {
+        self.compact_within(RECORDS_MAX, u64::MAX).map(Option::unwrap_or_default)
+    }
+
+    /// Like [`Self::compact`], with limits for a nearly full disk. Returns `None` if a value is too long to be moved.
+    pub(crate) fn compact_within(
+        &self,
+        records_max: usize,
+        value_bytes_max: u64,
+    ) -> Result<Option<CompactionReport>, Error> {
+        let records_max = records_max.clamp(1, RECORDS_MAX);
         // A checkpoint relies on the pointers that it finds.
         let durable = self.store.durable.lock();
         let (space, to, progress) = {
@@ -403,12 +413,12 @@ impl Checkpointer {
                     } else if compaction.flushes == 0 {
                         compaction.removed_bytes = 0;
                     }
-                    return Ok(CompactionReport::default());
+                    return Ok(Some(CompactionReport::default()));
                 }
                 None => {
                     drop(compaction);
-                    self.store.collect_file_garbage(durable.revision)?;
-                    return Ok(CompactionReport::default());
+                    let fits = self.store.collect_file_garbage(durable.revision, records_max, value_bytes_max)?;
+                    return Ok(fits.then(CompactionReport::default));
                 }
             }
         };
@@ -417,7 +427,7 @@ impl Checkpointer {
         let (batch, report) = (Batch::new(), CompactionReport::default());
         let (pages, files) = (Vec::new(), UsageDeltas::default());
         let keeps = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
-        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, keeps };
+        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, keeps, records_max };
         let is_second_look = step.kept_deletes().is_some();
         step.take(to)?;
         let CompactionStep { progress, mut batch, report, records, pages, files, .. } = step;
@@ -427,10 +437,10 @@ impl Checkpointer {
         let mut compaction = self.store.compaction.lock();
         if compaction.lease_state(space) < progress.removed.next.revision {
             // A copy has begun meanwhile, and is to find all of it.
-            return Ok(CompactionReport::default());
+            return Ok(Some(CompactionReport::default()));
         }
         if is_second_look && compaction.lease_state(space) == progress.removed.next.revision {
-            return Ok(CompactionReport::default());
+            return Ok(Some(CompactionReport::default()));
         }
         engine.commit(batch)?;
         compaction.removals[space].progress = progress;
@@ -450,7 +460,7 @@ impl Checkpointer {
             drop(compaction);
             self.store.flush()?;
         }
-        Ok(report)
+        Ok(Some(report))
     }
 }
 
@@ -462,6 +472,7 @@ struct CompactionStep<'a> {
     report: CompactionReport,
     /// The number of records examined.
     records: usize,
+    records_max: usize,
     /// The pages that held the removed versions.
     pages: Vec<u64>,
     /// The bytes that the removals free in value files.
@@ -481,7 +492,7 @@ impl CompactionStep<'_> {
     /// Removes kept deletes from `first` on. One that has a newer version goes when the walk reaches that.
     fn remove_kept_deletes(&mut self, first: RecordId) -> Result<(), Error> {
         let next = self.progress.removed.next;
-        let limit = RECORDS_MAX.min((BATCH_WRITES_MAX - 1) / 2);
+        let limit = self.records_max.min((BATCH_WRITES_MAX - 1) / 2);
         let records = self.scan(StorageKey::Record(first), StorageKey::Record(next), limit, RECORD_BYTES_MAX)?;
         self.progress.kept_from = next;
         for (row, body) in records {
@@ -513,7 +524,7 @@ impl CompactionStep<'_> {
         let records = self.scan(
             StorageKey::Record(self.progress.removed.next),
             StorageKey::Record(behind),
-            RECORDS_MAX,
+            self.records_max,
             RECORD_BYTES_MAX,
         )?;
         if records.is_empty() {

@@ -8,12 +8,8 @@ use std::io;
 
 use crate::storage::{Batch, Engine, Error, Write};
 
-/// A row at the end of its table takes up to this multiple of its size, because pages are padded.
-const APPENDED_TIMES: u64 = 3;
-
-/// Any other row makes the engine copy a page, which has about this many rows, or this size.
-const PAGE_ROWS: u64 = 64;
-const PAGE_BYTES: u64 = 64 * 1024;
+/// A row takes up to this multiple of its size, because pages are padded.
+const ROW_TIMES: u64 = 3;
 
 /// Returns the free bytes once at least the given number is free, or `None` to give up.
 pub(super) type WaitForSpace<'a> = &'a dyn Fn(u64) -> Option<u64>;
@@ -22,18 +18,19 @@ pub(super) type WaitForSpace<'a> = &'a dyn Fn(u64) -> Option<u64>;
 #[derive(Clone, Copy)]
 pub(super) enum Placement {
     Appended,
+    /// Each row may make the engine copy a page.
     Scattered,
 }
 
 impl Placement {
-    fn cost(self, write: &Write) -> u64 {
+    fn cost(self, write: &Write, page_bytes: u64) -> u64 {
         let bytes = match write {
             Write::Put(key, value) => key.len() + value.len(),
             Write::Delete(key) => key.len(),
         };
         match self {
-            Self::Appended => bytes as u64 * APPENDED_TIMES,
-            Self::Scattered => PAGE_BYTES.max(bytes as u64 * PAGE_ROWS),
+            Self::Appended => bytes as u64 * ROW_TIMES,
+            Self::Scattered => bytes as u64 * ROW_TIMES + page_bytes,
         }
     }
 }
@@ -42,13 +39,14 @@ impl Placement {
 pub(super) struct DiskBudget<'a> {
     engine: &'a dyn Engine,
     wait_for_space: WaitForSpace<'a>,
+    page_bytes: u64,
     /// `None` until the first write.
     left: Option<u64>,
 }
 
 impl<'a> DiskBudget<'a> {
-    pub(super) fn new(engine: &'a dyn Engine, wait_for_space: WaitForSpace<'a>) -> Self {
-        Self { engine, wait_for_space, left: None }
+    pub(super) fn new(engine: &'a dyn Engine, page_bytes: u64, wait_for_space: WaitForSpace<'a>) -> Self {
+        Self { engine, wait_for_space, page_bytes, left: None }
     }
 
     /// Charges bytes that are about to be written.
@@ -68,7 +66,8 @@ impl<'a> DiskBudget<'a> {
     pub(super) fn commit(&mut self, section: &dyn Engine, mut batch: Batch, placement: Placement) -> Result<(), Error> {
         while !batch.is_empty() {
             let mut fitting = 0;
-            for cost in batch.iter().map(|write| placement.cost(write)) {
+            for write in &batch {
+                let cost = placement.cost(write, self.page_bytes);
                 if fitting > 0 && self.left < Some(cost) {
                     break;
                 }

@@ -60,8 +60,8 @@ impl Level {
     pub(crate) const CARRIED_READS: Self = Self(10);
     /// A promotion keeps TTLs above 90 days, and takes its next revision from the clock if the source is lost.
     pub(crate) const EXACT_PROMOTION: Self = Self(10);
-    /// The cluster skips the revisions that a corrupt replica has returned.
-    pub(crate) const SKIPPED_REVISIONS: Self = Self(10);
+    /// The cluster records that a replica has served wrong data, and skips its revisions.
+    pub(crate) const REPLICA_FAULTS: Self = Self(10);
     /// The newest that this program knows.
     pub const NEWEST: Self = Self(10);
 

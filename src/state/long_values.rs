@@ -286,32 +286,40 @@ impl Store {
     }
 
     /// Moves a few values out of a file that is mostly garbage. `durable` is the revision of the engine's marker, whose
-    /// lock the caller holds.
-    pub(super) fn collect_file_garbage(&self, durable: Revision) -> Result<(), Error> {
+    /// lock the caller holds. Returns `false` if the next value exceeds `bytes_max`.
+    pub(super) fn collect_file_garbage(
+        &self,
+        durable: Revision,
+        values_max: usize,
+        bytes_max: u64,
+    ) -> Result<bool, Error> {
         if std::mem::take(&mut self.signal.lock().is_link_check_due) {
             self.refresh_linked_files()?;
         }
         let engine = &*self.engine;
         let (file, from) = {
             let compaction = self.compaction.lock();
-            let Some(file) = compaction.files.mostly_garbage() else { return Ok(()) };
+            let Some(file) = compaction.files.mostly_garbage() else { return Ok(true) };
             (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
         };
-        let Some(values) = engine.values() else { return Ok(()) };
+        let Some(values) = engine.values() else { return Ok(true) };
         let (mut next, mut found, mut moved, mut bytes) = (from, Vec::new(), Vec::new(), 0);
-        let listed = values.list(file, from, STEP_VALUES)?;
+        let listed = values.list(file, from, STEP_VALUES.min(values_max))?;
         for (owner, location) in &listed {
             if bytes >= STEP_BYTES {
                 break;
             }
-            next = location.end();
             if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
+                if bytes + location.stored_bytes() > bytes_max {
+                    break;
+                }
                 let value = values.read(owner, *location)?;
                 let value = value.ok_or_else(|| Error::Damaged(format!("value file {file} is missing")))?;
                 bytes += location.stored_bytes();
                 moved.push((*owner, value));
                 found.push((key, body, *location));
             }
+            next = location.end();
         }
         let added = if moved.is_empty() { Vec::new() } else { values.append(&moved)? };
         let mut changes = UsageDeltas::default();
@@ -333,7 +341,7 @@ impl Store {
         if listed.is_empty() && left > 0 {
             return Err(Error::Damaged(format!("{left} live bytes are missing from value file {file}")));
         }
-        Ok(())
+        Ok(listed.is_empty() || next > from)
     }
 }
 

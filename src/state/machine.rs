@@ -111,7 +111,7 @@ impl Command {
 pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, level: Level) -> bool {
     compacted >= revision
         || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
-        || level >= Level::SKIPPED_REVISIONS
+        || level >= Level::REPLICA_FAULTS
 }
 
 /// Writes the named backup targets to internal records, if the format level has those.
@@ -187,8 +187,9 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     {
         applied.revision = Revision::new(1);
     }
-    if let Some(revision) = command.skip_target(txn).filter(|revision| applied.can_skip_to(*revision)) {
+    if let Some(revision) = command.fault_revision(applied) {
         applied.revision = revision;
+        mirrors::record_fault(store, applied)?;
     }
     let (request, past_reads) = match command.request.as_ref().map(|request| PastReads::detach(request, applied.level))
     {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{apply, load, pause_all};
+pub(super) use self::apply::{apply, load, pause_all, record_fault};
 pub use self::leases::{LeasedStep, SourceLease};
 use super::level::Level;
 use super::record::Change;
@@ -352,6 +352,7 @@ pub struct Mirrors(Arc<Registry>);
 struct Registry {
     by_name: BTreeMap<String, Mirror>,
     meta: Meta,
+    fault_revision: Revision,
 }
 
 /// The state that all mirrors share. Empty below [`Level::CHECKED_APPLY`].
@@ -385,6 +386,11 @@ impl Mirrors {
     #[must_use]
     pub fn has_source_leases(&self, name: &str) -> bool {
         self.0.meta.with_leases.contains(name)
+    }
+
+    /// The revision that recorded the last fault of a replica of this cluster; zero if there was none.
+    pub(crate) fn fault_revision(&self) -> Revision {
+        self.0.fault_revision
     }
 
     /// The revision of the next change after `current`.

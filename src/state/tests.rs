@@ -18,6 +18,6 @@ mod model;
 mod naive;
 mod past_reads;
 mod quotas;
-mod revision_skip;
+mod replica_fault;
 mod scrub;
 mod totality;

@@ -24,8 +24,8 @@ pub use encrypted::{EncryptedEngine, open};
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
 pub use section::Section;
-pub(crate) use sled::allocated_bytes;
 pub use sled::{SledConfig, SledEngine};
+pub(crate) use sled::{allocated_bytes, largest_page_bytes};
 pub use spill::Spill;
 pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
 

@@ -604,6 +604,13 @@ pub(crate) fn allocated_bytes(directory: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
+/// What changing one row of the store in this directory can write. sled has a file for each size of leaf.
+pub(crate) fn largest_page_bytes(directory: &Path) -> u64 {
+    let slabs = std::fs::read_dir(directory.join("slabs")).into_iter().flatten().flatten();
+    let used = slabs.filter(|slab| slab.metadata().is_ok_and(|metadata| metadata.len() > 0));
+    used.filter_map(|slab| slab.file_name().to_str()?.parse().ok()).max().unwrap_or(0)
+}
+
 impl Engine for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.short_call("read a key of", |db| Ok(db.get(key)?.as_ref().map(copied)))

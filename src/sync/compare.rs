@@ -4,16 +4,15 @@
 //! followed from that revision on (`mirror`).
 
 use std::cmp::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::paging::Pager;
 use super::replicate::drop_invalid_keys;
 use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, bound_after, local_read_failed, range};
 use super::source::Source;
 use super::source_faults::{Fallback, PageDigest};
 use crate::client::{Client, ListOptions, ReadOptions};
-use crate::clock;
 use crate::host;
 use crate::state::{self, ComparisonProgress, MirrorProgress, MirrorStep};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -24,13 +23,6 @@ const DIGEST_KEYS: u32 = 10_000;
 
 /// How many repaired keys a comparison logs.
 const KEYS_LOGGED: u64 = 10;
-
-/// The time for a page, which can have 24 MiB of JSON: at first, and after a page has failed. One member gets half of it.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
-const SLOW_PAGE_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// After this many failures a page has one key.
-const FAILED_PAGES_MAX: u32 = 4;
 
 /// The result of comparing the digests of a key range.
 enum DigestComparison {
@@ -84,14 +76,8 @@ impl SyncRunner {
                 }
                 continue;
             }
-            let (options, asked) = (page_options(at.revision, self.failed_pages), clock::now());
-            let there = source_page(&source.client, part, &comparing, options, &mut listing).await;
-            self.failed_pages = match there {
-                Err(_) => self.failed_pages.saturating_add(1).min(FAILED_PAGES_MAX),
-                Ok(_) if asked.elapsed() < PAGE_TIMEOUT / 8 => self.failed_pages.saturating_sub(1),
-                Ok(_) => self.failed_pages,
-            };
-            let there = there?;
+            let there =
+                source_page(&mut self.pager, &source.client, part, &comparing, at.revision, &mut listing).await?;
             let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
             let (repaired, mut page) =
                 (comparing.repaired, there.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
@@ -190,39 +176,29 @@ fn without_prefix(key: &Bytes, prefix: &str) -> Bytes {
 /// An unfinished listing at the source: its range, last key and cursor. A new listing would count all keys again.
 type Listing = (KeyRange, Option<Bytes>, String);
 
-/// A page that a slow link can't carry in time would fail forever. So it first gets more time, and then fewer keys.
-fn page_options(revision: Revision, failed_pages: u32) -> ListOptions {
-    let timeout = Some(if failed_pages == 0 { PAGE_TIMEOUT } else { SLOW_PAGE_TIMEOUT });
-    let read = ReadOptions { revision: Some(revision), timeout, ..ReadOptions::default() };
-    let records = (BATCH_KEYS_MAX as u32).div_ceil(8_u32.pow(failed_pages.saturating_sub(1)));
-    ListOptions { read, page_records: Some(records), ..ListOptions::default() }
-}
-
 /// A page of the source's keys at a revision.
 async fn source_page(
+    pager: &mut Pager,
     source: &Client,
     part: &SyncPart,
     comparing: &ComparisonProgress,
-    options: ListOptions,
+    revision: Revision,
     listing: &mut Option<Listing>,
 ) -> Result<KeyPage, Interrupt> {
-    if options.read.revision == Some(Revision::ZERO) {
+    if revision == Revision::ZERO {
         // The source was empty, and revision 0 cannot be requested.
         return Ok(KeyPage { records: Vec::new(), more: false });
     }
+    let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
+    let options = ListOptions { read, page_records: Some(BATCH_KEYS_MAX as u32), ..ListOptions::default() };
     let (range, cursor) = match listing.take().filter(|(_, behind, _)| *behind == comparing.behind) {
         Some((range, _, cursor)) => (range, Some(cursor)),
         None => (range(&part.from, comparing.behind.as_ref())?, None),
     };
-    match source.list_page(&range, cursor.as_deref(), options).await {
-        Ok(page) => {
-            let side = KeyPage::new(&part.from, page.value.items, page.value.next_cursor.is_some());
-            *listing = page.value.next_cursor.map(|cursor| (range, side.end().cloned(), cursor));
-            Ok(side)
-        }
-        Err(error) if error.code() == Some(Code::RevisionCompacted) => Err(Interrupt::Compacted),
-        Err(error) => Err(error.into()),
-    }
+    let page = pager.page(source, (&range, cursor.as_deref()), options, true).await?;
+    let side = KeyPage::new(&part.from, page.items, page.next_cursor.is_some());
+    *listing = page.next_cursor.map(|cursor| (range, side.end().cloned(), cursor));
+    Ok(side)
 }
 
 /// A page of one side: keys without their prefix, in order, with values; without one where it can't be equal to any.

@@ -97,7 +97,7 @@ impl SyncRunner {
         connection.connect().await.map_err(Interrupt::Failed)?;
         let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
-            // The cluster was restored. The sink may have received changes that no longer exist.
+            // The cluster was restored, or had a wrong replica. The sink may have received changes that no longer exist.
             if at.source.is_some() {
                 return self.report_gap(&mut connection, at, self.node.revision()).await;
             }
@@ -135,7 +135,7 @@ impl SyncRunner {
             sync = self.name,
             behind = at.revision.get(),
             to = to.get(),
-            "changes were compacted before they were delivered to the sink"
+            "the sink may lack changes, after a compaction, a restore or the fault of a replica"
         );
         self.status.gaps += 1;
         self.deliver_status(connection, StatusEvent::Gap(at.revision, to)).await?;

@@ -80,10 +80,7 @@ impl SyncRunner {
         for part in parts.iter().filter(|_| at.revision != Revision::ZERO) {
             let (keys, mut cursor) = (range(&part.from, None)?, None);
             loop {
-                let page = match source.client.list_page(&keys, cursor.as_deref(), options).await {
-                    Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
-                    page => page?.value,
-                };
+                let page = self.pager.page(&source.client, (&keys, cursor.as_deref()), options, false).await?;
                 let outdated = self.outdated_leases(part, &page.items).await?;
                 for leases in outdated.chunks(BATCH_KEYS_MAX) {
                     let step = MirrorStep { now: at.clone(), writes: Vec::new() };

@@ -18,13 +18,13 @@ const VERIFY_MS: u64 = 24 * 60 * 60 * 1_000;
 impl SyncRunner {
     /// Runs one round.
     pub(super) async fn mirror(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
-        let (source, known) = (self.connect(declaration).await?, self.source_repairs.clone());
-        let repairs = tokio::select! {
+        let (source, handled) = (self.connect(declaration).await?, self.handled_faults());
+        let faults = tokio::select! {
             biased;
-            repairs = source.wait_for_repair(&known) => repairs,
+            faults = source.wait_for_fault(&handled) => faults,
             followed = Box::pin(self.follow(&source, mirror, declaration)) => return followed,
         };
-        self.compare_after_repair(&source, &declaration.data, repairs).await
+        self.compare_after_fault(faults).await
     }
 
     async fn follow(
@@ -33,8 +33,19 @@ impl SyncRunner {
         mirror: Mirror,
         declaration: &SyncDeclaration,
     ) -> Result<(), Interrupt> {
-        let (progress, parts) = (mirror.progress, &declaration.data);
-        let newest = self.verify_source(source, parts, &progress).await?;
+        let (progress, parts, contacted_at) = (mirror.progress, &declaration.data, self.status.at);
+        let newest = match self.verify_source(source, parts, &progress).await {
+            Ok(newest) => newest,
+            Err(error) => {
+                // A source that is behind may have had a wrong replica, whose alarm can be gone once it has caught up.
+                if self.status.at != contacted_at
+                    && let Ok(Some(faults)) = source.new_faults(&self.handled_faults(), false).await
+                {
+                    self.compare_after_fault(faults).await?;
+                }
+                return Err(error);
+            }
+        };
         self.refuse_loop(source, declaration).await?;
         self.finish_copy(source, parts, &progress, newest).await?;
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);

@@ -13,6 +13,7 @@ mod feed;
 mod files;
 mod leases;
 mod mirror;
+mod paging;
 mod replicate;
 mod runner;
 mod sinks;

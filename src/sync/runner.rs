@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::files::{SyncFiles, with_sync_options};
-use super::source_faults::Repairs;
+use super::paging::Pager;
+use super::source_faults::SourceFaults;
 use super::switchover::SwitchoverAttempt;
 use super::{Context, EventSink};
 use crate::client::{Builder, Error};
@@ -57,11 +58,10 @@ pub(super) struct SyncRunner {
     pub(super) status: SourceStatus,
     /// The position of the source's member that is tried first.
     pub(super) member: usize,
-    /// Rises with each page of the source that fails, and falls with each that is quick.
-    pub(super) failed_pages: u32,
+    pub(super) pager: Pager,
     pub(super) attempt: SwitchoverAttempt,
-    /// The repairs at the source for which this runner has started a comparison.
-    pub(super) source_repairs: Repairs,
+    /// The faults at the source for which this runner has started a comparison.
+    pub(super) source_faults: SourceFaults,
     /// The source revisions that are not synced yet, with the time at which they were first seen; oldest first.
     unsynced: VecDeque<(Instant, Revision)>,
     /// The revisions and bytes received so far.
@@ -126,9 +126,9 @@ impl SyncRunner {
             stopping,
             status,
             member: 0,
-            failed_pages: 0,
+            pager: Pager::default(),
             attempt,
-            source_repairs: Repairs::new(),
+            source_faults: SourceFaults::new(),
             unsynced,
             received: (0, 0),
         }

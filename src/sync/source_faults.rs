@@ -1,19 +1,18 @@
 //! Keeps a mirror from inheriting the fault of one replica of its source.
 //!
 //! A comparison writes only keys that a majority of the source has confirmed. A watch can't wait for that, so the mirror
-//! compares all keys whenever the source has quarantined or repaired a replica.
+//! compares all keys whenever the source has had a wrong replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::mirror::check_source_identity;
 use super::runner::{Interrupt, SyncRunner};
 use super::source::Source;
 use super::switchover::is_denied;
 use crate::clock;
 use crate::state::{Digest, MirrorProgress};
 use crate::types::{KeyRange, Revision};
-use crate::wire::{Code, ReplicaInfo, ReplicaState, ScrubResult, SyncPart};
+use crate::wire::{AlarmInfo, AlarmsAndFault, Code, ReplicaInfo, ReplicaState, ScrubResult};
 
 /// How often the source's alarms are read, and the status of its scrub.
 const ALARMS_INTERVAL: Duration = Duration::from_secs(10);
@@ -22,8 +21,25 @@ const SCRUB_POLL: Duration = Duration::from_millis(250);
 /// A scrub that takes longer shows in the status of the mirror.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Quarantines at the source: the member, and when it found the difference.
-pub(super) type Repairs = BTreeSet<(u64, u64)>;
+/// A reason to compare all keys.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SourceFault {
+    /// The source has recorded a fault at this revision, which it does from format level 10 on.
+    Recorded(u64),
+    /// A member has an alarm about its quarantine.
+    Quarantine { member: u64, since_unix_ms: u64 },
+    /// A member does not respond before a switchover. It may have failed before its fault was found.
+    Silent(String),
+}
+
+pub(super) type SourceFaults = BTreeSet<SourceFault>;
+
+/// The faults that need no further comparison.
+pub(super) struct HandledFaults {
+    faults: SourceFaults,
+    /// The source's revision at the last comparison.
+    compared: u64,
+}
 
 /// A page of keys that one member of the source has returned.
 pub(super) struct PageDigest {
@@ -45,22 +61,30 @@ pub(super) struct Fallback {
 }
 
 impl Source {
-    /// The repairs that the source reports, if one of them is not `known`.
-    async fn new_repairs(&self, known: &Repairs) -> Result<Option<Repairs>, Interrupt> {
-        let mut alarms = match self.client.alarms().await {
+    /// The faults that the source reports, if one of them is new.
+    pub(super) async fn new_faults(
+        &self,
+        handled: &HandledFaults,
+        with_silent: bool,
+    ) -> Result<Option<SourceFaults>, Interrupt> {
+        let AlarmsAndFault { mut alarms, silent, fault_revision } = match self.client.alarms_and_fault().await {
             // The first release has no alarms.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
-            response => response?.value.alarms,
+            response => response?.value,
         };
         alarms.retain(|alarm| matches!(alarm.name.as_str(), "replica_quarantined" | "replica_repaired"));
-        let repairs: Repairs = alarms.iter().map(|alarm| (alarm.node_id, alarm.since_unix_ms)).collect();
-        Ok((!repairs.is_subset(known)).then_some(repairs))
+        let quarantine =
+            |alarm: AlarmInfo| SourceFault::Quarantine { member: alarm.node_id, since_unix_ms: alarm.since_unix_ms };
+        let mut faults: SourceFaults = alarms.into_iter().map(quarantine).collect();
+        faults.extend(fault_revision.filter(|revision| *revision > handled.compared).map(SourceFault::Recorded));
+        faults.extend(silent.into_iter().filter(|_| with_silent).map(SourceFault::Silent));
+        Ok((!faults.is_subset(&handled.faults)).then_some(faults))
     }
 
-    pub(super) async fn wait_for_repair(&self, known: &Repairs) -> Repairs {
+    pub(super) async fn wait_for_fault(&self, handled: &HandledFaults) -> SourceFaults {
         loop {
-            if let Ok(Some(repairs)) = self.new_repairs(known).await {
-                return repairs;
+            if let Ok(Some(faults)) = self.new_faults(handled, false).await {
+                return faults;
             }
             tokio::time::sleep(ALARMS_INTERVAL).await;
         }
@@ -136,32 +160,30 @@ impl SyncRunner {
         Ok(())
     }
 
-    /// Ends the round with a comparison if the source reports a new repair.
-    pub(super) async fn check_repairs(&mut self, source: &Source, parts: &[SyncPart]) -> Result<(), Interrupt> {
-        match source.new_repairs(&self.source_repairs).await? {
-            Some(repairs) => Box::pin(self.compare_after_repair(source, parts, repairs)).await,
+    pub(super) fn handled_faults(&self) -> HandledFaults {
+        let compared = self.node.mirrors().get(&self.name).and_then(|mirror| mirror.compared);
+        HandledFaults { faults: self.source_faults.clone(), compared: compared.map_or(0, |last| last.revision.get()) }
+    }
+
+    /// Ends a round of a switchover with a comparison, if the source may have had a fault since the last one.
+    pub(super) async fn check_faults(&mut self, source: &Source) -> Result<(), Interrupt> {
+        match source.new_faults(&self.handled_faults(), true).await? {
+            Some(faults) => Box::pin(self.compare_after_fault(faults)).await,
             None => Ok(()),
         }
     }
 
-    /// Starts a comparison, because the mirror may have followed the replica that was wrong.
-    pub(super) async fn compare_after_repair(
-        &mut self,
-        source: &Source,
-        parts: &[SyncPart],
-        repairs: Repairs,
-    ) -> Result<(), Interrupt> {
-        let (cluster, newest) = source.identify(parts).await?;
+    /// Starts a comparison, because the mirror may have followed the replica that was wrong. The next round runs it,
+    /// after it has checked the source's identity.
+    pub(super) async fn compare_after_fault(&mut self, faults: SourceFaults) -> Result<(), Interrupt> {
         let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
         if at.source.is_some() {
             // Never at a lower revision: the source may also have lost data, of which this is the only copy.
             let now = MirrorProgress { comparing: Some(Default::default()), ..at.clone() };
-            let own = self.node.status_without_sizes().cluster_id;
-            check_source_identity(&now, own, cluster, newest).map_err(Interrupt::Failed)?;
-            tracing::warn!(sync = self.name, "the source has had a corrupt replica; comparing all keys");
+            tracing::warn!(sync = self.name, "the source may have had a wrong replica; comparing all keys");
             self.save_progress(&mut at, now).await?;
         }
-        self.source_repairs.extend(repairs);
+        self.source_faults.extend(faults);
         Err(Interrupt::Changed)
     }
 }

@@ -135,7 +135,7 @@ impl SyncRunner {
         let mut at = mirror.progress;
         self.finish_copy(&source, parts, &at, newest).await?;
         if phase == Phase::Open {
-            self.check_repairs(&source, parts).await?;
+            self.check_faults(&source).await?;
             // A mirror that is stuck or far behind must not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }

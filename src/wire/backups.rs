@@ -258,6 +258,19 @@ pub struct AlarmsReply {
     pub silent: Vec<String>,
 }
 
+/// The active alarms, and the last fault of a replica.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = AlarmsReply)]
+pub(crate) struct AlarmsAndFault {
+    /// The alarms of all members that answered.
+    pub(crate) alarms: Vec<AlarmInfo>,
+    /// The names of members that did not respond, and whose alarms are unknown.
+    pub(crate) silent: Vec<String>,
+    /// Present if a replica has ever been wrong. Data that was read before this revision may have come from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fault_revision: Option<u64>,
+}
+
 /// An active alarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlarmInfo {

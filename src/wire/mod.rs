@@ -33,6 +33,7 @@ mod users;
 mod verify;
 mod watch;
 
+pub(crate) use backups::AlarmsAndFault;
 pub use backups::{
     AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,
     BackupRunReply, BackupsReply, FailedCheckInfo, FullSnapshotInfo, StoreInfo, VerificationInfo,

@@ -300,3 +300,27 @@ async fn a_member_that_restarts_without_a_quorum_serves_stale_reads_if_authentic
         sleep(POLL).await;
     }
 }
+
+#[apply(concurrent_test!)]
+async fn another_cluster_with_authentication_at_a_members_address_does_not_stop_this_one() {
+    let mut cluster = Cluster::start(&Settings::default()).await;
+    let reachable = "quorate_member_reachable{member=\"n3\"}";
+    let (own, other) = cluster.nodes.split_at_mut(2);
+    let (own, other) = (&own[0], &mut other[0]);
+    other.kill();
+    let taken = std::mem::replace(&mut other.peer_addr, address());
+    (other.dir, other.initial_cluster) = (other.dir.with_file_name("other"), Some(format!("n3={}", other.peer_addr)));
+    other.start();
+    other.ready().await;
+    for _ in 0..40 {
+        crate::catch_up::put(other, "key", Vec::new()).await;
+    }
+    done(other, "", "POST /v1/auth/enable", json!({ "user": "root" })).await;
+    other.kill();
+    crate::alarms::reaches(own, reachable, 0.0).await;
+    other.peer_addr = taken;
+    other.initial_cluster = None;
+    other.start();
+    crate::alarms::reaches(own, reachable, 1.0).await;
+    crate::catch_up::put(own, "key", Vec::new()).await;
+}

@@ -13,6 +13,7 @@ use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::catch_up::counter;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http};
 use crate::verification::until;
 
@@ -203,16 +204,7 @@ async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks
     let mut cluster = start(1).await;
     write_all(&cluster.nodes[1], Data::LongKeys, 16).await;
     cluster.converged().await;
-    // This starts a checkpoint, so that the next start has nothing to write.
-    assert_eq!(send(http().get(cluster.nodes[0].url("/v1/snapshot"))).await.0, 200);
-    let written = async || crate::catch_up::counter(&cluster.nodes[0], "checkpoint_records").await;
-    until("the checkpoint", async || (written().await >= 2_048).then_some(())).await;
-    // A nearly full member purges its log, which would free space for the delete later.
-    let other = leave_free(&cluster.nodes[0], 2_000_000);
-    let log = || files(&cluster.nodes[0].dir.join("log")).into_iter().filter_map(|file| file.metadata().ok());
-    until("the purge", async || (log().map(|file| file.len()).sum::<u64>() < 500_000).then_some(())).await;
-    cluster.nodes[0].terminate().await;
-    fs::remove_file(other).unwrap();
+    stop_with_short_log(&mut cluster.nodes[0], 2_048).await;
     let deadline = Instant::now() + PATIENCE;
     while let (300.., problem) = send(http().delete(cluster.nodes[1].url("/v1/kv?prefix=data/"))).await {
         assert!(Instant::now() < deadline, "{problem}");
@@ -237,6 +229,44 @@ async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks
     // A snapshot checks every record against the state hash.
     assert_eq!(send(http().get(node.url("/v1/snapshot"))).await.0, 200);
     cluster.converged().await;
+}
+
+/// Each removed version is on another page, which is copied before it is freed.
+#[apply(concurrent_test!)]
+async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
+    let mut cluster = start(1).await;
+    let node = &cluster.nodes[0];
+    write_all(node, Data::LongKeys, 16).await;
+    let deletes: Vec<_> = (0..16)
+        .flat_map(|at| ('a'..='f').map(move |first| json!({ "delete": { "prefix": format!("data/{at}/{first}") } })))
+        .collect();
+    until("the deletes", async || {
+        (send(http().post(node.url("/v1/txn")).json(&json!({ "success": deletes }))).await.0 == 200).then_some(())
+    })
+    .await;
+    crate::catch_up::put(node, "last", Vec::new()).await;
+    let (_, left) = send(http().get(node.url("/v1/kv?prefix=data/&count_only"))).await;
+    let deleted = 2_048 - left["count"].as_u64().unwrap();
+    stop_with_short_log(&mut cluster.nodes[0], 2_048 + deleted).await;
+    let compact = || http().post(cluster.nodes[1].url("/v1/compact")).json(&json!({ "revision": left["revision"] }));
+    until("the compaction", async || (send(compact()).await.0 < 500).then_some(())).await;
+    let node = &mut cluster.nodes[0];
+    leave_free(node, 900_000);
+    node.start();
+    node.ready().await;
+    until("the removal", async || (counter(node, "compacted_versions").await >= 2 * deleted).then_some(())).await;
+    assert!(node.terminate().await.success());
+}
+
+/// Stops a member whose next start has nothing to write, and no log to purge for more space.
+async fn stop_with_short_log(node: &mut Member, records: u64) {
+    assert_eq!(send(http().get(node.url("/v1/snapshot"))).await.0, 200);
+    until("the checkpoint", async || (counter(node, "checkpoint_records").await >= records).then_some(())).await;
+    let other = leave_free(node, 2_000_000);
+    let log = || files(&node.dir.join("log")).into_iter().filter_map(|file| file.metadata().ok());
+    until("the purge", async || (log().map(|file| file.len()).sum::<u64>() < 500_000).then_some(())).await;
+    node.terminate().await;
+    fs::remove_file(other).unwrap();
 }
 
 /// The status, or zero if the member does not listen.

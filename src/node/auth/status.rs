@@ -72,9 +72,9 @@ impl AuthState {
         }
     }
 
-    /// Whether the node is starting, catching up or removed, and its own log does not enable authentication.
+    /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
     pub(in crate::node) fn is_starting_or_removed(&self) -> bool {
-        matches!(self.auth_status(), AuthStatus::Unknown(why) if why != Uncertainty::BeingEnabled)
+        matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::NotRunning | Uncertainty::CatchingUp))
     }
 
     fn is_auth_confirmed(&self, raft: &RaftNode) -> bool {

@@ -7,8 +7,8 @@
 //! ```text
 //! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
 //!                                         format level (1), whether its disk is nearly full (1), whether the cluster's
-//!                                         data is most of it (1), its spare bytes (8), and its applied index if
-//!                                         authentication is enabled, or else zero (8); more may follow
+//!                                         data is most of it (1), its spare bytes (8), and if authentication is enabled
+//!                                         its cluster (8) and applied index (8), or else zeros; more may follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -29,7 +29,7 @@ use crate::node::context::Context;
 use crate::raft::{ClockReading, DiskReport, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
-use crate::types::{LogPosition, NodeId, WallTime};
+use crate::types::{ClusterId, LogPosition, NodeId, WallTime};
 
 /// The first byte of these messages. (The ones below it are free for questions that mean something.)
 pub(in crate::node) const ECHO: u8 = 0xF8;
@@ -93,6 +93,14 @@ impl FsyncLatency {
     }
 }
 
+/// A log index at which a cluster has authentication enabled; zeros if the member knows none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::node) struct AuthMark {
+    /// A node of another cluster may have taken a member's address.
+    pub(in crate::node) cluster: ClusterId,
+    pub(in crate::node) index: u64,
+}
+
 /// What a member says of itself when it is asked for the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) struct ProbeReply {
@@ -101,8 +109,7 @@ pub(in crate::node) struct ProbeReply {
     /// The newest format level that it knows.
     pub(in crate::node) level: Level,
     pub(in crate::node) disk: DiskReport,
-    /// A log index at which authentication is enabled; zero if the member knows none.
-    auth_index: u64,
+    auth: AuthMark,
 }
 
 impl ProbeReply {
@@ -115,15 +122,17 @@ impl ProbeReply {
             if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
                 (disk.is_own_data, disk.spare) = (is_own_data != 0, u64::from_le_bytes(*spare));
             }
-            let auth_index = rest.get(9..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
-            Some(Self {
-                wall: Some(WallTime::new(u64::from_le_bytes(*time))),
-                level: Level::new(level),
-                disk,
-                auth_index,
-            })
+            let number =
+                |at: usize| rest.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
+            let auth = AuthMark { cluster: ClusterId::new(number(9)), index: number(17) };
+            Some(Self { wall: Some(WallTime::new(u64::from_le_bytes(*time))), level: Level::new(level), disk, auth })
         };
-        said(answer).unwrap_or(Self { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth_index: 0 })
+        said(answer).unwrap_or(Self {
+            wall: None,
+            level: Level::FIRST,
+            disk: DiskReport::UNKNOWN,
+            auth: AuthMark::default(),
+        })
     }
 }
 
@@ -152,11 +161,12 @@ impl ProbeReplies {
 }
 
 /// The answer to an echo; `None` for what is none.
-pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth_index: u64) -> Option<Bytes> {
+pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark) -> Option<Bytes> {
     if message == TIME_QUESTION {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
+        let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
-        return Some([&[ECHO, VERSION][..], &time, &status, &spare, &auth_index.to_le_bytes()].concat().into());
+        return Some([&[ECHO, VERSION][..], &time, &status, &spare, &auth.concat()].concat().into());
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
 }
@@ -172,7 +182,7 @@ pub(in crate::node) struct Prober {
     context: Arc<Context>,
     fsyncs: FsyncLatency,
     replies: ProbeReplies,
-    /// The highest [`ProbeReply::auth_index`] of the last replies. Every request reads it.
+    /// The highest index of an [`AuthMark`] of this cluster. Every request reads it.
     auth_index: AtomicU64,
 }
 
@@ -243,8 +253,9 @@ impl Prober {
         raft.clocks().note(&others, readings);
         let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
         self.replies.note(&others, &said);
-        let auth_index = self.replies.0.lock().values().map(|(reply, _)| reply.auth_index).max();
-        self.auth_index.store(auth_index.unwrap_or(0), Ordering::Relaxed);
+        for (_, reply, ..) in told.iter().filter(|(_, reply, ..)| reply.auth.cluster == self.context.cluster_id()) {
+            self.auth_index.fetch_max(reply.auth.index, Ordering::Relaxed);
+        }
         said
     }
 
@@ -300,7 +311,7 @@ mod tests {
 
     #[test]
     fn an_echo_comes_back_and_nothing_else() {
-        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, 0);
+        let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default());
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
         for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[ECHO; 65]] {
@@ -310,13 +321,13 @@ mod tests {
 
     #[test]
     fn who_is_asked_for_the_time_tells_more_and_the_first_version_nothing() {
-        let before = clock::wall();
+        let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
-            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk, 300).unwrap();
+            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk, auth).unwrap();
             let said = ProbeReply::read(&answer, 7);
             assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
-            assert_eq!((said.level, said.disk, said.auth_index), (Level::NEWEST, disk, 300));
+            assert_eq!((said.level, said.disk, said.auth), (Level::NEWEST, disk, auth));
             // 0.2.0 says less.
             assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
             // A later version may say more.
@@ -325,7 +336,7 @@ mod tests {
         for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
             assert_eq!(
                 ProbeReply::read(other, 0),
-                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth_index: 0 },
+                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth: AuthMark::default() },
                 "{other:?}"
             );
         }
@@ -338,7 +349,7 @@ mod tests {
             wall: None,
             level,
             disk: DiskReport { is_short, ..DiskReport::UNKNOWN },
-            auth_index: 0,
+            auth: AuthMark::default(),
         };
         let level = || told.recent(id, silence).map(|said| said.level);
         assert_eq!(level(), None);

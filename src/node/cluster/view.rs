@@ -21,6 +21,7 @@ use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::probes::AuthMark;
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
 use crate::node::status::{ClusterStatus, MemberStatus, ViewSource};
@@ -93,9 +94,12 @@ impl ViewHandler {
     }
 
     /// The applied index, if authentication is enabled there.
-    pub(in crate::node) fn auth_index(&self) -> Option<u64> {
+    pub(in crate::node) fn auth_mark(&self) -> Option<AuthMark> {
         let applied = self.raft.reader().applied();
-        applied.position.filter(|_| applied.users.auth_enabled()).map(|position| position.index.get())
+        applied
+            .position
+            .filter(|_| applied.users.auth_enabled())
+            .map(|position| AuthMark { cluster: self.cluster, index: position.index.get() })
     }
 
     /// `None` for what is no question to this member. A quarantined member does not answer either, so that no leader,

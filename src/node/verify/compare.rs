@@ -92,13 +92,7 @@ impl Verifier {
             self.donor.expire_offers();
             self.forget_removed_evidence().await;
             board.update(AlarmSource::Verification, self.alarm_causes());
-            let returned = self
-                .state()
-                .report
-                .as_ref()
-                .filter(|report| report.repaired_at.is_some())
-                .map(|report| report.revision);
-            self.skip_revisions(returned.unwrap_or_default()).await;
+            self.record_fault().await;
             tokio::select! {
                 biased;
                 _ = tokio::time::timeout(tick, self.wake_comparison.notified()) => {}
@@ -146,7 +140,7 @@ impl Verifier {
         }
         if is_proved && self.config.repairs {
             tracing::error!("this replica is corrupt; it is quarantined and will be refilled");
-            self.fence();
+            self.fence(state);
         }
     }
 
@@ -172,7 +166,7 @@ impl Verifier {
                     witnesses,
                     "this replica differs from the majority; it is quarantined and will be repaired"
                 );
-                self.fence();
+                self.fence(&mut self.state());
                 self.record_quarantine().await;
             }
             Some(_) => {}
@@ -220,6 +214,9 @@ impl Verifier {
             |id: &NodeId| roster.members.contains_key(id) && !equal.contains(id) && !answers.quarantined.contains(id);
         state.differing.retain(still_differs);
         state.differing.extend(&different);
+        if let Some(revision) = different.iter().map(|id| answers.marks[id].revision).max() {
+            state.last_differing = Some((clock::now(), revision));
+        }
         let me = (!self.raft.copy_marker().is_set()).then(|| self.raft.id());
         let supporters = equal.iter().copied().filter(|id| !answers.is_unfit(*id)).chain(me).collect();
         let is_disputed = !state.differing.is_empty() && !verdict::is_majority(&roster, &supporters);
@@ -241,8 +238,9 @@ impl Verifier {
     }
 
     /// Stops serving, and starts the repair.
-    fn fence(&self) {
+    fn fence(&self, state: &mut State) {
         self.raft.integrity().set_fenced(true);
+        state.served_wrong = self.raft.reader().applied().revision;
         self.metrics.quarantined.set(1);
         self.wake_worker.notify_one();
     }

@@ -4,6 +4,7 @@
 //! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
 //! - `slices` narrows a difference down to key ranges.
 //! - `repair` refills a quarantined replica, and `evidence` keeps the quarantine across restarts.
+//! - `fault_record` has the cluster record a fault, for its feeds and mirrors.
 //! - `confirm` has a majority confirm data before it leaves the cluster.
 //!
 //! A member only ever quarantines itself: if it has proved its own records corrupt, or if a healthy majority has
@@ -14,6 +15,7 @@ mod alarms;
 mod compare;
 mod confirm;
 mod evidence;
+mod fault_record;
 mod handler;
 mod messages;
 mod metrics;
@@ -51,7 +53,7 @@ use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{LogIndex, NodeId, Revision};
 
 /// Why a quarantined member serves no requests.
 pub(super) const QUARANTINED: &str =
@@ -105,6 +107,10 @@ struct State {
     finding: Option<Finding>,
     /// The members whose state hash differed at the last comparison with each.
     differing: BTreeSet<NodeId>,
+    /// When another member last answered with a different hash, and its revision then.
+    last_differing: Option<(Instant, Revision)>,
+    /// The highest revision that this replica may have served while it was wrong.
+    served_wrong: Revision,
     /// The newest difference.
     report: Option<DifferenceReport>,
     /// Whether the report still lacks its key ranges.
@@ -163,6 +169,7 @@ impl Verifier {
         let differing = evidence.read_dispute();
         raft.integrity().set_disputed(!differing.is_empty());
         let state = State {
+            served_wrong: fault_record::served_before_restart(&raft, quarantined.as_ref().or(repaired.as_ref())),
             differing,
             needs_narrowing: quarantined.as_ref().is_some_and(|report| report.ranges.is_empty()),
             report: quarantined.or_else(|| repaired.clone()),

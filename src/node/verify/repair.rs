@@ -17,8 +17,7 @@ use super::{DifferenceReport, Verifier, VerifyPhase};
 use crate::clock;
 use crate::encryption::DataFile;
 use crate::host;
-use crate::state::Command;
-use crate::types::{NodeId, Revision};
+use crate::types::NodeId;
 
 /// A machine that needs more repairs than this in [`REPAIRS_WINDOW_MS`] keeps corrupting its data.
 const REPAIRS_MAX: usize = 3;
@@ -78,12 +77,12 @@ impl Verifier {
 
     async fn try_repair(&self, attempt: usize) -> io::Result<()> {
         let (evidence, detected_at) = (self.evidence.clone(), self.save_marker().await?.detected_at);
+        self.record_fault().await;
         let since = clock::wall().get().saturating_sub(REPAIRS_WINDOW_MS);
         let mut earlier = host::blocking(move || evidence.repairs()).await?;
         earlier.retain(|one| one.detected_at != detected_at && one.repaired_at.is_some_and(|at| at.get() > since));
         if earlier.len() < REPAIRS_MAX {
             let report = self.refill(attempt).await?;
-            self.skip_revisions(report.revision).await;
             self.finish(DifferenceReport { repaired_at: Some(clock::wall()), ..report }).await?;
             tracing::warn!("this replica was refilled, and serves again");
             return Ok(());
@@ -130,22 +129,8 @@ impl Verifier {
                 report.reason += &format!(", and the revision {before} became {after}");
             }
         }
-        if after.revision < before.revision {
-            (report.log_index, report.revision) = (before.position.unwrap_or_default().index, before.revision);
-        }
         self.raft.request_snapshot().await;
         Ok(report)
-    }
-
-    /// Has the cluster skip the revisions that this replica may have returned while it was wrong. A repair must not
-    /// need a quorum, so the comparison's task repeats this after a failure.
-    pub(super) async fn skip_revisions(&self, returned: Revision) {
-        if self.raft.reader().applied().can_skip_to(returned) {
-            let deadline = clock::now() + self.transfers.timers.election_max;
-            if let Err(error) = Box::pin(self.raft.propose(Command::skip_to_revision(returned), deadline)).await {
-                tracing::debug!(%error, "can't skip the revisions of the wrong replica yet");
-            }
-        }
     }
 
     /// The sources to try in turn. The snapshots of an outvoted replica may contain its difference, so it uses them

@@ -22,7 +22,7 @@ use crate::raft::read::barrier::BarrierError;
 use crate::raft::store::copy_marker::CopyMarker;
 use crate::raft::store::generations::Generation;
 use crate::raft::store::snapshot_store::{EXTENSION, SnapshotHandle};
-use crate::raft::store::space::checkpoint_space;
+use crate::raft::store::space::{checkpoint_space, page_bytes};
 use crate::raft::store::startup::{StartedMachine, mark_if_corrupt};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::{AppliedTo, LogError};
@@ -194,7 +194,10 @@ fn apply(mut machine: StateMachine, entries: Vec<LogEntry>, folder: &Path) -> io
         }
         if !machine.has_capacity() {
             machine.publish();
-            machine.checkpointer().run_within(&|bytes| checkpoint_space(folder, bytes)).map_err(io::Error::other)?;
+            machine
+                .checkpointer()
+                .run_within(page_bytes(folder), &|bytes| checkpoint_space(folder, bytes))
+                .map_err(io::Error::other)?;
         }
     }
     machine.publish();

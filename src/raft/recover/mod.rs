@@ -201,7 +201,7 @@ pub enum RecoverError {
     #[error("can't write the snapshot: {0}")]
     Write(#[from] WriteError<storage::Error>),
     /// The revision can't be raised by that much.
-    #[error("the revision would be {revision} after skipping {skipped}; it must stay below 2^53: skip fewer revisions")]
+    #[error("the revision is {revision}, and after skipping {skipped} it must stay below 2^53: skip fewer revisions")]
     Revision {
         /// The revision of the data.
         revision: Revision,

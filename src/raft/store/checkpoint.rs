@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task;
 
-use super::space::{DiskGauge, checkpoint_space};
+use super::space::{DiskGauge, checkpoint_space, page_bytes};
 use crate::clock;
 use crate::host;
 use crate::raft::background::lower_thread_priority;
@@ -35,6 +35,10 @@ const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
 
 /// How often a checkpoint that does not fit checks the free disk space.
 pub(super) const SPACE_POLL: Duration = Duration::from_millis(100);
+
+/// Compacting a record changes up to this many pages: its own, its predecessor's and its pointer's.
+const RECORD_PAGES: u64 = 3;
+const STEP_RECORDS_MAX: u64 = 256;
 
 /// The disk that checkpoints are written to.
 #[derive(Default)]
@@ -67,6 +71,8 @@ struct CheckpointWorker<C> {
     fatal: Fatal,
     done: Arc<Notify>,
     mark_corrupt: C,
+    /// The most disk space that the steps of compaction since the last flush will take.
+    unflushed_bytes: Cell<u64>,
 }
 
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
@@ -107,8 +113,9 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
 
     fn checkpoint(&self) -> Result<(), storage::Error> {
         let started = clock::now();
+        self.flush_unless_free(self.unflushed_bytes.get())?;
         let is_abandoned = Cell::new(false);
-        let result = self.checkpointer.run_within(&|bytes| {
+        let result = self.checkpointer.run_within(page_bytes(&self.disk.folder), &|bytes| {
             let space = self.wait_for_space(bytes);
             is_abandoned.set(space.is_none());
             space
@@ -117,6 +124,9 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             return Ok(());
         }
         let report = result?;
+        if report.bytes > 0 {
+            self.unflushed_bytes.set(0);
+        }
         self.metrics.checkpoint_seconds.observe(started.elapsed().as_secs_f64());
         self.metrics.checkpoint_records.inc_by(report.records as u64);
         tracing::debug!(records = report.records, bytes = report.bytes, "checkpoint");
@@ -140,8 +150,27 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         space
     }
 
+    /// Flushes the steps of compaction, unless these bytes fit beside them with as much to spare.
+    fn flush_unless_free(&self, bytes: u64) -> Result<(), storage::Error> {
+        let unflushed = self.unflushed_bytes.get();
+        if unflushed > 0 && checkpoint_space(&self.disk.folder, 2 * (unflushed + bytes)).is_none() {
+            self.checkpointer.flush()?;
+            self.unflushed_bytes.set(0);
+        }
+        Ok(())
+    }
+
+    /// Takes a step that fits on the disk: pages and values are copied before their old space is free.
     fn compact(&self) -> Result<(), storage::Error> {
-        let report = self.checkpointer.compact()?;
+        let record_bytes = RECORD_PAGES * page_bytes(&self.disk.folder);
+        self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;
+        let Some(space) = self.wait_for_space(record_bytes) else { return Ok(()) };
+        let records = STEP_RECORDS_MAX.min(space / record_bytes);
+        let Some(report) = self.checkpointer.compact_within(records as usize, space)? else {
+            thread::sleep(SPACE_POLL);
+            return Ok(());
+        };
+        self.unflushed_bytes.set(self.unflushed_bytes.get() + records * record_bytes);
         self.metrics.compacted_versions.inc_by(report.versions as u64);
         Ok(())
     }
@@ -158,8 +187,15 @@ impl CheckpointThread {
     ) -> io::Result<Self> {
         let done = Arc::new(Notify::new());
         let handle = checkpointer.clone();
-        let worker =
-            CheckpointWorker { checkpointer, disk, metrics, fatal: fatal.clone(), done: done.clone(), mark_corrupt };
+        let worker = CheckpointWorker {
+            checkpointer,
+            disk,
+            metrics,
+            fatal: fatal.clone(),
+            done: done.clone(),
+            mark_corrupt,
+            unflushed_bytes: Cell::new(0),
+        };
         let thread = if host::is_simulated() {
             #[expect(clippy::disallowed_methods, reason = "awaited by `end`; only in a simulation")]
             WorkerHandle::Task(tokio::spawn(run_as_task(worker)))

@@ -278,6 +278,13 @@ pub(in crate::raft) fn checkpoint_space(folder: &Path, needed: u64) -> Option<u6
     (free >= needed).then(|| needed.max(free / 2))
 }
 
+/// The most that a change of one row writes to the state store in this folder.
+pub(in crate::raft) fn page_bytes(folder: &Path) -> u64 {
+    /// Pages may grow before the next measurement.
+    const PAGE_BYTES_MIN: u64 = 16 * 1024;
+    if host::is_simulated() { PAGE_BYTES_MIN } else { PAGE_BYTES_MIN.max(crate::storage::largest_page_bytes(folder)) }
+}
+
 /// Whether the checkpoint of an overlay of this size is far from filling the disk.
 pub(super) fn has_ample_space(data_dir: &Path, overlay: u64) -> bool {
     disk_of(&data_dir.join(STATE)).is_none_or(|disk| disk.free >= margin(disk) + overlay * ROWS_TIMES_MAX)

@@ -186,7 +186,9 @@ fn open_newest(home: &Generations, config: StateConfig) -> Result<StartedMachine
     let generation = home.open_newest()?;
     // An interrupted load, or the start of a first checkpoint. Only the marker would reveal its format.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
-        return Err(storage::Error::Damaged("the store has records but no applied marker".into()));
+        return Err(storage::Error::Damaged(
+            "the store has records but no applied marker, as after a stop during its first checkpoint".into(),
+        ));
     }
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config)?, generation })
 }

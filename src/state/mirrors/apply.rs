@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::leases::{self, MetaKey, Promotion, SourceLease};
 use super::{Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Registry, written_key};
-use crate::state::internal::{self, InternalChanges, InternalKey};
+use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
 use crate::state::machine::commit_effects;
 use crate::state::rejection::Rejection;
@@ -19,7 +19,7 @@ use crate::state::schema::Applied;
 use crate::state::store::{RecordSpace, Store};
 use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
 use crate::storage::{Error, Order};
-use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, WallTime};
+use crate::types::{ClusterId, InternalRevision, KeyRange, LeaseId, Revision, WallTime};
 
 /// A step, and the leases that come with it.
 type Step<'a> = (&'a MirrorStep, &'a [(Bytes, Option<SourceLease>)]);
@@ -101,6 +101,31 @@ pub(in crate::state) fn pause_all(store: &Store, applied: &mut Applied) -> Resul
         apply(store, applied, &MirrorChange::Pause { name, is_paused: true }, WallTime::ZERO)?.unwrap_or_default();
     }
     Ok(())
+}
+
+/// The key of the record with [`Mirrors::fault_revision`].
+struct FaultKey;
+
+impl RecordKey for FaultKey {
+    fn into_bytes(self) -> Bytes {
+        Bytes::from_static(&[22])
+    }
+}
+
+/// Records a replica's fault at the current revision.
+pub(in crate::state) fn record_fault(store: &Store, applied: &mut Applied) -> Result<(), Error> {
+    let revision = applied.revision;
+    let (registry, mut changes) = (Arc::make_mut(&mut applied.mirrors.0), InternalChanges::default());
+    registry.fault_revision = revision;
+    changes.put(FaultKey, &revision);
+    for (name, feed) in &mut registry.by_name {
+        if feed.is_feed() && feed.progress.source.is_some() {
+            // A feed whose progress is of another cluster begins with a gap.
+            feed.progress.source = Some(ClusterId::ZERO);
+            changes.put(InternalKey::Mirror(name), feed);
+        }
+    }
+    internal::change(&store.internal, applied, changes)
 }
 
 fn check_empty(space: &RecordSpace, at: Revision, prefixes: &[Bytes]) -> Result<(), TxnAbort> {
@@ -190,5 +215,6 @@ pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Resul
         by_name.insert(name, internal::decode(&mirror)?);
     }
     let meta = internal::get_as(space, MetaKey, at)?.unwrap_or_default();
-    Ok(Mirrors(Arc::new(Registry { by_name, meta })))
+    let fault_revision = internal::get_as(space, FaultKey, at)?.unwrap_or_default();
+    Ok(Mirrors(Arc::new(Registry { by_name, meta, fault_revision })))
 }

@@ -160,13 +160,13 @@ fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
         lease: crate::types::LeaseId::ZERO,
     }));
     let checkpointer = harness.machine.checkpointer();
-    assert!(checkpointer.run_within(&|_| None).is_err());
+    assert!(checkpointer.run_within(0, &|_| None).is_err());
     checkpointer.run().unwrap();
     for _ in 0..3 {
         harness.done(keep.clone());
     }
-    assert!(checkpointer.run_within(&|bytes| (bytes < 300_000).then_some(bytes)).is_err());
-    assert_eq!(checkpointer.run_within(&|bytes| (bytes < 310_000).then_some(bytes)).unwrap().records, 3);
+    assert!(checkpointer.run_within(0, &|bytes| (bytes < 300_000).then_some(bytes)).is_err());
+    assert_eq!(checkpointer.run_within(0, &|bytes| (bytes < 310_000).then_some(bytes)).unwrap().records, 3);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_checkpoint_counts_the_records_in_a_stored_response() {
     harness.done(Command { request: request("once"), ..command(txn) });
     let charged = || {
         let total = std::cell::Cell::new(0);
-        checkpointer.run_within(&|bytes| Some(bytes).inspect(|_| total.set(total.get() + bytes))).unwrap();
+        checkpointer.run_within(0, &|bytes| Some(bytes).inspect(|_| total.set(total.get() + bytes))).unwrap();
         total.get()
     };
     let with_response = charged();

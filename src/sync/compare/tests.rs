@@ -55,11 +55,3 @@ proptest! {
         prop_assert_eq!((counted.equal, counted.repaired), (equal, all - equal));
     }
 }
-
-#[test]
-fn a_page_that_fails_gets_more_time_and_then_fewer_keys() {
-    let options = (0..=FAILED_PAGES_MAX).map(|failed| page_options(Revision::new(1), failed));
-    let limits: Vec<_> =
-        options.map(|page| (page.read.timeout.unwrap().as_secs(), page.page_records.unwrap())).collect();
-    assert_eq!(limits, [(30, 500), (120, 500), (120, 63), (120, 8), (120, 1)]);
-}

@@ -144,10 +144,16 @@ async fn a_revision_is_restored_although_higher_ones_were_archived_before_it() {
     archived(node).await;
     assert_eq!(put_offsite(node, "meanwhile", "50s").await, 201);
     repair(node).await;
-    assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("the revision 7 became 4"));
-    let repaired = node.status().await.unwrap().state_hash;
-    until("the skip", async || node.status().await.filter(|status| status.revision == 7)).await;
+    assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("writes had wrong outcomes here"));
+    // The wrong replica was at revision 7, and the true state at 4.
+    until("the skip", async || node.status().await.filter(|status| status.revision == 8)).await;
     assert_eq!(put_offsite(node, "later", "50s").await, 201);
-    assert_eq!(restore(node, &url, " --to-revision 4").await.0["state_hash"], repaired);
-    assert_eq!(restore(node, &url, " --to-revision 8").await.0["state_hash"], node.status().await.unwrap().state_hash);
+    for wanted in [4, 6] {
+        let (restored, _) = restore(node, &url, &format!(" --to-revision {wanted}")).await;
+        assert_eq!([&restored["revision_before"], &restored["keys"]], [4, 4], "{restored}");
+    }
+    assert_eq!(restore(node, &url, " --to-revision 9").await.0["state_hash"], node.status().await.unwrap().state_hash);
+    let line = format!("restore --yes --from {url} --to-revision 4 --prefix mean --replace --into {}", node.url(""));
+    let (code, output) = quorate(node, "", &line).await;
+    assert_eq!(code, 0, "{output}");
 }

@@ -1,5 +1,9 @@
-//! A standby whose source has a corrupt replica. The mirror knows only the address of that member.
+//! A standby whose source has a corrupt replica. The mirror follows that member.
 
+use http_body_util::BodyExt as _;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use quorate::client::Client;
 use quorate::wire::{SyncDeclaration, SyncPart};
 
@@ -19,11 +23,15 @@ async fn corrupt(source: &mut Cluster) {
 
 /// Starts a standby, and waits for its first copy.
 async fn standby_of(source: &Cluster) -> (Cluster, Client) {
+    standby_with(vec![source.nodes[0].url("")]).await
+}
+
+async fn standby_with(source: Vec<String>) -> (Cluster, Client) {
     let mut standby = cluster_of(1, &[]).await;
     standby.start_all().await;
     let client = Client::builder().endpoints(standby.endpoints()).timeout(PATIENCE).build().unwrap();
     let data = vec![SyncPart { from: String::new(), into: String::new() }];
-    let declaration = SyncDeclaration { source: vec![source.nodes[0].url("")], data, ..SyncDeclaration::default() };
+    let declaration = SyncDeclaration { source, data, ..SyncDeclaration::default() };
     client.put_sync(&"dr".parse().unwrap(), &declaration, false, false).await.unwrap();
     until("the first copy", async || client.syncs().await.ok()?.value.syncs[0].compared).await;
     (standby, client)
@@ -106,6 +114,89 @@ async fn changes_from_a_diverged_replica_are_undone_after_its_repair() {
     put(&source.nodes[1], "later", "x".into()).await;
     serves(copy, "later", "x").await;
     assert_eq!(get(copy, "", "/v1/kv/extra").await.unwrap().0, 404);
+}
+
+/// A stopped standby that has taken wrong changes from the first member of its source.
+async fn misled_standby() -> (Cluster, Cluster) {
+    let mut source = source_of(3).await;
+    let (mut standby, _) = standby_with(source.endpoints()).await;
+    let copy = &mut standby.nodes[0];
+    copy.kill();
+    corrupt(&mut source).await;
+    source.ready().await;
+    // So that no slow probe makes the mirror choose another member.
+    source.nodes[1..].iter_mut().for_each(Member::kill);
+    let hidden: Vec<_> =
+        source.nodes[1..].iter_mut().map(|node| std::mem::replace(&mut node.client_addr, address())).collect();
+    source.nodes[1..].iter_mut().for_each(Member::start);
+    source.ready().await;
+    copy.start();
+    diverge(&source.nodes[1]).await;
+    serves(copy, "outcome", "different").await;
+    copy.kill();
+    for (node, address) in source.nodes[1..].iter_mut().zip(hidden) {
+        node.kill();
+        node.client_addr = address;
+        node.start();
+    }
+    source.ready().await;
+    (source, standby)
+}
+
+#[apply(concurrent_test!)]
+async fn a_standby_learns_of_a_fault_although_the_wrong_member_stays_quarantined_and_is_stopped() {
+    let (mut source, mut standby) = misled_standby().await;
+    use_up_repairs(&source.nodes[0]);
+    http().post(source.nodes[0].url("/v1/verify")).send().await.unwrap().error_for_status().unwrap();
+    let alarms = async || get(&source.nodes[1], "", "/v1/alarms").await;
+    until("the record", async || alarms().await.filter(|reply| reply.1.contains("fault_revision"))).await;
+    source.nodes[0].kill();
+    standby.nodes[0].start();
+    serves(&standby.nodes[0], "outcome", "equal").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_switchover_compares_first_if_the_wrong_member_failed_before_its_fault_was_found() {
+    let (mut source, mut standby) = misled_standby().await;
+    source.nodes[0].kill();
+    serves(&source.nodes[1], "outcome", "equal").await;
+    standby.start_all().await;
+    let (code, output) = quorate(&standby.nodes[0], "", "sync switch dr").await;
+    assert_eq!(code, 0, "{output}");
+    serves(&standby.nodes[0], "outcome", "equal").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_feed_reports_a_gap_and_sends_the_true_keys_after_a_wrong_leader() {
+    let (mut source, received) = (source_of(1).await, Mutex::new(String::new()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let add = format!("sync add hook --data outcome --to http://{}/", listener.local_addr().unwrap());
+    let receive = async |request: http::Request<hyper::body::Incoming>| {
+        let body = request.into_body().collect().await?.to_bytes();
+        received.lock().push_str(&String::from_utf8_lossy(&body));
+        Ok::<_, hyper::Error>(http::Response::new(String::new()))
+    };
+    let hook = async {
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut server = hyper::server::conn::http1::Builder::new();
+            // A connection fails when the node is stopped.
+            let _ = server.keep_alive(false).serve_connection(TokioIo::new(stream), service_fn(&receive)).await;
+        }
+    };
+    let check = async {
+        let (code, output) = quorate(&source.nodes[0], "", &add).await;
+        assert_eq!(code, 0, "{output}");
+        corrupt(&mut source).await;
+        diverge(&source.nodes[0]).await;
+        until("the wrong event", async || received.lock().find("different")).await;
+        assert_eq!(quorate(&source.nodes[0], "", "verify").await.0, 4);
+        until("the right event", async || received.lock().split_once("quorate.gap")?.1.find("equal")).await;
+    };
+    tokio::select! {
+        biased;
+        () = check => {}
+        () = hook => panic!("the webhook has stopped"),
+    }
 }
 
 #[apply(concurrent_test!)]

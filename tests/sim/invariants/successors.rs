@@ -31,13 +31,17 @@ pub(super) fn check(home: &Path, points: [(u64, Summary); 2]) -> Result<(), Viol
     let mut revisions = vec![Some(points[0].1.revision.get())];
     for (nth, (index, state)) in points.into_iter().enumerate() {
         let node = format!("--data-dir new{nth} --name n1 --peer-addr 127.0.0.1:1");
-        let restored = run(home, &format!("restore --from copy --to-index {index} {node}"))?;
+        let restored = run(home, &format!("restore --to-index {index} {node} --from"), &[&home.join("copy")])?;
         if restored["state_hash"] != format!("{:032x}", state.hash) {
             return Err(Violation::new("a restore gives the true state", format!("{restored}, not {state:?}")));
         }
         revisions.push(restored["revision"].as_u64());
         if nth == 0 {
-            revisions.push(run(home, &format!("recover --as-new-cluster {node}"))?["revision"].as_u64());
+            let files = std::fs::read_dir(home.join("new0/snapshots")).expect("it was restored").flatten();
+            let snapshot =
+                files.map(|file| file.path()).find(|path| path.extension().is_some_and(|end| end == "snapshot"));
+            let line = "recover --as-new-cluster --data-dir recovered --name n1 --peer-addr 127.0.0.1:1 --from";
+            revisions.push(run(home, line, &[&snapshot.expect("a new cluster has one")])?["revision"].as_u64());
         }
     }
     match revisions.is_sorted_by(|earlier, later| earlier < later) {
@@ -46,9 +50,9 @@ pub(super) fn check(home: &Path, points: [(u64, Summary); 2]) -> Result<(), Viol
     }
 }
 
-fn run(home: &Path, line: &str) -> Result<Value, Violation> {
+fn run(home: &Path, line: &str, paths: &[&Path]) -> Result<Value, Violation> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.current_dir(home).env_clear().args(line.split(' ')).args(["--yes", "--output", "json"]);
+    command.current_dir(home).env_clear().args(line.split(' ')).args(paths).args(["--yes", "--output", "json"]);
     let output = command.output().expect("the program is built");
     let result = serde_json::from_slice(&output.stdout).ok().filter(|_| output.status.success());
     result.ok_or_else(|| Violation::new(NAME, format!("{line}: {}", String::from_utf8_lossy(&output.stderr))))

@@ -1,4 +1,4 @@
-//! Skipping the revisions that a corrupt replica has returned.
+//! Recording a replica's fault, and skipping its revisions.
 
 use std::sync::Arc;
 
@@ -12,21 +12,24 @@ fn after_skip(level: Level, principal: Principal, to: u64) -> Harness {
     harness.done(operation(Operation::Raise(level)));
     harness.done(put("a", "1"));
     harness.done(put("a", "2"));
-    harness.done(Command { principal, ..Command::skip_to_revision(Revision::new(to)) });
+    // Several members report one fault.
+    for _ in 0..2 {
+        harness.done(Command { principal: principal.clone(), ..Command::replica_fault(Revision::new(to)) });
+    }
     harness
 }
 
 #[test]
 fn only_the_cluster_skips_revisions_and_only_forward_by_a_plausible_distance() {
     let revision = |level, principal, to| after_skip(level, principal, to).machine.applied().revision.get();
-    assert_eq!([1, 7, 1 << 40].map(|to| revision(Level::NEWEST, Principal::System, to)), [2, 7, 2]);
+    assert_eq!([1, 7, 1 << 40].map(|to| revision(Level::NEWEST, Principal::System, to)), [3, 8, 2]);
     assert_eq!(revision(Level::NEWEST, Principal::Anonymous, 7), 2);
     assert_eq!(revision(Level::CHECKED_APPLY, Principal::System, 7), 2);
 }
 
 #[test]
 fn a_skip_survives_a_copy_a_compaction_into_the_gap_and_a_restart() {
-    let mut harness = after_skip(Level::NEWEST, Principal::System, 7);
+    let mut harness = after_skip(Level::NEWEST, Principal::System, 6);
     let (pinned, engine) = (harness.machine.pin(), Arc::new(MemoryEngine::new()));
     load(&*engine, pinned.applied(), pinned.records()).unwrap();
     assert_eq!(StateMachine::open(engine, StateConfig::default()).unwrap().applied().revision.get(), 7);
@@ -36,4 +39,5 @@ fn a_skip_survives_a_copy_a_compaction_into_the_gap_and_a_restart() {
     harness.crash(0);
     harness.done(put("b", "1"));
     assert_eq!(harness.machine.applied().revision.get(), 8);
+    assert_eq!(harness.machine.applied().mirrors.fault_revision().get(), 7);
 }

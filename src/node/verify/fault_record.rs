@@ -1,0 +1,41 @@
+//! Has the cluster record that a replica was wrong, once that replica has stopped serving (`state::replica_fault`).
+//!
+//! A quarantined member reports itself. The others report a member that differed and no longer answers. The state
+//! machine ignores all but the first report.
+
+use std::time::Duration;
+
+use super::{DifferenceReport, Verifier};
+use crate::clock;
+use crate::raft::RaftNode;
+use crate::state::Command;
+use crate::types::Revision;
+
+/// A differing member is asked every second. It counts as gone after this long without an answer.
+const GONE_AFTER: Duration = Duration::from_secs(10);
+
+/// The highest revision that this replica served before its last quarantine.
+pub(super) fn served_before_restart(raft: &RaftNode, report: Option<&DifferenceReport>) -> Revision {
+    let (found_at, applied) = (report.map_or(Revision::ZERO, |report| report.revision), raft.reader().applied());
+    // It has served for a moment after the difference was found.
+    let is_unrecorded = raft.integrity().is_fenced() && applied.mirrors.fault_revision() <= found_at;
+    if is_unrecorded { found_at.max(applied.revision) } else { found_at }
+}
+
+impl Verifier {
+    /// Makes one attempt, if a fault is not recorded yet. A repair must not need a quorum, so this is called regularly.
+    pub(super) async fn record_fault(&self) {
+        let returned = {
+            let state = self.state();
+            let gone = state.last_differing.filter(|(at, _)| at.elapsed() >= GONE_AFTER);
+            state.served_wrong.max(gone.map_or(Revision::ZERO, |(_, revision)| revision))
+        };
+        let command = Command::replica_fault(returned);
+        if returned > Revision::ZERO && command.fault_revision(&self.raft.reader().applied()).is_some() {
+            let deadline = clock::now() + self.transfers.timers.election_max;
+            if let Err(error) = Box::pin(self.raft.propose(command, deadline)).await {
+                tracing::debug!(%error, "can't record the fault of a replica yet");
+            }
+        }
+    }
+}

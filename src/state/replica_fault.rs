@@ -1,0 +1,43 @@
+//! The command that records that a replica has served wrong data.
+//!
+//! - The store skips the revisions that the replica has returned, and takes one more, which has no change. No client or
+//!   mirror then waits for a revision that the true state lacks.
+//! - That revision is kept, so that mirrors of this cluster find out even if the wrong member never returns.
+//! - Feeds report a gap, because their progress may count the wrong replica's revisions.
+//!
+//! [`Operation`] can't get a variant. So the command is a transaction of the cluster itself, with only a comparison of
+//! a reserved key. Below [`Level::REPLICA_FAULTS`] it changes nothing.
+
+use super::command::{Command, Compare, CompareOperator, CompareTarget, Operation, Principal, Txn};
+use super::level::Level;
+use super::schema::Applied;
+use crate::types::fencing::UNSEEN_REVISIONS;
+use crate::types::{Key, Revision, WallTime};
+
+const KEY: &str = "\0replica fault\0";
+
+impl Command {
+    /// `returned` is the highest revision that the wrong replica has served.
+    pub(crate) fn replica_fault(returned: Revision) -> Self {
+        let key = Key::new(KEY).expect("it is short and not empty");
+        let compare = Compare { key, target: CompareTarget::ModRevision(returned), operator: CompareOperator::Equal };
+        let operation = Operation::Txn(Txn { compares: vec![compare], ..Txn::default() });
+        Self { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation }
+    }
+
+    /// The revision that a state skips to, if this is a [`Self::replica_fault`] that it has not recorded yet.
+    pub(crate) fn fault_revision(&self, applied: &Applied) -> Option<Revision> {
+        let (Operation::Txn(txn), Principal::System, None) = (&self.operation, &self.principal, &self.request) else {
+            return None;
+        };
+        let [Compare { key, target: CompareTarget::ModRevision(returned), .. }] = &txn.compares[..] else {
+            return None;
+        };
+        let is_fault = txn.success.is_empty() && txn.failure.is_empty() && key.as_bytes() == KEY;
+        let next = applied.mirrors.next_revision(applied.revision);
+        // A revision that is far ahead is itself corrupt, and must not use up those of the other replicas.
+        let is_plausible = returned.get().saturating_sub(next.get()) < UNSEEN_REVISIONS;
+        let is_new = applied.level >= Level::REPLICA_FAULTS && *returned >= applied.mirrors.fault_revision();
+        (is_fault && is_plausible && is_new).then(|| next.max(returned.next()))
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads pages of keys from a mirror's source, over a link of any speed.
+//!
+//! A page that the link can't carry in time would fail forever. So it first gets more time, and then fewer keys.
+
+use std::time::Duration;
+
+use super::runner::Interrupt;
+use crate::client::{Client, ListOptions};
+use crate::clock;
+use crate::types::KeyRange;
+use crate::wire::{Code, Listing};
+
+/// The time for a page, which can have 24 MiB of JSON: at first, and after a failure. One member gets half of it.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Each further failure divides the keys of a page by this.
+const SHRINK_DIVISOR: u32 = 8;
+const FAILURES_MAX: u32 = 4;
+
+/// Adapts the pages of one mirror to its link.
+#[derive(Default)]
+pub(super) struct Pager {
+    /// Rises with each page that fails, and falls with each that leaves time for a larger one.
+    failures: u32,
+}
+
+impl Pager {
+    fn adapt(&self, mut options: ListOptions) -> ListOptions {
+        options.read.timeout = Some(if self.failures == 0 { TIMEOUT } else { SLOW_TIMEOUT });
+        let divisor = SHRINK_DIVISOR.pow(self.failures.saturating_sub(1));
+        ListOptions { page_records: options.page_records.map(|keys| keys.div_ceil(divisor)), ..options }
+    }
+
+    /// With `may_grow`, a quick page makes the next one larger. That is for callers that can resume after a failure.
+    pub(super) async fn page(
+        &mut self,
+        source: &Client,
+        (range, cursor): (&KeyRange, Option<&str>),
+        options: ListOptions,
+        may_grow: bool,
+    ) -> Result<Listing, Interrupt> {
+        let asked = clock::now();
+        match source.list_page(range, cursor, self.adapt(options)).await {
+            Ok(page) => {
+                let grows = may_grow && asked.elapsed() < TIMEOUT / SHRINK_DIVISOR;
+                self.failures = self.failures.saturating_sub(grows.into());
+                Ok(page.value)
+            }
+            Err(error) if error.code() == Some(Code::RevisionCompacted) => Err(Interrupt::Compacted),
+            Err(error) => {
+                self.failures = FAILURES_MAX.min(self.failures + 1);
+                Err(error.into())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    /// The number of rounds until a page arrives over a link that takes this long for each key.
+    async fn rounds(key_time: Duration) -> usize {
+        let send = move |request: reqwest::Request| {
+            let keys: u32 = request.url().query_pairs().find(|pair| pair.0 == "limit").unwrap().1.parse().unwrap();
+            let response = http::Response::builder().header("quorate-revision", 1);
+            let response = response.body(r#"{"revision":1,"count":0,"items":[]}"#).unwrap();
+            tokio::time::sleep(key_time * keys).map(|()| Ok(response.into())).boxed()
+        };
+        let client = Client::builder().simulated(Arc::new(send)).endpoints(["http://n1", "http://n2"]).build().unwrap();
+        let (mut pager, options) = (Pager::default(), ListOptions { page_records: Some(500), ..Default::default() });
+        for round in 1..9 {
+            if pager.page(&client, (&KeyRange::all(), None), options, true).await.is_ok() {
+                return round;
+            }
+        }
+        panic!("no page arrives");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_that_fails_gets_more_time_and_then_fewer_keys() {
+        for (key_ms, expected) in [(20, 1), (100, 2), (500, 3), (50_000, 5)] {
+            assert_eq!(rounds(Duration::from_millis(key_ms)).await, expected);
+        }
+    }
+}

@@ -165,15 +165,8 @@ impl Restore {
         }
         let identities = self.keys.for_plan(&plan)?;
         if self.subtree.is_given() {
-            return interruptible(self.subtree.run(
-                global,
-                &repository,
-                (&plan, plan.with_later_log(&catalogue)),
-                &identities,
-                asks,
-                self.encryption.source()?.is_some(),
-            ))
-            .await;
+            let (plans, encrypts) = ((&plan, plan.with_later_log(&catalogue)), self.encryption.source()?.is_some());
+            return interruptible(self.subtree.run(global, &repository, plans, &identities, asks, encrypts)).await;
         }
         let node = node.expect("it was asked for above");
         let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;

@@ -10,7 +10,7 @@ mod batches;
 mod writer;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
@@ -24,12 +24,14 @@ use super::fields::{self, size};
 use super::prompt::ask;
 use super::restore_warnings::{needs_later_log, report_mismatches};
 use super::scratch::scratch;
+use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::Plan;
+use crate::backup::rebuild::ReplaySummary;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::encryption::{self, Keyring};
 use crate::node::{self, RestoreError};
-use crate::state::StateView;
+use crate::state::{StateMachine, StateView};
 use crate::types::KeyRange;
 use crate::types::limits::TXN_KEYS_MAX;
 
@@ -76,16 +78,7 @@ impl PrefixArgs {
         if encrypts {
             encryption::unlock(folder.path(), Keyring::ephemeral());
         }
-        let build = async |plan: &Plan| {
-            let staged = fetch(repository, plan, identities, &folder.path().join("stage")).await?;
-            let (point, state_dir) = (plan.target, folder.path().join(format!("state-{}", plan.segments.len())));
-            blocking(move || Ok(node::unchecked_state_at(&staged, point, &state_dir))).await
-        };
-        let mut built = Box::pin(build(plan)).await?;
-        if let Some(longer) = longer.filter(|_| needs_later_log(&built)) {
-            built = Box::pin(build(&longer)).await?;
-        }
-        let (machine, reached, mismatches) = built.map_err(restore_failure)?;
+        let (machine, reached, mismatches) = build_state(repository, (plan, longer), identities, folder.path()).await?;
         let (view, scanned) = (machine.reader().view(), prefix.clone());
         let survey = blocking(move || Ok(Survey::of(&view, &scanned)?)).await?;
         let (cluster, revision, warnings) = (plan.cluster, reached.revision, report_mismatches(&mismatches, plan));
@@ -133,6 +126,25 @@ impl PrefixArgs {
         ];
         fields::print(global, [result, warnings].concat())
     }
+}
+
+/// Rebuilds the archived state in a folder, with the longer plan if the first one falls short.
+async fn build_state(
+    repository: &Repository,
+    (plan, longer): (&Plan, Option<Plan>),
+    identities: &Identities,
+    folder: &Path,
+) -> Result<(StateMachine, ReplaySummary, HashMismatches), Failure> {
+    let build = async |plan: &Plan| {
+        let staged = fetch(repository, plan, identities, &folder.join("stage")).await?;
+        let (point, state_dir) = (plan.target, folder.join(format!("state-{}", plan.segments.len())));
+        blocking(move || Ok(node::unchecked_state_at(&staged, point, &state_dir))).await
+    };
+    let mut built = Box::pin(build(plan)).await?;
+    if let Some(longer) = longer.filter(|_| needs_later_log(&built)) {
+        built = Box::pin(build(&longer)).await?;
+    }
+    built.map_err(restore_failure)
 }
 
 /// The restore of a prefix, from the rebuilt state to the running cluster.

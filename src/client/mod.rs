@@ -160,6 +160,20 @@ impl Client {
     }
 }
 
+#[cfg(test)]
+impl Client {
+    /// A client of two simulated nodes. `answer` maps a request's query to the delay and the body of its response.
+    pub(crate) fn answering(answer: impl Fn(&str) -> (Duration, &'static str) + Send + Sync + 'static) -> Self {
+        use futures::FutureExt as _;
+        let send = move |request: reqwest::Request| {
+            let (delay, body) = answer(request.url().query().unwrap_or_default());
+            let response = http::Response::builder().header(call::REVISION_HEADER, 1).body(body).unwrap();
+            tokio::time::sleep(delay).map(|()| Ok(response.into())).boxed()
+        };
+        Self::builder().simulated(Arc::new(send)).endpoints(["http://n1", "http://n2"]).build().unwrap()
+    }
+}
+
 impl Builder {
     /// The nodes to use, as `http://host:port` or `https://host:port`. Any node serves any request. The client tries the
     /// one that responded last, and fails over to the others.

@@ -381,7 +381,7 @@ impl Checkpointer {
         self.compact_within(RECORDS_MAX, u64::MAX).map(Option::unwrap_or_default)
     }
 
-    /// Like [`Self::compact`], with limits for a nearly full disk. Returns `None` if a value is too long to be moved.
+    /// Like [`Self::compact`], with limits for a nearly full disk. Returns `None` if the values of a file can't be moved.
     pub(crate) fn compact_within(
         &self,
         records_max: usize,
@@ -403,16 +403,7 @@ impl Checkpointer {
                         space.engine.commit(vec![progress.row()])?;
                     }
                     drop(compaction);
-                    let before = self.store.engine.size_on_disk()?;
-                    self.store.flush()?;
-                    let after = self.store.engine.size_on_disk()?;
-                    let mut compaction = self.store.compaction.lock();
-                    compaction.disk_bytes = after;
-                    if after < before - before / LARGE_REMOVAL_DIVISOR {
-                        compaction.flushes = FLUSHES_TO_SHRINK;
-                    } else if compaction.flushes == 0 {
-                        compaction.removed_bytes = 0;
-                    }
+                    self.flush_to_shrink()?;
                     return Ok(Some(CompactionReport::default()));
                 }
                 None => {
@@ -461,6 +452,21 @@ impl Checkpointer {
             self.store.flush()?;
         }
         Ok(Some(report))
+    }
+
+    /// Flushes, and plans more flushes while they free much space.
+    fn flush_to_shrink(&self) -> Result<(), Error> {
+        let before = self.store.engine.size_on_disk()?;
+        self.store.flush()?;
+        let after = self.store.engine.size_on_disk()?;
+        let mut compaction = self.store.compaction.lock();
+        compaction.disk_bytes = after;
+        if after < before - before / LARGE_REMOVAL_DIVISOR {
+            compaction.flushes = FLUSHES_TO_SHRINK;
+        } else if compaction.flushes == 0 {
+            compaction.removed_bytes = 0;
+        }
+        Ok(())
     }
 }
 

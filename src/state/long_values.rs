@@ -185,8 +185,8 @@ impl FileTable {
         empty
     }
 
-    /// A file that is less than half live. Files that the log still uses are excluded, because moving their values
-    /// would free nothing.
+    /// Of the files that are less than half live, the one with the least to move. Files that the log still uses are
+    /// excluded, because moving their values would free nothing.
     fn mostly_garbage(&self) -> Option<u64> {
         let is_mostly = |file, used: &FileUsage| {
             let own =
@@ -194,7 +194,11 @@ impl FileTable {
             let waste = own.saturating_sub(used.live);
             used.live > 0 && waste > used.live && waste >= WASTE_BYTES_MIN
         };
-        self.files.iter().find(|(file, used)| is_mostly(*file, used)).map(|(file, _)| *file)
+        self.files
+            .iter()
+            .filter(|(file, used)| is_mostly(*file, used))
+            .min_by_key(|(_, used)| used.live)
+            .map(|(file, _)| *file)
     }
 
     /// The bytes in these files that only the log needs; `None` if the log shares no file.
@@ -286,7 +290,7 @@ impl Store {
     }
 
     /// Moves a few values out of a file that is mostly garbage. `durable` is the revision of the engine's marker, whose
-    /// lock the caller holds. Returns `false` if the next value exceeds `bytes_max`.
+    /// lock the caller holds. Returns `false` if its live values exceed `bytes_max`: moving only some frees nothing.
     pub(super) fn collect_file_garbage(
         &self,
         durable: Revision,
@@ -300,6 +304,9 @@ impl Store {
         let (file, from) = {
             let compaction = self.compaction.lock();
             let Some(file) = compaction.files.mostly_garbage() else { return Ok(true) };
+            if compaction.files.files[&file].live > bytes_max {
+                return Ok(false);
+            }
             (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
         };
         let Some(values) = engine.values() else { return Ok(true) };
@@ -310,9 +317,6 @@ impl Store {
                 break;
             }
             if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
-                if bytes + location.stored_bytes() > bytes_max {
-                    break;
-                }
                 let value = values.read(owner, *location)?;
                 let value = value.ok_or_else(|| Error::Damaged(format!("value file {file} is missing")))?;
                 bytes += location.stored_bytes();
@@ -341,7 +345,7 @@ impl Store {
         if listed.is_empty() && left > 0 {
             return Err(Error::Damaged(format!("{left} live bytes are missing from value file {file}")));
         }
-        Ok(listed.is_empty() || next > from)
+        Ok(true)
     }
 }
 

@@ -14,7 +14,7 @@ use super::sinks::{DeliveryError, SinkClient};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, NodeStatus, WatchError, WatchSpec, Watcher};
 use crate::state::{ComparisonProgress, Level, Mirror, MirrorChange, MirrorProgress};
-use crate::types::{Revision, Selector, Sink};
+use crate::types::{ClusterId, Revision, Selector, Sink};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
 /// How often the progress is saved. After a failover, the changes since then are delivered again.
@@ -97,7 +97,12 @@ impl SyncRunner {
         connection.connect().await.map_err(Interrupt::Failed)?;
         let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
-            // The cluster was restored, or had a wrong replica. The sink may have received changes that no longer exist.
+            // A replica was wrong. The backlog is intact, but nobody knows which of the earlier events were.
+            if at.source == Some(ClusterId::ZERO) {
+                let to = at.revision.min(self.node.mirrors().fault_revision());
+                return self.report_gap_after(&mut connection, at, Revision::ZERO, to).await;
+            }
+            // The cluster was restored. The sink may have received changes that no longer exist.
             if at.source.is_some() {
                 return self.report_gap(&mut connection, at, self.node.revision()).await;
             }
@@ -128,17 +133,28 @@ impl SyncRunner {
     async fn report_gap(
         &mut self,
         connection: &mut SinkConnection,
+        at: MirrorProgress,
+        to: Revision,
+    ) -> Result<(), Interrupt> {
+        let after = at.revision;
+        self.report_gap_after(connection, at, after, to).await
+    }
+
+    async fn report_gap_after(
+        &mut self,
+        connection: &mut SinkConnection,
         mut at: MirrorProgress,
+        after: Revision,
         to: Revision,
     ) -> Result<(), Interrupt> {
         tracing::warn!(
             sync = self.name,
-            behind = at.revision.get(),
+            behind = after.get(),
             to = to.get(),
             "the sink may lack changes, after a compaction, a restore or the fault of a replica"
         );
         self.status.gaps += 1;
-        self.deliver_status(connection, StatusEvent::Gap(at.revision, to)).await?;
+        self.deliver_status(connection, StatusEvent::Gap(after, to)).await?;
         let comparing = (!connection.declaration.changes_only).then(ComparisonProgress::default);
         let now = MirrorProgress { source: Some(self.node.status_without_sizes().cluster_id), revision: to, comparing };
         self.save_progress(&mut at, now).await?;

@@ -58,21 +58,14 @@ impl Pager {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use futures::FutureExt as _;
-
     use super::*;
 
     /// The number of rounds until a page arrives over a link that takes this long for each key.
     async fn rounds(key_time: Duration) -> usize {
-        let send = move |request: reqwest::Request| {
-            let keys: u32 = request.url().query_pairs().find(|pair| pair.0 == "limit").unwrap().1.parse().unwrap();
-            let response = http::Response::builder().header("quorate-revision", 1);
-            let response = response.body(r#"{"revision":1,"count":0,"items":[]}"#).unwrap();
-            tokio::time::sleep(key_time * keys).map(|()| Ok(response.into())).boxed()
-        };
-        let client = Client::builder().simulated(Arc::new(send)).endpoints(["http://n1", "http://n2"]).build().unwrap();
+        let client = Client::answering(move |query| {
+            let keys: u32 = query.split('&').find_map(|pair| pair.strip_prefix("limit=")).unwrap().parse().unwrap();
+            (key_time * keys, r#"{"revision":1,"count":0,"items":[]}"#)
+        });
         let (mut pager, options) = (Pager::default(), ListOptions { page_records: Some(500), ..Default::default() });
         for round in 1..9 {
             if pager.page(&client, (&KeyRange::all(), None), options, true).await.is_ok() {

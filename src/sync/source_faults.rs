@@ -166,8 +166,8 @@ impl SyncRunner {
     }
 
     /// Ends a round of a switchover with a comparison, if the source may have had a fault since the last one.
-    pub(super) async fn check_faults(&mut self, source: &Source) -> Result<(), Interrupt> {
-        match source.new_faults(&self.handled_faults(), true).await? {
+    pub(super) async fn check_faults(&mut self, source: &Source, with_silent: bool) -> Result<(), Interrupt> {
+        match source.new_faults(&self.handled_faults(), with_silent).await? {
             Some(faults) => Box::pin(self.compare_after_fault(faults)).await,
             None => Ok(()),
         }

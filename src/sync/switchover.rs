@@ -135,7 +135,7 @@ impl SyncRunner {
         let mut at = mirror.progress;
         self.finish_copy(&source, parts, &at, newest).await?;
         if phase == Phase::Open {
-            self.check_faults(&source).await?;
+            self.check_faults(&source, true).await?;
             // A mirror that is stuck or far behind must not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }
@@ -146,6 +146,8 @@ impl SyncRunner {
             // Read after the fence, so that it covers the last write.
             let last = self.verify_source(&source, parts, &at).await?;
             self.replicate(&source, parts, at, Some(last), true).await?;
+            // From here on the source copies this cluster's keys, wrong ones included.
+            self.check_faults(&source, false).await?;
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
         self.complete_switch().await

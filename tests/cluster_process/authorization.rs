@@ -309,7 +309,7 @@ async fn another_cluster_with_authentication_at_a_members_address_does_not_stop_
     let (own, other) = (&own[0], &mut other[0]);
     other.kill();
     let taken = std::mem::replace(&mut other.peer_addr, address());
-    (other.dir, other.initial_cluster) = (other.dir.with_file_name("other"), Some(format!("n3={}", other.peer_addr)));
+    (other.dir, other.initial_cluster) = (other.dir.with_file_name("other"), Some(format!("n3={taken}")));
     other.start();
     other.ready().await;
     for _ in 0..40 {
@@ -319,7 +319,6 @@ async fn another_cluster_with_authentication_at_a_members_address_does_not_stop_
     other.kill();
     crate::alarms::reaches(own, reachable, 0.0).await;
     other.peer_addr = taken;
-    other.initial_cluster = None;
     other.start();
     crate::alarms::reaches(own, reachable, 1.0).await;
     crate::catch_up::put(own, "key", Vec::new()).await;

@@ -31,10 +31,12 @@ impl Verifier {
             state.served_wrong.max(gone.map_or(Revision::ZERO, |(_, revision)| revision))
         };
         let command = Command::replica_fault(returned);
-        if returned > Revision::ZERO && command.fault_revision(&self.raft.reader().applied()).is_some() {
+        let is_reported = returned == self.state().reported_wrong;
+        if !is_reported && command.fault_revision(&self.raft.reader().applied()).is_some() {
             let deadline = clock::now() + self.transfers.timers.election_max;
-            if let Err(error) = Box::pin(self.raft.propose(command, deadline)).await {
-                tracing::debug!(%error, "can't record the fault of a replica yet");
+            match Box::pin(self.raft.propose(command, deadline)).await {
+                Ok(_) => self.state().reported_wrong = returned,
+                Err(error) => tracing::debug!(%error, "can't record the fault of a replica yet"),
             }
         }
     }

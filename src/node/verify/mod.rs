@@ -111,6 +111,8 @@ struct State {
     last_differing: Option<(Instant, Revision)>,
     /// The highest revision that this replica may have served while it was wrong.
     served_wrong: Revision,
+    /// The revision in this member's last committed report of a fault.
+    reported_wrong: Revision,
     /// The newest difference.
     report: Option<DifferenceReport>,
     /// Whether the report still lacks its key ranges.

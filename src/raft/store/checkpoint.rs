@@ -160,11 +160,22 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         Ok(())
     }
 
+    /// Does not wait for space, because later deletes may free it.
+    fn postpone_compaction(&self) -> Result<(), storage::Error> {
+        thread::sleep(COMPACTION_REST_MAX);
+        if checkpoint_space(&self.disk.folder, 1).is_some() {
+            // This removes the value files that are empty.
+            self.checkpointer.flush()?;
+        }
+        // From this lag on, no checkpoint would get its turn.
+        if self.checkpointer.compaction_lag_percent() >= 100 { self.checkpoint() } else { Ok(()) }
+    }
+
     /// Takes a step that fits on the disk: pages and values are copied before their old space is free.
     fn compact(&self) -> Result<(), storage::Error> {
         let record_bytes = RECORD_PAGES * page_bytes(&self.disk.folder);
         self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;
-        let Some(space) = self.wait_for_space(record_bytes) else { return Ok(()) };
+        let Some(space) = checkpoint_space(&self.disk.folder, record_bytes) else { return self.postpone_compaction() };
         let records = STEP_RECORDS_MAX.min(space / record_bytes);
         let Some(report) = self.checkpointer.compact_within(records as usize, space)? else {
             thread::sleep(SPACE_POLL);

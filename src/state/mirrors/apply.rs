@@ -120,7 +120,7 @@ pub(in crate::state) fn record_fault(store: &Store, applied: &mut Applied) -> Re
     changes.put(FaultKey, &revision);
     for (name, feed) in &mut registry.by_name {
         if feed.is_feed() && feed.progress.source.is_some() {
-            // A feed whose progress is of another cluster begins with a gap.
+            // No cluster has this id. The feed reports a gap, and sets its own again.
             feed.progress.source = Some(ClusterId::ZERO);
             changes.put(InternalKey::Mirror(name), feed);
         }

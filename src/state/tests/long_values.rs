@@ -226,3 +226,22 @@ fn a_file_of_values_that_is_gone_or_cut_is_damage_when_the_state_is_opened() {
     let lost = harness.machine.pin().records().find_map(Result::err);
     assert!(matches!(lost, Some(Error::Damaged(_))), "{lost:?}");
 }
+
+#[test]
+fn no_value_is_moved_unless_all_live_values_of_its_file_fit() {
+    let mut harness = Harness::new();
+    harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
+    for name in ["a", "b"].into_iter().chain(["c"; 9]) {
+        harness.done(put(name, long(name, 0)));
+    }
+    harness.done(compact(11));
+    harness.checkpoint().unwrap();
+    let checkpointer = harness.machine.checkpointer();
+    assert!((0..200).any(|_| checkpointer.compact_within(1, FILE_VALUE_BYTES_MIN as u64).unwrap().is_none()));
+    let before = led_to(&harness.engine);
+    let (first, live) = before.first_key_value().unwrap();
+    assert!(checkpointer.compact_within(1, live - 1).unwrap().is_none());
+    assert_eq!(led_to(&harness.engine), before);
+    (0..200).for_each(|_| drop(checkpointer.compact_within(1, *live).unwrap()));
+    assert!(!harness.engine.values().unwrap().files().unwrap().contains_key(first));
+}

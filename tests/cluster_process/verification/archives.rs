@@ -51,7 +51,7 @@ async fn restore(node: &Member, url: &str, flags: &str) -> (Value, String) {
     (values.next().unwrap().unwrap(), output[values.byte_offset()..].to_owned())
 }
 
-async fn repair(node: &Member) {
+pub(super) async fn repair(node: &Member) {
     assert_eq!(quorate(node, "", "verify").await.0, 4);
     serves(node, KEY, VALUE).await;
 }

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use quorate::client::Client;
 use quorate::wire::{SyncDeclaration, SyncPart};
 
+use super::archives::repair;
 use super::*;
 
 async fn source_of(members: usize) -> Cluster {
@@ -189,7 +190,13 @@ async fn a_feed_reports_a_gap_and_sends_the_true_keys_after_a_wrong_leader() {
         corrupt(&mut source).await;
         diverge(&source.nodes[0]).await;
         until("the wrong event", async || received.lock().find("different")).await;
-        assert_eq!(quorate(&source.nodes[0], "", "verify").await.0, 4);
+        assert_eq!(quorate(&source.nodes[0], "", "sync pause hook").await.0, 0);
+        for value in ["overwritten", "last"] {
+            put(&source.nodes[0], "outcome/backlog", value.into()).await;
+        }
+        repair(&source.nodes[0]).await;
+        assert_eq!(quorate(&source.nodes[0], "", "sync resume hook").await.0, 0);
+        until("the backlog", async || received.lock().find("overwritten")).await;
         until("the right event", async || received.lock().split_once("quorate.gap")?.1.find("equal")).await;
     };
     tokio::select! {

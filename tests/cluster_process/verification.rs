@@ -92,6 +92,8 @@ async fn alarms(node: &Member, wanted: &[&str]) {
 /// Writes [`KEY`] among others, and has one node move everything to its state store and to a snapshot.
 async fn fill(cluster: &Cluster, victim: usize) {
     let node = &cluster.nodes[victim];
+    // A restart would otherwise race with the raise of a new cluster's level.
+    until("the newest level", async || (quorate(node, "", "level raise").await.0 == 0).then_some(())).await;
     put(node, "config/large", vec![b'x'; 3_000]).await;
     put(node, KEY, VALUE.into()).await;
     put(node, "config/z", "last".into()).await;

@@ -234,7 +234,8 @@ fn no_value_is_moved_unless_all_live_values_of_its_file_fit() {
     for name in ["a", "b"].into_iter().chain(["c"; 9]) {
         harness.done(put(name, long(name, 0)));
     }
-    harness.done(compact(11));
+    harness.done(put("c", "short"));
+    harness.done(compact(12));
     harness.checkpoint().unwrap();
     let checkpointer = harness.machine.checkpointer();
     assert!((0..200).any(|_| checkpointer.compact_within(1, FILE_VALUE_BYTES_MIN as u64).unwrap().is_none()));
@@ -242,6 +243,6 @@ fn no_value_is_moved_unless_all_live_values_of_its_file_fit() {
     let (first, live) = before.first_key_value().unwrap();
     assert!(checkpointer.compact_within(1, live - 1).unwrap().is_none());
     assert_eq!(led_to(&harness.engine), before);
-    (0..200).for_each(|_| drop(checkpointer.compact_within(1, *live).unwrap()));
+    assert!((0..200).all(|_| checkpointer.compact_within(1, *live).unwrap().is_some()));
     assert!(!harness.engine.values().unwrap().files().unwrap().contains_key(first));
 }

@@ -85,8 +85,13 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     let (restored, warnings) = restore(node, &url, "").await;
     assert!(warnings.contains("no hash confirms it") && warnings.contains("failed a check"), "{warnings}");
     assert_eq!(restored["state_confirmed"], false);
+    // The repaired node can't show the true hash, because the record of its fault changes that.
+    let mut healthy = cluster_of(1, &[]).await;
+    healthy.start_all().await;
+    fill(&healthy, 0).await;
+    diverge(&healthy.nodes[0]).await;
+    assert_eq!(restored["state_hash"], healthy.nodes[0].status().await.unwrap().state_hash);
     repair(node).await;
-    assert_eq!(restored["state_hash"], node.status().await.unwrap().state_hash);
 
     assert_eq!(put_offsite(node, "later", "50s").await, 201);
     let (code, output) = quorate(node, "", &format!("backup verify {url}")).await;

@@ -16,11 +16,16 @@ use crate::types::{Key, Revision, WallTime};
 
 const KEY: &str = "\0replica fault\0";
 
+/// More revisions than a lost replica has made since its hash was last compared.
+const UNOBSERVED_REVISIONS: u64 = 200_000;
+
 impl Command {
-    /// `returned` is the highest revision that the wrong replica has served.
-    pub(crate) fn replica_fault(returned: Revision) -> Self {
+    /// `returned` is the highest revision that the wrong replica is known to have served. If it `is_lost`, it may have
+    /// served more.
+    pub(crate) fn replica_fault(returned: Revision, is_lost: bool) -> Self {
+        let operator = if is_lost { CompareOperator::Greater } else { CompareOperator::Equal };
         let key = Key::new(KEY).expect("it is short and not empty");
-        let compare = Compare { key, target: CompareTarget::ModRevision(returned), operator: CompareOperator::Equal };
+        let compare = Compare { key, target: CompareTarget::ModRevision(returned), operator };
         let operation = Operation::Txn(Txn { compares: vec![compare], ..Txn::default() });
         Self { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation }
     }
@@ -30,7 +35,7 @@ impl Command {
         let (Operation::Txn(txn), Principal::System, None) = (&self.operation, &self.principal, &self.request) else {
             return None;
         };
-        let [Compare { key, target: CompareTarget::ModRevision(returned), .. }] = &txn.compares[..] else {
+        let [Compare { key, target: CompareTarget::ModRevision(returned), operator }] = &txn.compares[..] else {
             return None;
         };
         let is_fault = txn.success.is_empty() && txn.failure.is_empty() && key.as_bytes() == KEY;
@@ -38,6 +43,7 @@ impl Command {
         // A revision that is far ahead is itself corrupt, and must not use up those of the other replicas.
         let is_plausible = returned.get().saturating_sub(next.get()) < UNSEEN_REVISIONS;
         let is_new = applied.level >= Level::REPLICA_FAULTS && *returned >= applied.mirrors.fault_revision();
-        (is_fault && is_plausible && is_new).then(|| next.max(returned.next()))
+        let margin = if *operator == CompareOperator::Equal { 0 } else { UNOBSERVED_REVISIONS };
+        (is_fault && is_plausible && is_new).then(|| next.max(Revision::new(returned.get().saturating_add(margin + 1))))
     }
 }

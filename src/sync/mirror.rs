@@ -39,7 +39,7 @@ impl SyncRunner {
             Err(error) => {
                 // A source that is behind may have had a wrong replica, whose alarm can be gone once it has caught up.
                 if self.status.at != contacted_at
-                    && let Ok(Some(faults)) = source.new_faults(&self.handled_faults(), false).await
+                    && let Ok(Some(faults)) = source.new_faults(&self.handled_faults()).await
                 {
                     self.compare_after_fault(faults).await?;
                 }

@@ -28,8 +28,6 @@ pub(super) enum SourceFault {
     Recorded(u64),
     /// A member has an alarm about its quarantine.
     Quarantine { member: u64, since_unix_ms: u64 },
-    /// A member does not respond before a switchover. It may have failed before its fault was found.
-    Silent(String),
 }
 
 pub(super) type SourceFaults = BTreeSet<SourceFault>;
@@ -62,12 +60,8 @@ pub(super) struct Fallback {
 
 impl Source {
     /// The faults that the source reports, if one of them is new.
-    pub(super) async fn new_faults(
-        &self,
-        handled: &HandledFaults,
-        with_silent: bool,
-    ) -> Result<Option<SourceFaults>, Interrupt> {
-        let AlarmsAndFault { mut alarms, silent, fault_revision } = match self.client.alarms_and_fault().await {
+    pub(super) async fn new_faults(&self, handled: &HandledFaults) -> Result<Option<SourceFaults>, Interrupt> {
+        let AlarmsAndFault { mut alarms, fault_revision, .. } = match self.client.alarms_and_fault().await {
             // The first release has no alarms.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
             response => response?.value,
@@ -77,13 +71,12 @@ impl Source {
             |alarm: AlarmInfo| SourceFault::Quarantine { member: alarm.node_id, since_unix_ms: alarm.since_unix_ms };
         let mut faults: SourceFaults = alarms.into_iter().map(quarantine).collect();
         faults.extend(fault_revision.filter(|revision| *revision > handled.compared).map(SourceFault::Recorded));
-        faults.extend(silent.into_iter().filter(|_| with_silent).map(SourceFault::Silent));
         Ok((!faults.is_subset(&handled.faults)).then_some(faults))
     }
 
     pub(super) async fn wait_for_fault(&self, handled: &HandledFaults) -> SourceFaults {
         loop {
-            if let Ok(Some(faults)) = self.new_faults(handled, false).await {
+            if let Ok(Some(faults)) = self.new_faults(handled).await {
                 return faults;
             }
             tokio::time::sleep(ALARMS_INTERVAL).await;
@@ -165,9 +158,9 @@ impl SyncRunner {
         HandledFaults { faults: self.source_faults.clone(), compared: compared.map_or(0, |last| last.revision.get()) }
     }
 
-    /// Ends a round of a switchover with a comparison, if the source may have had a fault since the last one.
-    pub(super) async fn check_faults(&mut self, source: &Source, with_silent: bool) -> Result<(), Interrupt> {
-        match source.new_faults(&self.handled_faults(), with_silent).await? {
+    /// Ends a round of a switchover with a comparison, if the source has had a fault since the last one.
+    pub(super) async fn check_faults(&mut self, source: &Source) -> Result<(), Interrupt> {
+        match source.new_faults(&self.handled_faults()).await? {
             Some(faults) => Box::pin(self.compare_after_fault(faults)).await,
             None => Ok(()),
         }
@@ -180,7 +173,7 @@ impl SyncRunner {
         if at.source.is_some() {
             // Never at a lower revision: the source may also have lost data, of which this is the only copy.
             let now = MirrorProgress { comparing: Some(Default::default()), ..at.clone() };
-            tracing::warn!(sync = self.name, "the source may have had a wrong replica; comparing all keys");
+            tracing::warn!(sync = self.name, "the source has had a wrong replica; comparing all keys");
             self.save_progress(&mut at, now).await?;
         }
         self.source_faults.extend(faults);

@@ -1,6 +1,6 @@
 //! The switchover of a mirror, and its rollback.
 //!
-//! 1. The mirror catches up while the source still accepts writes.
+//! 1. The mirror compares all keys and catches up, while the source still accepts writes.
 //! 2. It *fences* the source: it adds the reverse mirror there, paused, which makes the keys read-only.
 //! 3. It applies the last changes.
 //! 4. It resumes the reverse mirror. This is the commit point.
@@ -28,6 +28,7 @@ const FAILURES_MAX: u32 = 3;
 pub(super) struct SwitchoverAttempt {
     /// Whether the source may be fenced, by this leader or an earlier one.
     may_be_fenced: bool,
+    has_compared: bool,
     failures: u32,
     /// The reason for the last failure.
     reason: String,
@@ -41,7 +42,7 @@ impl SwitchoverAttempt {
 
     /// The state while the mirror is not switching.
     pub(super) fn none() -> Self {
-        Self { may_be_fenced: false, failures: 0, reason: String::new() }
+        Self { may_be_fenced: false, has_compared: false, failures: 0, reason: String::new() }
     }
 }
 
@@ -133,9 +134,15 @@ impl SyncRunner {
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
         }
         let mut at = mirror.progress;
+        // No round gets past a comparison before it is complete.
+        self.attempt.has_compared |= at.comparing.is_some();
         self.finish_copy(&source, parts, &at, newest).await?;
         if phase == Phase::Open {
-            self.check_faults(&source, true).await?;
+            self.check_faults(&source).await?;
+            // A member that the mirror has followed may have been lost before its fault was found.
+            if !self.attempt.has_compared {
+                return self.begin_comparing(&at, at.revision).await.map(drop);
+            }
             // A mirror that is stuck or far behind must not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }
@@ -147,7 +154,7 @@ impl SyncRunner {
             let last = self.verify_source(&source, parts, &at).await?;
             self.replicate(&source, parts, at, Some(last), true).await?;
             // From here on the source copies this cluster's keys, wrong ones included.
-            self.check_faults(&source, false).await?;
+            self.check_faults(&source).await?;
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
         self.complete_switch().await

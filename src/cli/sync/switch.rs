@@ -12,7 +12,7 @@ use crate::config::Name;
 use crate::state::Level;
 use crate::wire::{SyncInfo, SyncState};
 
-/// How long the command waits. The switchover continues without it.
+/// How long the command waits, apart from the comparison of all keys. The switchover continues without it.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Switch over without losing a write: this cluster accepts writes, and the other one mirrors it
@@ -37,14 +37,20 @@ impl Switch {
             true => client.force_switch(name).await?,
             false => client.control_sync(name, SyncAction::Switch).await?,
         };
-        let (mut last, began) = (started.value, clock::now());
+        let (compared, mut last, mut began) = (started.value.compared, started.value, clock::now());
         while began.elapsed() < WAIT_MAX {
             match current(&client, name).await {
                 Ok(None) => {
                     let done = format!("{name} is switched: this cluster accepts writes, and the other one mirrors it");
                     return print(global, &last, &done);
                 }
-                Ok(Some(sync)) if sync.state == SyncState::Switching => last = sync,
+                Ok(Some(sync)) if sync.state == SyncState::Switching => {
+                    let is_comparing = began.elapsed() > WAIT_MAX / 2 && sync.compared == compared;
+                    if is_comparing && trouble(global, name).await.is_none() {
+                        began = clock::now();
+                    }
+                    last = sync;
+                }
                 Ok(Some(_)) => {
                     let why = trouble(global, name).await;
                     let why = why.unwrap_or_else(|| "it was rolled back or paused; see 'quorate alarms'".to_owned());

@@ -25,12 +25,13 @@ pub(super) fn served_before_restart(raft: &RaftNode, report: Option<&DifferenceR
 impl Verifier {
     /// Makes one attempt, if a fault is not recorded yet. A repair must not need a quorum, so this is called regularly.
     pub(super) async fn record_fault(&self) {
-        let returned = {
+        let (returned, is_lost) = {
             let state = self.state();
             let gone = state.last_differing.filter(|(at, _)| at.elapsed() >= GONE_AFTER);
-            state.served_wrong.max(gone.map_or(Revision::ZERO, |(_, revision)| revision))
+            let gone = gone.map_or(Revision::ZERO, |(_, revision)| revision);
+            (state.served_wrong.max(gone), gone > state.served_wrong)
         };
-        let command = Command::replica_fault(returned);
+        let command = Command::replica_fault(returned, is_lost);
         let is_reported = returned == self.state().reported_wrong;
         if !is_reported && command.fault_revision(&self.raft.reader().applied()).is_some() {
             let deadline = clock::now() + self.transfers.timers.election_max;

@@ -73,6 +73,7 @@ struct CheckpointWorker<C> {
     mark_corrupt: C,
     /// The most disk space that the steps of compaction since the last flush will take.
     unflushed_bytes: Cell<u64>,
+    is_compaction_postponed: Cell<bool>,
 }
 
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
@@ -160,9 +161,16 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         Ok(())
     }
 
+    fn pause_compaction(&self) {
+        if !self.is_compaction_postponed.replace(true) {
+            tracing::warn!("no disk space for the next step of compaction; free disk space, or delete more keys");
+        }
+        thread::sleep(COMPACTION_REST_MAX);
+    }
+
     /// Does not wait for space, because later deletes may free it.
     fn postpone_compaction(&self) -> Result<(), storage::Error> {
-        thread::sleep(COMPACTION_REST_MAX);
+        self.pause_compaction();
         if checkpoint_space(&self.disk.folder, 1).is_some() {
             // This removes the value files that are empty.
             self.checkpointer.flush()?;
@@ -178,9 +186,10 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         let Some(space) = checkpoint_space(&self.disk.folder, record_bytes) else { return self.postpone_compaction() };
         let records = STEP_RECORDS_MAX.min(space / record_bytes);
         let Some(report) = self.checkpointer.compact_within(records as usize, space)? else {
-            thread::sleep(SPACE_POLL);
+            self.pause_compaction();
             return Ok(());
         };
+        self.is_compaction_postponed.set(false);
         self.unflushed_bytes.set(self.unflushed_bytes.get() + records * record_bytes);
         self.metrics.compacted_versions.inc_by(report.versions as u64);
         Ok(())
@@ -206,6 +215,7 @@ impl CheckpointThread {
             done: done.clone(),
             mark_corrupt,
             unflushed_bytes: Cell::new(0),
+            is_compaction_postponed: Cell::new(false),
         };
         let thread = if host::is_simulated() {
             #[expect(clippy::disallowed_methods, reason = "awaited by `end`; only in a simulation")]

@@ -14,7 +14,7 @@ fn after_skip(level: Level, principal: Principal, to: u64) -> Harness {
     harness.done(put("a", "2"));
     // Several members report one fault.
     for _ in 0..2 {
-        harness.done(Command { principal: principal.clone(), ..Command::replica_fault(Revision::new(to)) });
+        harness.done(Command { principal: principal.clone(), ..Command::replica_fault(Revision::new(to), false) });
     }
     harness
 }

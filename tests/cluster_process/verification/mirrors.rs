@@ -157,14 +157,35 @@ async fn a_standby_learns_of_a_fault_although_the_wrong_member_stays_quarantined
 }
 
 #[apply(concurrent_test!)]
-async fn a_switchover_compares_first_if_the_wrong_member_failed_before_its_fault_was_found() {
+async fn a_switchover_compares_first_if_the_wrong_member_was_removed_before_its_fault_was_found() {
     let (mut source, mut standby) = misled_standby().await;
     source.nodes[0].kill();
     serves(&source.nodes[1], "outcome", "equal").await;
+    let is_removed = async || {
+        quorate(&source.nodes[1], "", "member remove n1").await;
+        get(&source.nodes[1], "", "/v1/alarms").await.filter(|reply| reply.1.contains(r#""silent":[]"#))
+    };
+    until("the removal", is_removed).await;
     standby.start_all().await;
     let (code, output) = quorate(&standby.nodes[0], "", "sync switch dr").await;
     assert_eq!(code, 0, "{output}");
     serves(&standby.nodes[0], "outcome", "equal").await;
+}
+
+#[apply(concurrent_test!)]
+async fn the_others_record_the_fault_of_a_member_that_differed_and_is_lost() {
+    let (mut cluster, victim) = with_wrong_value(cluster_of(3, &["--verify-repair=false"]).await).await;
+    let healthy = (victim + 1) % 3;
+    diverge_revisions(&cluster.nodes[healthy]).await;
+    let metrics = async || get(&cluster.nodes[healthy], "", "/metrics").await;
+    until("the alarm", async || metrics().await.filter(|reply| reply.1.contains(r#"alarm{name="replica_mismatch""#)))
+        .await;
+    cluster.nodes[victim].kill();
+    let recorded = async || {
+        let reply: Value = serde_json::from_str(&get(&cluster.nodes[healthy], "", "/v1/alarms").await?.1).ok()?;
+        reply["fault_revision"].as_u64()
+    };
+    assert_eq!(until("the record", recorded).await, 200_005);
 }
 
 #[apply(concurrent_test!)]

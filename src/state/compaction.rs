@@ -378,15 +378,16 @@ impl Checkpointer {
     /// # Errors
     /// The local disk failed, or holds corrupt data.
     pub fn compact(&self) -> Result<CompactionReport, Error> {
-        self.compact_within(RECORDS_MAX, u64::MAX).map(Option::unwrap_or_default)
+        self.compact_within(RECORDS_MAX, u64::MAX).map(|step| step.unwrap_or_default().0)
     }
 
-    /// Like [`Self::compact`], with limits for a nearly full disk. Returns `None` if the values of a file can't be moved.
+    /// Like [`Self::compact`], with limits for a nearly full disk. Also returns how many records it may have
+    /// changed. Returns `None` if the values of a file can't be moved.
     pub(crate) fn compact_within(
         &self,
         records_max: usize,
         value_bytes_max: u64,
-    ) -> Result<Option<CompactionReport>, Error> {
+    ) -> Result<Option<(CompactionReport, usize)>, Error> {
         let records_max = records_max.clamp(1, RECORDS_MAX);
         // A checkpoint relies on the pointers that it finds.
         let durable = self.store.durable.lock();
@@ -404,12 +405,12 @@ impl Checkpointer {
                     }
                     drop(compaction);
                     self.flush_to_shrink()?;
-                    return Ok(Some(CompactionReport::default()));
+                    return Ok(Some(Default::default()));
                 }
                 None => {
                     drop(compaction);
                     let fits = self.store.collect_file_garbage(durable.revision, records_max, value_bytes_max)?;
-                    return Ok(fits.then(CompactionReport::default));
+                    return Ok(fits.then(|| (CompactionReport::default(), records_max)));
                 }
             }
         };
@@ -428,10 +429,10 @@ impl Checkpointer {
         let mut compaction = self.store.compaction.lock();
         if compaction.lease_state(space) < progress.removed.next.revision {
             // A copy has begun meanwhile, and is to find all of it.
-            return Ok(Some(CompactionReport::default()));
+            return Ok(Some(Default::default()));
         }
         if is_second_look && compaction.lease_state(space) == progress.removed.next.revision {
-            return Ok(Some(CompactionReport::default()));
+            return Ok(Some(Default::default()));
         }
         engine.commit(batch)?;
         compaction.removals[space].progress = progress;
@@ -451,7 +452,7 @@ impl Checkpointer {
             drop(compaction);
             self.store.flush()?;
         }
-        Ok(Some(report))
+        Ok(Some((report, records.min(report.versions))))
     }
 
     /// Flushes, and plans more flushes while they free much space.

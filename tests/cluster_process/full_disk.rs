@@ -254,7 +254,10 @@ async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
     leave_free(node, 900_000);
     node.start();
     node.ready().await;
-    until("the removal", async || (counter(node, "compacted_versions").await >= 2 * deleted).then_some(())).await;
+    // Compaction has a low priority, so only a standstill is a failure.
+    for removed in [1, deleted, 2 * deleted] {
+        until("the removal", async || (counter(node, "compacted_versions").await >= removed).then_some(())).await;
+    }
     assert!(node.terminate().await.success());
 }
 

@@ -185,12 +185,12 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;
         let Some(space) = checkpoint_space(&self.disk.folder, record_bytes) else { return self.postpone_compaction() };
         let records = STEP_RECORDS_MAX.min(space / record_bytes);
-        let Some(report) = self.checkpointer.compact_within(records as usize, space)? else {
+        let Some((report, changed)) = self.checkpointer.compact_within(records as usize, space)? else {
             self.pause_compaction();
             return Ok(());
         };
         self.is_compaction_postponed.set(false);
-        self.unflushed_bytes.set(self.unflushed_bytes.get() + records * record_bytes);
+        self.unflushed_bytes.set(self.unflushed_bytes.get() + changed as u64 * record_bytes);
         self.metrics.compacted_versions.inc_by(report.versions as u64);
         Ok(())
     }

@@ -245,15 +245,15 @@ impl Prober {
             let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
             Some((*id, ProbeReply::read(&answer, added), asked, clock::now()))
         });
-        let told: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
-        let readings = told.iter().filter_map(|(id, said, asked, answered)| {
+        let readings = replies.iter().filter_map(|(id, said, asked, answered)| {
             Some((*id, ClockReading { wall: said.wall?, asked: *asked, answered: *answered }))
         });
         raft.clocks().note(&others, readings);
-        let said = told.iter().map(|(id, said, ..)| (*id, *said)).collect();
+        let said = replies.iter().map(|(id, said, ..)| (*id, *said)).collect();
         self.replies.note(&others, &said);
-        for (_, reply, ..) in told.iter().filter(|(_, reply, ..)| reply.auth.cluster == self.context.cluster_id()) {
+        for (_, reply, ..) in replies.iter().filter(|(_, reply, ..)| reply.auth.cluster == self.context.cluster_id()) {
             self.auth_index.fetch_max(reply.auth.index, Ordering::Relaxed);
         }
         said

@@ -6,7 +6,7 @@
 #     curl http://127.0.0.1:7480/v1/cluster
 #     docker compose down                               (--volumes also deletes the data)
 #
-# This example enables neither TLS nor authentication, so it publishes its ports on loopback only. docs/security.md
+# This example enables neither TLS nor authentication, so it publishes its ports on loopback only. docs/operate/security.md
 # shows how to enable both. On a machine without an image registry, scripts/compose-smoke shows how to build the image
 # from local files.
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cluster import ROOT, Failure
 
-DOCS = ROOT / "docs" / "performance.md"
+DOCS = ROOT / "docs" / "reference" / "performance.md"
 # The table in it that tells how the figures were made.
 METHOD = ["section", "how", "command", "made with", "plots"]
 # The table that several scripts share, of the same loads without something and with it: how many figures it has of which work.

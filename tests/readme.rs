@@ -150,7 +150,7 @@ fn the_tour_in_the_readme_works_as_printed() {
 fn the_commands_on_the_page_of_the_api_are_answered_as_it_says() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
-    let page = blocks(include_str!("../docs/api.md"));
+    let page = blocks(include_str!("../docs/use/api.md"));
     assert!(page.iter().map(|block| promised(block).len()).sum::<usize>() > 20, "the page has lost its commands");
     for block in &page {
         cluster.answers(block, &promised(block), folder.path());

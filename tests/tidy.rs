@@ -1,5 +1,5 @@
 //! Checks the layout rules that no lint covers: module layers, crates exclusive to a module, determinism of `state/`, file
-//! and function lengths, and leftovers. docs/architecture.md explains the rules.
+//! and function lengths, and leftovers. docs/internals/architecture.md explains the rules.
 //!
 //! Every Rust file is parsed into tokens and a syntax tree, so comments, strings and line breaks cannot fool a rule. Each
 //! rule is also run on a deliberate violation, so a rule that stops matching fails too.
@@ -38,7 +38,7 @@ const CORE: &[&str] = &[
     "backup",
 ];
 
-/// The layers, lowest first. Keep this table in line with the code map in docs/architecture.md.
+/// The layers, lowest first. Keep this table in line with the code map in docs/internals/architecture.md.
 const MODULES: &[Module] = &[
     Module { name: "test_support", may_use: &[], crates: &[] },
     Module { name: "types", may_use: &[], crates: &[] },
@@ -825,7 +825,8 @@ fn links_in_the_documents_lead_somewhere() {
 #[test]
 fn tests_that_the_page_on_security_names_are_there() {
     let texts = texts();
-    let (_, page) = texts.iter().find(|(path, _)| path == "docs/security.md").expect("there is a page on security");
+    let (_, page) =
+        texts.iter().find(|(path, _)| path == "docs/operate/security.md").expect("there is a page on security");
     let is_test = |word: &&str| {
         !word.starts_with("quorate_")
             && word.matches('_').count() > 3

@@ -1,4 +1,4 @@
-# Prometheus rules for Quorate. docs/monitoring.md explains how to install them; alerts.test.yml has their unit tests.
+# Prometheus rules for Quorate. docs/operate/monitoring.md explains how to install them; alerts.test.yml has their unit tests.
 #
 # The rules need targets with a `cluster` label, in a job whose name contains "quorate", scraped at least every 30 s.
 #

@@ -1,4 +1,4 @@
-"""Restores a control plane from the archive to the moment before a namespace was deleted, as docs/etcd.md describes."""
+"""Restores a control plane from the archive to the moment before a namespace was deleted, as docs/start/etcd.md describes."""
 
 import time
 from datetime import UTC, datetime, timedelta

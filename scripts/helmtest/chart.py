@@ -13,7 +13,7 @@ from cluster import ROOT
 from etcdclients.checks import WAIT_SECONDS, expect, expect_equal
 
 CHART = ROOT / "scripts" / "packaging" / "helm" / "quorate"
-MANUAL = ROOT / "docs" / "kubernetes.md"
+MANUAL = ROOT / "docs" / "operate" / "kubernetes.md"
 
 # Takes the branches of the templates that the defaults do not take.
 EVERYTHING: dict[str, Any] = {

@@ -106,7 +106,7 @@ class Lab:
         self.start_nodes(list(NODES))
         self.cli("level", "raise")
         self.client_environment["QUORATE_TOKEN"] = self.cli("auth", "enable")
-        # As in docs/monitoring.md, plus the permission that shows the quota's series.
+        # As in docs/operate/monitoring.md, plus the permission that shows the quota's series.
         self.cli("auth", "role", "set", "quotas", "read:app/")
         self.cli("auth", "user", "set", "prometheus", "--role", "quotas")
         (self.folder / "quorate.token").write_text(self.cli("auth", "token", "create", "--user", "prometheus") + "\n")

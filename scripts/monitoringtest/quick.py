@@ -20,7 +20,7 @@ from monitoringtest.files import (
 )
 
 PROMTOOL_SECONDS_MAX = 300
-MANUAL = DOCS / "monitoring.md"
+MANUAL = DOCS / "operate" / "monitoring.md"
 
 
 def promtool(*arguments: str | Path) -> Iterator[str]:

@@ -66,7 +66,9 @@ impl Credentials {
         Self::check_variable(variable)?;
         let (option, own) = (option.to_ascii_lowercase(), variable.to_ascii_lowercase());
         if !bucket::is_option(&option) {
-            return Err(format!("no store has an option \"{option}\"; see docs/backups.md for the common ones"));
+            return Err(format!(
+                "no store has an option \"{option}\"; see docs/operate/backups.md for the common ones"
+            ));
         }
         let signs = SIGNING_WORDS.iter().any(|word| option.contains(word))
             && !NOT_SIGNING.iter().any(|name| option.ends_with(name));

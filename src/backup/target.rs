@@ -72,7 +72,7 @@ pub enum TargetError {
         why: String,
     },
     /// An option that this store does not have.
-    #[error("the store of {url} has no option \"{option}\"; see docs/backups.md for the common ones")]
+    #[error("the store of {url} has no option \"{option}\"; see docs/operate/backups.md for the common ones")]
     Option {
         /// Where.
         url: String,

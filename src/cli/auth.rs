@@ -345,7 +345,7 @@ impl AuthCommand {
                     note(&format!("other administrators already exist: {others}; remove any that you don't know"));
                 }
                 if global.endpoints()?.iter().any(|endpoint| endpoint.starts_with("http:")) {
-                    note("without TLS, tokens are sent in plaintext: see docs/security.md");
+                    note("without TLS, tokens are sent in plaintext: see docs/operate/security.md");
                 }
                 print(global, &new)
             }

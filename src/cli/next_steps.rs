@@ -21,7 +21,7 @@ pub(super) fn warn_of_clock(created: &NewCluster) {
     if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
         note(
             "warning: the new revision is ahead of this machine's clock, so a later recovery from other data may reuse \
-             revisions. Check the clock; see docs/recovery.md#revisions-after-a-recovery",
+             revisions. Check the clock; see docs/operate/recovery.md#revisions-after-a-recovery",
         );
     }
 }

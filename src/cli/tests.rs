@@ -1,4 +1,4 @@
-//! Checks of the command line's definition and help, and the generator of `docs/cli.md`.
+//! Checks of the command line's definition and help, and the generator of `docs/reference/cli.md`.
 
 use clap::{Command, CommandFactory as _};
 
@@ -31,7 +31,7 @@ fn the_page_has_what_the_code_says_of_commands() {
         let heading = "#".repeat(name.split(' ').count().max(2));
         page += &format!("\n{heading} {name}\n\n```text\n{}\n```\n", help(&name, &command));
     }
-    pages::check_text("cli.md", &page);
+    pages::check_text("reference/cli.md", &page);
 }
 
 #[test]

@@ -24,7 +24,7 @@ const HEADER: &str = "\
 /// The settings that are TOML tables. They come last, because a table extends to the next one.
 const BLOCKS: [(&str, &str); 2] = [("sync", SYNC_BLOCKS), ("backup", BACKUP_BLOCK)];
 
-const SYNC_BLOCKS: &str = r#"# A mirror of another cluster; docs/syncs.md has all keys
+const SYNC_BLOCKS: &str = r#"# A mirror of another cluster; docs/operate/syncs.md has all keys
 #[[sync]]
 #name = "shop"
 #source = ["https://other.example:7480"]
@@ -37,7 +37,7 @@ const SYNC_BLOCKS: &str = r#"# A mirror of another cluster; docs/syncs.md has al
 #data = ["orders/"]
 "#;
 
-const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/backups.md explains each key
+const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/operate/backups.md explains each key
 #[[backup]]
 #name = "main"
 #url = "s3://<BUCKET>/<PREFIX>"

@@ -1,6 +1,6 @@
 //! The settings of a node. One field defines a flag, its `QUORATE_*` variable and its key in the configuration file.
 //!
-//! The doc comments of the fields are the help texts, and the table in `docs/configuration.md`; `-h` shows their first
+//! The doc comments of the fields are the help texts, and the table in `docs/reference/configuration.md`; `-h` shows their first
 //! paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that names the file
 //! and line. [`super::ServeConfig::resolve`] adds the defaults.
 
@@ -169,7 +169,7 @@ pub struct Settings {
     pub tls_client_ca: Option<PathBuf>,
     /// Also accept plaintext connections, and use plaintext towards members without TLS [default: false]
     ///
-    /// Use it only during a rolling migration to TLS: see docs/security.md
+    /// Use it only during a rolling migration to TLS: see docs/operate/security.md
     #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Security")]
     pub tls_optional: Option<bool>,

@@ -1,7 +1,7 @@
 //! Records the size and modification time of sled's files at each flush, to detect a file reverted to an earlier copy.
 //!
 //! sled checksums each leaf, but nothing ties a leaf to the metadata that points to it. With an earlier copy of a slab
-//! file, sled serves old values or searches for a leaf forever (docs/upstream/sled-stale-slab.md). An earlier or
+//! file, sled serves old values or searches for a leaf forever (docs/internals/upstream/sled-stale-slab.md). An earlier or
 //! shorter metadata log has the same effect.
 //!
 //! ```text

@@ -1,6 +1,6 @@
 //! A watchdog that detects sled calls stuck in a busy loop.
 //!
-//! sled retries forever if a leaf on disk does not match its metadata (docs/upstream/sled-stale-slab.md). A timeout
+//! sled retries forever if a leaf on disk does not match its metadata (docs/internals/upstream/sled-stale-slab.md). A timeout
 //! cannot distinguish that from a slow disk. CPU time can, because a call that waits for a disk or a lock uses none. A
 //! call counts as stuck only if its thread has used the limit of CPU time within that one call.
 //!

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Declares the codes, each with all that is said of it: its name on the wire; what it means, which is the title of its
-/// problems; what causes it; and what a client does about it. The table of `docs/errors.md` is made from here.
+/// problems; what causes it; and what a client does about it. The table of `docs/reference/errors.md` is made from here.
 macro_rules! codes {
     ($($code:ident = $name:literal { title: $title:literal, cause: $cause:literal, advice: $advice:literal })+) => {
         /// The stable name of a problem.

@@ -17,7 +17,7 @@ fn every_command_has_a_page() {
     let dir = dir.path().join("man/man1");
     let output = man(&dir);
     assert!(output.status.success(), "{output:?}");
-    let reference = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/cli.md")).unwrap();
+    let reference = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/cli.md")).unwrap();
     let headings =
         reference.lines().filter_map(|line| line.strip_prefix("##")).map(|line| line.trim_start_matches(['#', ' ']));
     let expected: BTreeSet<_> = headings.map(|name| format!("{}.1", name.replace(' ', "-"))).collect();

@@ -25,7 +25,7 @@ const FLAG: &str = "--encryption-key-from";
 /// In names and values. It has nothing that compression would shorten.
 const SECRET: &str = "Zq7xW2pKv9Lm";
 
-/// What stays of a member that is to be encrypted, as docs/security.md has it.
+/// What stays of a member that is to be encrypted, as docs/operate/security.md has it.
 const KEPT: [&str; 3] = ["members", "audit", "sync-files"];
 
 fn key(byte: u8) -> String {

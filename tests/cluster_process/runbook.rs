@@ -1,4 +1,4 @@
-//! docs/recovery.md, "All disks are gone": its commands as they stand there, after such a disaster.
+//! docs/operate/recovery.md, "All disks are gone": its commands as they stand there, after such a disaster.
 //!
 //! Method: three nodes archive to a folder and lose everything; the blocks of that section are read out of the document, the
 //! names in them are replaced by those of this machine, and they are run one behind the other. In the end a part of the old
@@ -22,7 +22,7 @@ use crate::crashes::WRITERS;
 use crate::load::Load;
 use crate::process::{Member, PATIENCE, POLL, http};
 
-const DOCUMENT: &str = include_str!("../../docs/recovery.md");
+const DOCUMENT: &str = include_str!("../../docs/operate/recovery.md");
 const SECTION: &str = "## All disks are gone, and there is an off-site archive";
 
 /// The shell blocks of the section, one a string, each command on one line.

@@ -1,4 +1,4 @@
-//! README and the pages directly under docs/, and the fenced blocks in them.
+//! README and the pages of the manual, and the fenced blocks in them.
 //!
 //! Guarantees: a block is found by its words, wherever on its page it stands. Leaves out: commands in running text and tables.
 
@@ -28,7 +28,8 @@ pub(crate) fn pages(folder: &str) -> Vec<(String, String)> {
 }
 
 pub(crate) fn manual() -> impl Iterator<Item = (String, String)> {
-    pages(".").into_iter().filter(|(name, _)| name == "README").chain(pages("docs"))
+    let folders = ["docs", "docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
+    pages(".").into_iter().filter(|(name, _)| name == "README").chain(folders.into_iter().flat_map(pages))
 }
 
 /// All blocks of the manual that are in one of these languages.

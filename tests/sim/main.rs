@@ -1,7 +1,7 @@
 //! Whole clusters in one thread, broken by seed: same seed, same run, to the last byte.
 //!
 //! `cargo test --test sim` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
-//! variables. docs/testing.md lists what the simulation does not cover.
+//! variables. docs/internals/testing.md lists what the simulation does not cover.
 
 mod calls;
 mod clients;

@@ -76,12 +76,12 @@ has() { prints "$1" "systemctl show --value --property $2 quorate" "^$3\$"; }
 # logged MACHINE PATTERN: waits for such a line in the service's journal.
 logged() { eventually "$1" "journalctl --unit quorate --output cat | grep -E -- ${2@Q}"; }
 
-# manual WORDS: prints the one block of commands in docs/install.md that has these words.
+# manual WORDS: prints the one block of commands in docs/start/install.md that has these words.
 manual() {
     awk -v words="$1" '
         /^```/ { if (inside && index(block, words)) { printf "%s", block; found++ } inside = ($0 == "```sh"); block = ""; next }
         inside { block = block $0 "\n" }
-        END { if (found != 1) print "echo docs/install.md must have one such block; exit 1" }' docs/install.md
+        END { if (found != 1) print "echo docs/start/install.md must have one such block; exit 1" }' docs/start/install.md
 }
 
 # released PATTERN: prints the path of the one file of the release that matches.

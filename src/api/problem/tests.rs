@@ -1,4 +1,4 @@
-//! Tests of the status, code and wording of every failure, and of the table in `docs/errors.md`.
+//! Tests of the status, code and wording of every failure, and of the table in `docs/reference/errors.md`.
 
 use std::collections::BTreeSet;
 
@@ -280,5 +280,5 @@ fn rows() -> Vec<Vec<String>> {
 
 #[test]
 fn the_page_has_what_the_code_says_of_errors() {
-    pages::check("errors.md", &["status", "code", "meaning", "what to do", "`retryable`"], rows());
+    pages::check("reference/errors.md", &["status", "code", "meaning", "what to do", "`retryable`"], rows());
 }

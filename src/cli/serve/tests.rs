@@ -1,4 +1,4 @@
-//! Generates the table of settings in `docs/configuration.md`, and checks that the documented defaults are the real
+//! Generates the table of settings in `docs/reference/configuration.md`, and checks that the documented defaults are the real
 //! ones.
 
 use std::ffi::OsStr;
@@ -76,7 +76,7 @@ fn the_page_has_what_the_code_says_of_settings() {
         vec![NOTHING.to_owned(), NOTHING.to_owned(), code(&key), default, meaning]
     };
     let rows: Vec<Vec<String>> = options().iter().map(of_option).chain(keys_alone().into_iter().map(of_key)).collect();
-    pages::check("configuration.md", &["flag", "environment", "key in the file", "default", "meaning"], rows);
+    pages::check("reference/configuration.md", &["flag", "environment", "key in the file", "default", "meaning"], rows);
 }
 
 #[test]

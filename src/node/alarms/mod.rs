@@ -157,7 +157,8 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
             "authentication is disabled: any client that reaches the client port (with a client certificate, if one \
              is required) can read and change everything"
                 .into(),
-        action: "give the clients tokens, then enable authentication ('quorate auth enable'); see docs/security.md",
+        action: "give the clients tokens, then enable authentication ('quorate auth enable'); \
+                 see docs/operate/security.md",
     };
     let url = context.member.client_url.as_str();
     let is_exposed = auth.is_exposed() || !(url.is_empty() || is_local(url));

@@ -90,7 +90,7 @@ pub(in crate::node) async fn join(
             return Err(not_taken(format!(
                 "{why}. Rejoining needs a majority of the other members: start them, then start this node again. If \
                  too many of them are lost as well, leave all directories as they are, and see \"The quorum is lost\" \
-                 in docs/recovery.md"
+                 in docs/operate/recovery.md"
             )));
         }
         if attempt % ATTEMPTS_PER_NOTICE == 0 {

@@ -118,7 +118,11 @@ impl MirrorManager {
                 found.push((name.to_owned(), Cause { name: alarm, since: None, detail, action }));
             };
             if let Some(trouble) = self.source_status(name).and_then(|status| status.trouble) {
-                raise("sync_stuck", &trouble, "'quorate sync list' shows the details; docs/syncs.md says what to do");
+                raise(
+                    "sync_stuck",
+                    &trouble,
+                    "'quorate sync list' shows the details; docs/operate/syncs.md says what to do",
+                );
             }
             if let Some(problem) = self.health.file_problems.lock().get(name) {
                 let action =

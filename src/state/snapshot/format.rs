@@ -1,4 +1,4 @@
-//! The encoding of the parts of a snapshot file. `docs/formats.md` describes their order.
+//! The encoding of the parts of a snapshot file. `docs/internals/formats.md` describes their order.
 //!
 //! Decoding never panics, and checks every length against a limit before it allocates. Fixed-size numbers are
 //! little-endian.

@@ -1,7 +1,7 @@
 //! The snapshot file: the whole state at one revision, with its history and checksums.
 //!
 //! The same format rebuilds a node, catches up a follower, and serves as the full backup and for `quorate snapshot
-//! save`. It is described in `docs/formats.md`.
+//! save`. It is described in `docs/internals/formats.md`.
 //!
 //! - [`write()`] either leaves a complete, verified file under the given name, or leaves that name untouched.
 //! - A reader returns the last record only after it has verified the footer against the rest of the file.

@@ -1,4 +1,4 @@
-//! History files: JSON lines with a header and a trailer (docs/history-file.md).
+//! History files: JSON lines with a header and a trailer (docs/reference/history-file.md).
 //!
 //! A file that is truncated, corrupt, of another format or version, or has unknown content is rejected with the line
 //! number. Lines are limited to [`LINE_BYTES_MAX`], so memory use is bounded by the operations. Operations may appear

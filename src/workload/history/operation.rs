@@ -1,6 +1,6 @@
 //! An operation in a history: a client's request, its outcome, and its timing.
 //!
-//! The same types are used in memory and, as JSON, in history files (docs/history-file.md). Unknown fields and variants
+//! The same types are used in memory and, as JSON, in history files (docs/reference/history-file.md). Unknown fields and variants
 //! are rejected. [`Operation::validate`] rejects values that the types allow but that are invalid in a history.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-# The manual is docs/kubernetes.md. A value that ends in "Secret" is the name of a Secret in the release's namespace.
+# The manual is docs/operate/kubernetes.md. A value that ends in "Secret" is the name of a Secret in the release's namespace.
 
 # Number of members, 1 to 9. Three tolerate the loss of one, five the loss of two.
 # Before you lower it, remove the last members with "quorate member remove".
@@ -31,7 +31,7 @@ resources:
     cpu: 500m
     memory: 2Gi
 
-# Keys of the configuration file (docs/configuration.md), such as "rtt: 20ms". A change restarts the pods one at a time.
+# Keys of the configuration file (docs/reference/configuration.md), such as "rtt: 20ms". A change restarts the pods one at a time.
 config: {}
 
 tls:
@@ -72,7 +72,7 @@ encryption:
   keySecret: ""
 
 backup:
-  # One entry for each [[backup]] block of the configuration file (docs/backups.md). They are stored in a ConfigMap, so
+  # One entry for each [[backup]] block of the configuration file (docs/operate/backups.md). They are stored in a ConfigMap, so
   # they must hold no credentials.
   targets: []
   # Its keys become environment variables, such as AWS_ACCESS_KEY_ID.

@@ -121,8 +121,8 @@ fn range_of(name: &[u8]) -> Result<KeyRange, LockError> {
     KeyRange::prefix(prefix_of(name)).map_err(|error| LockError::Name(error.to_string()))
 }
 
-fn is_claim(name: &[u8], record: &Record) -> bool {
-    key_of(name, record.meta.lease).is_ok_and(|key| key == record.key)
+fn is_claim(record: &Record) -> bool {
+    record.meta.lease.is_claim(record.key.as_ref())
 }
 
 fn read_failed(error: impl Into<ReadError>) -> LockError {
@@ -166,7 +166,7 @@ fn position(view: &StateView, name: &[u8], own: &HeldLock) -> Result<Position, L
         // One transaction can create several claims. They are ordered by key, which is also the order of this scan.
         let created = record.meta.create_revision;
         let is_earlier = (created, &record.key) < (own.token, &own.key);
-        if is_earlier && !is_claim(name, &record) {
+        if is_earlier && !is_claim(&record) {
             foreign = Some(record.key);
         } else if is_earlier && previous.as_ref().is_none_or(|other| other.meta.create_revision <= created) {
             previous = Some(record);
@@ -184,7 +184,7 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
             first = Some(record);
         }
     })?;
-    let Some(first) = first.filter(|record| is_claim(name, record)) else { return Ok(None) };
+    let Some(first) = first.filter(is_claim) else { return Ok(None) };
     Ok(view.get(&first.key).map_err(read_failed)?.map(held))
 }
 

@@ -11,7 +11,7 @@ use super::command::{Command, CompareOperator, CompareTarget, Operation, Princip
 use super::leases::{KEYS_AT_ONCE, LeaseState};
 use super::level::Level;
 use super::mirrors::{MirrorChange, MirrorRejection};
-use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease, claim_lease_of};
+use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease_of};
 use super::quotas::QuotaChange;
 use super::rejection::Rejection;
 use super::schema::Applied;
@@ -149,9 +149,9 @@ impl Users {
                 if level >= Level::OWN_CLAIMS {
                     self.check_claim_reads(principal, txn, state)?;
                 }
-                self.check_txn(principal, txn, state)?;
+                self.check_txn(principal, txn, level, state)?;
                 self.check_claims(principal, txn)?;
-                self.check_lease_keys(principal, txn, state)
+                self.check_lease_keys(principal, txn, level, state)
             }
             Operation::Users(change) => Ok(self.check_user_change(principal, change, now)?),
             // No client can request these, and programs before level 9 propose them without a principal.
@@ -196,7 +196,7 @@ impl Users {
         let mut has_claim = false;
         for (branch, may_claim) in [(&txn.success, true), (&txn.failure, false)] {
             each_put(branch, &mut |key, value| {
-                if claim_lease(key.as_ref()).is_none() {
+                if LeaseId::of_claim(key.as_ref()).is_none() {
                     return Ok(());
                 }
                 let Err(denial) = self.check(principal, Permission::Write, KeySpan::one(key.as_ref())) else {
@@ -211,7 +211,13 @@ impl Users {
     }
 
     /// A lease gives no power over keys that the caller is not authorized to write.
-    fn check_lease_keys(&self, principal: &Principal, txn: &Txn, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
+    fn check_lease_keys(
+        &self,
+        principal: &Principal,
+        txn: &Txn,
+        level: Level,
+        state: &LeaseState<'_>,
+    ) -> Result<(), TxnAbort> {
         let mut leases = Vec::new();
         txn.leases_used(&mut leases);
         leases.retain(|(lease, _)| *lease != LeaseId::ZERO);
@@ -228,12 +234,12 @@ impl Users {
                 if examined > TXN_KEYS_MAX {
                     return Err(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }.into());
                 }
-                if !keys.iter().all(|key| self.may_write_leased(principal, lease, key)) {
+                if !keys.iter().all(|key| self.may_write_leased(principal, level, lease, key)) {
                     return Err(foreign_keys(principal, lease).into());
                 }
             } else if state.owner(lease)?.is_none() {
                 // Otherwise one key of their own would let anybody keep the lease alive and block its revocation.
-                self.check_shares_lease(principal, lease, state)?;
+                self.check_shares_lease(principal, level, lease, state)?;
             }
         }
         Ok(())
@@ -243,19 +249,15 @@ impl Users {
     fn check_shares_lease(
         &self,
         principal: &Principal,
+        level: Level,
         lease: LeaseId,
         state: &LeaseState<'_>,
     ) -> Result<(), TxnAbort> {
         let keys = state.first_keys(lease, LEASE_SAMPLE_KEYS)?;
-        if keys.is_empty() || keys.iter().any(|key| self.may_write_leased(principal, lease, key)) {
+        if keys.is_empty() || keys.iter().any(|key| self.may_write_leased(principal, level, lease, key)) {
             return Ok(());
         }
         Err(foreign_keys(principal, lease).into())
-    }
-
-    fn may_write_leased(&self, principal: &Principal, lease: LeaseId, key: &[u8]) -> bool {
-        let right = if claim_lease(key) == Some(lease) { Permission::Lock } else { Permission::Write };
-        self.check(principal, right, KeySpan::one(key)).is_ok()
     }
 
     /// Removes from the rejection of a transaction what the caller is not authorized to read. Its error code stays the same.
@@ -323,7 +325,7 @@ pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> R
         return Err(Rejection::LevelTooLow { level, needed }.into());
     }
     let Operation::Txn(txn) = &command.operation else { return Ok(()) };
-    applied.users.check_txn(&command.principal, txn, &state)
+    applied.users.check_txn(&command.principal, txn, level, &state)
 }
 
 impl StateView {
@@ -359,6 +361,6 @@ impl StateView {
         if let Err(denial) = users.check_lease(principal, lease, state.owner(lease)?.as_deref()) {
             return Ok(Err(denial.into()));
         }
-        TxnAbort::split(users.check_shares_lease(principal, lease, &state))
+        TxnAbort::split(users.check_shares_lease(principal, Level::NEWEST, lease, &state))
     }
 }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::{CompareTarget, Txn, TxnOp};
+use super::level::Level;
 use super::scopes::ScopedGrant;
 use crate::types::{Key, KeyRange, LeaseId, Selector};
 
@@ -244,15 +245,13 @@ pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'
     }
 }
 
-/// The lease in the key of a lock claim, which is `<name>/<lease in hexadecimal>` as in etcd's clients.
-pub(super) fn claim_lease(key: &[u8]) -> Option<LeaseId> {
-    let text = str::from_utf8(&key[key.iter().rposition(|byte| *byte == b'/')? + 1..]).ok()?;
-    let lease = u64::from_str_radix(text, 16).ok().filter(|id| *id != 0 && format!("{id:x}") == text)?;
-    Some(LeaseId::new(lease))
+/// Whether the `lock` permission covers `key` as a claim of `lease`. Earlier levels reject an id with a sign.
+pub(super) fn is_claim_at(level: Level, lease: LeaseId, key: &[u8]) -> bool {
+    lease.is_claim(key) && (level >= Level::OWN_CLAIMS || key.ends_with(format!("/{:x}", lease.get()).as_bytes()))
 }
 
 pub(super) fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
-    if let Selector::Key(key) = selector { claim_lease(key.as_ref()) } else { None }
+    if let Selector::Key(key) = selector { LeaseId::of_claim(key.as_ref()) } else { None }
 }
 
 /// Authorizes one access, given the permission that it needs, its keys, and the lease if the key looks like a lock
@@ -274,7 +273,7 @@ impl Txn {
     /// The reads of lock claims in both branches, including nested transactions.
     pub(super) fn claim_reads(&self) -> Vec<ClaimRead<'_>> {
         fn read(key: &Key, is_guard: bool) -> Option<ClaimRead<'_>> {
-            claim_lease(key.as_ref()).map(|lease| ClaimRead { key: key.as_ref(), lease, is_guard })
+            LeaseId::of_claim(key.as_ref()).map(|lease| ClaimRead { key: key.as_ref(), lease, is_guard })
         }
         let mut reads = Vec::new();
         for compare in &self.compares {
@@ -325,7 +324,7 @@ impl Txn {
                 CompareTarget::Every { end, .. } => {
                     check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?;
                 }
-                _ => check(Permission::Read, KeySpan::one(key), claim_lease(key))?,
+                _ => check(Permission::Read, KeySpan::one(key), LeaseId::of_claim(key))?,
             }
         }
         for op in self.success.iter().chain(&self.failure) {
@@ -335,7 +334,7 @@ impl Txn {
                     check(
                         Permission::Write,
                         KeySpan::one(key),
-                        claim_lease(key).filter(|claim_lease| claim_lease == lease),
+                        LeaseId::of_claim(key).filter(|claim_lease| claim_lease == lease),
                     )?;
                 }
                 TxnOp::Update { key, value, previous, .. } => {
@@ -428,9 +427,12 @@ mod tests {
 
     #[test]
     fn a_claim_to_a_lock_is_known_by_its_lease() {
-        assert_eq!(claim_lease(b"locks/a/1f"), Some(LeaseId::new(31)));
-        for no in [&b"1f"[..], b"a/", b"a/01f", b"a/1F", b"a/0", b"a/x", b"a/1f/", b"a/+1f"] {
-            assert_eq!(claim_lease(no), None, "{}", no.escape_ascii());
+        assert_eq!(LeaseId::of_claim(b"locks/a/1f"), Some(LeaseId::new(31)));
+        for (key, id) in [("a/-1f", -31), ("a/ffffffffffffffe1", -31), ("a/-8000000000000000", i64::MIN)] {
+            assert_eq!(LeaseId::of_claim(key.as_bytes()), Some(LeaseId::from_signed(id)));
+        }
+        for no in [&b"1f"[..], b"a/", b"a/01f", b"a/1F", b"a/0", b"a/x", b"a/1f/", b"a/+1f", b"a/-0", b"a/-01"] {
+            assert_eq!(LeaseId::of_claim(no), None, "{}", no.escape_ascii());
         }
     }
 

@@ -27,7 +27,7 @@ use super::caller::CLAIM_MAPPINGS_MAX;
 use super::command::{Principal, Txn};
 use super::internal::{self, InternalChanges, InternalKey};
 use super::level::Level;
-use super::permissions::{Coverage, Grant, KeySpan, Permission, claim_lease, covers};
+use super::permissions::{Coverage, Grant, KeySpan, Permission, covers, is_claim_at};
 use super::rejection::Rejection;
 use super::schema::Applied;
 use super::scopes::ScopedGrant;
@@ -397,7 +397,13 @@ impl Users {
     }
 
     /// Checks that the caller is authorized to run a transaction.
-    pub(super) fn check_txn(&self, principal: &Principal, txn: &Txn, state: &impl LeaseLookup) -> Result<(), TxnAbort> {
+    pub(super) fn check_txn(
+        &self,
+        principal: &Principal,
+        txn: &Txn,
+        level: Level,
+        state: &impl LeaseLookup,
+    ) -> Result<(), TxnAbort> {
         let denied = |denial: Denial| TxnAbort::from(Rejection::from(denial));
         if self.restricted_user(principal).map_err(denied)?.is_none() {
             return Ok(());
@@ -408,7 +414,8 @@ impl Users {
                 (Ok(()), _) => Ok(()),
                 // The `lock` permission covers only real lock keys. `authorize` limits their reads further.
                 (Err(denial), Some(claim_lease))
-                    if state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
+                    if is_claim_at(level, claim_lease, keys.start())
+                        && state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
                 {
                     self.check(principal, Permission::Lock, keys).map_err(|_| denied(denial))?;
                     if right == Permission::Write { use_lease(claim_lease) } else { Ok(()) }
@@ -425,10 +432,7 @@ impl Users {
             // A lease without an owner may hold other users' keys, which its revocation deletes.
             if is_ended && state.owner(lease)?.is_none() {
                 let may_end = match state.keys(lease)? {
-                    Some(keys) => keys.iter().all(|key| {
-                        let right = if claim_lease(key) == Some(lease) { Permission::Lock } else { Permission::Write };
-                        self.check(principal, right, KeySpan::one(key)).is_ok()
-                    }),
+                    Some(keys) => keys.iter().all(|key| self.may_write_leased(principal, level, lease, key)),
                     None => self.check(principal, Permission::Write, KeySpan::ALL).is_ok(),
                 };
                 if !may_end {
@@ -437,6 +441,12 @@ impl Users {
             }
         }
         Ok(())
+    }
+
+    /// Whether the caller is authorized to delete a key of this lease.
+    pub(super) fn may_write_leased(&self, principal: &Principal, level: Level, lease: LeaseId, key: &[u8]) -> bool {
+        let permission = if is_claim_at(level, lease, key) { Permission::Lock } else { Permission::Write };
+        self.check(principal, permission, KeySpan::one(key)).is_ok()
     }
 
     /// The administrators that can sign in at any time.

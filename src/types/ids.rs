@@ -104,9 +104,18 @@ impl LeaseId {
         format!("{sign}{:x}", self.signed().unsigned_abs())
     }
 
-    /// Whether `key` has the form of this lease's claim to a lock or an election.
+    /// The lease that a claim to a lock or an election names: its key is `<name>/<lease in hexadecimal>`. Go's client
+    /// writes a negative id with a sign, and others write it as an unsigned number.
+    pub(crate) fn of_claim(key: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(&key[key.iter().rposition(|byte| *byte == b'/')? + 1..]).ok()?;
+        let signed = |_| i64::from_str_radix(text, 16).map(Self::from_signed);
+        let id = u64::from_str_radix(text, 16).map(Self).or_else(signed).ok()?;
+        (id != Self::ZERO && (id.to_hex() == text || format!("{:x}", id.0) == text)).then_some(id)
+    }
+
+    /// Whether `key` has the form of this lease's claim.
     pub(crate) fn is_claim(self, key: &[u8]) -> bool {
-        key.strip_suffix(self.to_hex().as_bytes()).is_some_and(|name| name.ends_with(b"/"))
+        Self::of_claim(key) == Some(self)
     }
 }
 

@@ -43,9 +43,7 @@ impl Batch {
             if id != LeaseId::ZERO
                 && let Some(lease) = view.lease(id)?
             {
-                // Some clients write a negative id as an unsigned number.
-                let key = record.key.as_bytes();
-                if id.is_claim(key) || key.ends_with(format!("/{:x}", id.get()).as_bytes()) {
+                if id.is_claim(record.key.as_bytes()) {
                     self.skipped_claims += 1;
                     continue;
                 }

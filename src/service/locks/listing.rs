@@ -115,10 +115,10 @@ fn queue_of(view: &StateView, name: &[u8], examined: &mut usize) -> Result<Queue
     *examined += keys.len();
     // The sort is stable, so claims of one revision stay in the order of their keys.
     keys.sort_by_key(|record| record.meta.create_revision);
-    if !keys.first().is_some_and(|first| is_claim(name, first)) {
+    if !keys.first().is_some_and(is_claim) {
         return Ok(Queue::default());
     }
-    keys.retain(|record| is_claim(name, record));
+    keys.retain(is_claim);
     Ok(Queue { len: keys.len(), claims: keys.into_iter().take(1 + WAITERS_LISTED_MAX).collect() })
 }
 

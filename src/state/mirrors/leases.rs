@@ -222,7 +222,10 @@ fn attach(
     value: &Bytes,
     lease: SourceLease,
 ) -> Result<(), TxnAbort> {
-    let is_claim = lease.id.is_claim(key.as_bytes());
+    let is_claim = match applied.level >= Level::EXACT_PROMOTION {
+        true => lease.id.is_claim(key.as_bytes()),
+        false => key.as_bytes().ends_with(format!("/{}", lease.id.to_hex()).as_bytes()),
+    };
     let Some(id) = local_lease(context, applied, key, lease, is_claim)? else { return Ok(()) };
     context.put(key, value, id)?;
     // The holder keeps its fencing token, and the waiters keep their order.

@@ -610,3 +610,23 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
         Command { principal: commands[0].principal.clone().for_level(Level::LINKED_VALUES), ..commands[0].clone() };
     assert_eq!(Batch::encode(&[at_level_eight]).as_bytes()[0], 1);
 }
+
+#[test]
+fn the_lock_permission_covers_a_claim_with_a_signed_id_from_level_10() {
+    at_each_level(|mut cluster| {
+        cluster.enable();
+        let (ada, bob) = (cluster.user("ada", &["lock:svc/"]), cluster.user("bob", &["lock:svc/"]));
+        let lease = LeaseId::from_signed(-31).get();
+        cluster.write(&ada, grant(lease)).unwrap();
+        let claim = |name| {
+            let target = CompareTarget::CreateRevision(Revision::ZERO);
+            let compares = vec![Compare { key: key(name), target, operator: CompareOperator::Equal }];
+            Operation::Txn(Txn { compares, success: vec![leased(name, lease)], ..Txn::default() })
+        };
+        assert!(is_forbidden(&cluster.run(&bob, claim("svc/a/-1f"))));
+        assert_eq!(cluster.run(&ada, claim("svc/a/-1f")).is_ok(), cluster.applied().level >= Level::OWN_CLAIMS);
+        cluster.run(&ada, claim("svc/b/ffffffffffffffe1")).unwrap();
+        assert!(is_forbidden(&cluster.write(&bob, get("svc/a/-1f"))));
+        cluster.write(&ada, revoke(lease)).unwrap();
+    });
+}

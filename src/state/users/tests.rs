@@ -382,7 +382,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
                 Txn { success: vec![inner], ..Txn::default() }
             };
         }
-        let is_allowed = users.check_txn(&principal, &txn, &NoClaims).is_ok();
+        let is_allowed = users.check_txn(&principal, &txn, Level::NEWEST, &NoClaims).is_ok();
         let every = keys.iter().all(|key| rights.iter().all(|right| may(&granted, *right, key)));
         assert!(every || !is_allowed, "{principal:?} {granted:?} {txn:?}");
         if is_allowed { allowed += 1 } else { refused += 1 }

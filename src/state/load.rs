@@ -155,10 +155,14 @@ fn fill_hashed<E>(
         records.next_if(|next| next.as_ref().map_or(true, |(record, _)| record.is_internal() == is_internal))
     };
     let (users, added) = fill_space(engine, applied.level, std::iter::from_fn(|| next(false)))?;
+    let mut fault = Revision::ZERO;
     let internal = match next(true) {
         Some(first) => {
             let rest = std::iter::from_fn(|| next(true));
-            fill_space(&section, applied.level, std::iter::once(first).chain(rest))?.0
+            let records = std::iter::once(first).chain(rest).inspect(|record| {
+                fault = record.as_ref().ok().and_then(|(record, _)| record.fault_revision()).unwrap_or(fault);
+            });
+            fill_space(&section, applied.level, records)?.0
         }
         None => SpaceTotals::default(),
     };
@@ -168,7 +172,7 @@ fn fill_hashed<E>(
     }
     let hash = applied.removed_hash().wrapping_add(users.hash).wrapping_add(internal.hash);
     let newest = users.newest;
-    let may_lack_newest = may_lack_newest_record(applied.revision, applied.compacted, applied.level);
+    let may_lack_newest = may_lack_newest_record(applied.revision, applied.compacted, fault, applied.level);
     let complete = newest == applied.revision || (newest < applied.revision && may_lack_newest);
     if hash != applied.hash || !complete || internal.newest > applied.internal.revision() {
         return Err(LoadError::Mismatch {

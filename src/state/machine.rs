@@ -107,11 +107,10 @@ impl Command {
 }
 
 /// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have moved the
-/// revision and the compacted revision ahead together, and the first or a skipped revision has no change.
-pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, level: Level) -> bool {
-    compacted >= revision
-        || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
-        || level >= Level::REPLICA_FAULTS
+/// revision and the compacted revision ahead together, and neither the first revision nor that of a
+/// replica's `fault` has a change.
+pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, fault: Revision, level: Level) -> bool {
+    compacted >= revision || revision == fault || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
 }
 
 /// Writes the named backup targets to internal records, if the format level has those.

@@ -13,6 +13,7 @@ use super::{Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, M
 use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
 use crate::state::machine::commit_effects;
+use crate::state::record::{Change, VersionedRecord};
 use crate::state::rejection::Rejection;
 use crate::state::scan::LiveScan;
 use crate::state::schema::Applied;
@@ -109,6 +110,15 @@ struct FaultKey;
 impl RecordKey for FaultKey {
     fn into_bytes(self) -> Bytes {
         Bytes::from_static(&[22])
+    }
+}
+
+impl VersionedRecord {
+    /// The revision of the fault, if [`record_fault`] has written this record.
+    pub(in crate::state) fn fault_revision(&self) -> Option<Revision> {
+        let Change::Put { value, .. } = &self.change else { return None };
+        let is_fault = self.is_internal() && *self.key.as_bytes() == FaultKey.into_bytes();
+        is_fault.then(|| internal::decode(value).ok())?
     }
 }
 

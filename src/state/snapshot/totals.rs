@@ -45,6 +45,7 @@ pub(super) struct RecordTotals {
 struct InternalTotals {
     hash: u128,
     last: Option<LastRecord>,
+    fault_revision: Revision,
 }
 
 impl RecordTotals {
@@ -86,6 +87,7 @@ impl RecordTotals {
         if record.is_internal() {
             self.internal.hash = self.internal.hash.wrapping_add(hash);
             self.internal.last = Some(this);
+            self.internal.fault_revision = record.fault_revision().unwrap_or(self.internal.fault_revision);
             return Ok(hash);
         }
         // What a key's last version is, is only known once the next key begins.
@@ -111,7 +113,8 @@ impl RecordTotals {
         if compacted > revision {
             return Err(format!("it is compacted up to revision {compacted}, which is above its revision {revision}"));
         }
-        let may_lack_newest = may_lack_newest_record(revision, compacted, meta.targets.extended.level);
+        let may_lack_newest =
+            may_lack_newest_record(revision, compacted, self.internal.fault_revision, meta.targets.extended.level);
         if greatest > revision || (greatest < revision && !may_lack_newest) {
             return Err(format!("its revision is {revision}, but the newest record has revision {greatest}"));
         }

@@ -41,3 +41,12 @@ fn a_skip_survives_a_copy_a_compaction_into_the_gap_and_a_restart() {
     assert_eq!(harness.machine.applied().revision.get(), 8);
     assert_eq!(harness.machine.applied().mirrors.fault_revision().get(), 7);
 }
+
+#[test]
+fn only_the_revision_of_a_fault_may_lack_a_record() {
+    let harness = after_skip(Level::NEWEST, Principal::System, 6);
+    let pinned = harness.machine.pin();
+    let applied = Applied { revision: Revision::new(8), ..pinned.applied().clone() };
+    let loaded = load(&MemoryEngine::new(), &applied, pinned.records());
+    assert!(matches!(loaded, Err(LoadError::Mismatch { .. })), "{loaded:?}");
+}

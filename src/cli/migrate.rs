@@ -51,7 +51,8 @@ pub(super) struct Migrate {
     /// Advertised client URL of the new node
     #[arg(long, value_name = "URL")]
     client_url: Option<BaseUrl>,
-    /// Skip this many revisions. Give 1000000000 if etcd served writes after its snapshot was saved
+    /// Skip exactly this many revisions, and make watchers list again unless it is 0. Without this option, the first
+    /// write after a migration from a snapshot skips all revisions that etcd can have reached
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
     /// Leave out users and roles. The new cluster then has authentication disabled
@@ -97,8 +98,8 @@ impl Migrate {
         let migrated = Box::pin(input.migrate(self.begin()?, &self.source.prefix())).await?;
         if self.bump_revision.is_none() {
             note(
-                "if etcd served writes after this snapshot was saved, revisions and fencing tokens go back; then \
-                 migrate again into an empty directory, with --bump-revision 1000000000",
+                "if etcd served writes after this snapshot was saved, restart the clients that cache keys, such as \
+                 Kubernetes, or migrate again into an empty directory with --bump-revision 1000000000",
             );
         }
         self.print(global, &migrated)

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{apply, load, pause_all, record_fault};
+pub(super) use self::apply::{apply, load, pause_all, record_fault, set_revision_floor};
 pub use self::leases::{LeasedStep, SourceLease};
 use super::level::Level;
 use super::record::Change;
@@ -358,7 +358,7 @@ struct Registry {
 /// The state that all mirrors share. Empty below [`Level::CHECKED_APPLY`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Meta {
-    /// No new revision is lower. A promotion raises it, so that fencing tokens keep rising.
+    /// No new revision is lower. A promotion or a migration raises it, so that fencing tokens keep rising.
     revision_floor: Revision,
     /// The mirrors that have recorded the leases of all their keys.
     with_leases: BTreeSet<String>,

@@ -171,8 +171,8 @@ async fn lease(client: &Client, id: i64) -> (i64, Vec<bytes::Bytes>) {
     (lease.granted_ttl, lease.keys)
 }
 
-/// Checks a cluster that was migrated from [`populated`].
-async fn assert_continues(target: &Target) {
+/// Checks a cluster that was migrated from [`populated`]. Returns how many revisions its first write skips.
+async fn assert_continues(target: &Target) -> i64 {
     let (last, keys) = content(&mut populated());
     let (_node, client) = target.serve().await;
     assert_equal(&client, (last, keys)).await;
@@ -183,8 +183,8 @@ async fn assert_continues(target: &Target) {
     assert_eq!(last_events, [("k/0003".to_owned(), last), ("k/0004".to_owned(), last)]);
 
     let mut watch = watch(&client, last + 1).await;
-    put(&client, "k/0001", "new").await.unwrap();
-    assert_eq!(next_events(&mut watch).await, [("k/0001".to_owned(), last + 1)]);
+    let next = put(&client, "k/0001", "new").await.unwrap().header.unwrap().revision;
+    assert_eq!(next_events(&mut watch).await, [("k/0001".to_owned(), next)]);
     assert_eq!(get(&client, "k/0001").await.unwrap().kvs[0].version, 3);
 
     assert_eq!(lease(&client, LEASE).await, (3_600, vec![bytes("leased/a")]));
@@ -192,7 +192,8 @@ async fn assert_continues(target: &Target) {
     assert_eq!(lease(&client, 9).await, (600, vec![]));
     let revoke = LeaseRevokeRequest { id: LEASE };
     let _: LeaseRevokeResponse = client.unary("/etcdserverpb.Lease/LeaseRevoke", revoke).await.unwrap();
-    assert_eq!(next_events(&mut watch).await, [("leased/a".to_owned(), last + 2)]);
+    assert_eq!(next_events(&mut watch).await, [("leased/a".to_owned(), next + 1)]);
+    next - last - 1
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +203,14 @@ async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
     assert_eq!([&result["revision"], &result["keys"], &result["leases"]], [6_206, 1_202, 3]);
     // The node then starts from the snapshot file that the migration wrote.
     std::fs::remove_dir_all(target.data_dir().join("state")).unwrap();
-    assert_continues(&target).await;
+    assert!(assert_continues(&target).await > 1_000_000_000, "etcd may have served later revisions");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_from_a_final_snapshot_skips_no_revision_on_request() {
+    let target = Target::new();
+    target.migrate(&target.file("etcd.db", &populated().snapshot()), &["--bump-revision", "0"]).exits_with(0);
+    assert_eq!(assert_continues(&target).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -219,7 +227,7 @@ async fn a_cluster_from_a_running_etcd_continues_with_its_revisions_and_leases()
     let (target, source) = (Target::new(), Source::start(populated()).await);
     let (_, errors) = target.migrate(&source.url, &[]).exits_with(0);
     assert!(errors.contains("quorate member set n1 --client-url"), "{errors}");
-    assert_continues(&target).await;
+    assert_eq!(assert_continues(&target).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -118,6 +118,10 @@ async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8
     if !has_keys {
         return Err(Error::invalid(NO_KEYS));
     }
+    // etcd may have served writes after the snapshot.
+    if migration.bump.is_none() {
+        migration.builder.skip_unseen_revisions(super::valid_revision(last)?)?;
+    }
     let mut metadata = Metadata { auth, ..Metadata::default() };
     database.visit("lease", |_, value| {
         let StoredLease { id, ttl } = decode(&value)?;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use super::StateMachine;
 use crate::state::internal::{self, InternalChanges, InternalKey};
 use crate::state::leases::{Lease, attached};
+use crate::state::mirrors;
 use crate::state::record::{Change, VersionedRecord};
 use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision};
@@ -48,6 +49,14 @@ impl StateMachine {
         }
         let mut boundary = self.store.boundary.lock();
         internal::change(&self.store.internal, &mut self.applied, changes)?;
+        boundary.clone_from(&self.applied);
+        Ok(())
+    }
+
+    /// Makes the next change take a revision of at least `floor`. Reads and watches continue at the current one.
+    pub(crate) fn adopt_revision_floor(&mut self, floor: Revision) -> Result<(), Error> {
+        let mut boundary = self.store.boundary.lock();
+        mirrors::set_revision_floor(&self.store, &mut self.applied, floor)?;
         boundary.clone_from(&self.applied);
         Ok(())
     }

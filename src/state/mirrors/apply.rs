@@ -104,6 +104,14 @@ pub(in crate::state) fn pause_all(store: &Store, applied: &mut Applied) -> Resul
     Ok(())
 }
 
+/// Sets the lowest revision that the next change can take.
+pub(in crate::state) fn set_revision_floor(store: &Store, applied: &mut Applied, floor: Revision) -> Result<(), Error> {
+    applied.mirrors.meta_mut().revision_floor = floor.min(Revision::new(leases::REVISION_FLOOR_MAX));
+    let mut changes = InternalChanges::default();
+    changes.put(MetaKey, &applied.mirrors.0.meta);
+    internal::change(&store.internal, applied, changes)
+}
+
 /// The key of the record with [`Mirrors::fault_revision`].
 struct FaultKey;
 

@@ -34,7 +34,7 @@ const KEYS_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_000 };
 const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 
 /// A promotion leaves at least half of all revisions unused, whatever the source reports.
-const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
+pub(super) const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
 
 /// The TTL of a key whose source does not reveal it. At level 9 it is also the longest TTL.
 const UNKNOWN_TTL_MS: u64 = 90 * 24 * 60 * 60 * 1_000;

@@ -83,6 +83,11 @@ impl ClusterBuilder {
         Ok(self.machine.apply(position, &[command])?.remove(0))
     }
 
+    /// Makes the first write skip every revision that the other store can have reached since `last`.
+    pub(crate) fn skip_unseen_revisions(&mut self, last: Revision) -> Result<(), RestoreError> {
+        Ok(self.machine.adopt_revision_floor(last.above_unseen(clock::wall()))?)
+    }
+
     fn limit_memory(&mut self) -> Result<(), RestoreError> {
         if self.machine.has_capacity() { Ok(()) } else { self.checkpoint() }
     }

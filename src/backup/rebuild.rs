@@ -118,8 +118,8 @@ pub enum RebuildError {
         /// The revision that the cluster had.
         expected_revision: Revision,
     },
-    /// The archive ends before the point.
-    #[error("{target} is not reached: the contiguous part of the archive ends at revision {revision}, index {index}")]
+    /// The archive ends before the point, or a promotion skips it.
+    #[error("{target} is not reached: {}", why_not_reached(*.target, *.revision, *.index))]
     Short {
         /// What was wanted.
         target: RestorePoint,
@@ -131,6 +131,17 @@ pub enum RebuildError {
     /// The state can't be kept while it is built.
     #[error("can't build the state: {0}")]
     Storage(#[from] storage::Error),
+}
+
+fn why_not_reached(target: RestorePoint, revision: Revision, index: u64) -> String {
+    match target {
+        RestorePoint::Revision(wanted) if wanted < revision => format!(
+            "the promotion of a mirror skipped it; use --to-index {} for the state before the promotion, or \
+             --to-revision {revision} for the state after it",
+            index.saturating_sub(1)
+        ),
+        _ => format!("the contiguous part of the archive ends at revision {revision}, index {index}"),
+    }
 }
 
 impl RebuildError {
@@ -416,12 +427,24 @@ impl Replay {
             return Ok(commands.len());
         };
         for (done, command) in commands.iter().enumerate() {
-            self.is_skipped =
-                command.fault_revision(machine.applied()) > Some(wanted) && machine.applied().revision < wanted;
-            if self.is_skipped || self.is_over(machine, position) {
+            let applied = machine.applied();
+            let next = command.fault_revision(applied).unwrap_or(applied.mirrors.next_revision(applied.revision));
+            if next > wanted {
+                self.is_skipped = applied.revision < wanted;
                 return Ok(done);
             }
-            machine.apply(position, std::slice::from_ref(command))?;
+            let Some(steps) = command.split_mirror_steps() else {
+                machine.apply(position, std::slice::from_ref(command))?;
+                continue;
+            };
+            for step in steps {
+                if self.is_over(machine, position) {
+                    return Ok(done);
+                }
+                if machine.apply(position, &[step])?.iter().any(Result::is_err) {
+                    break;
+                }
+            }
         }
         Ok(commands.len())
     }

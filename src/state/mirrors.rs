@@ -8,6 +8,7 @@
 
 mod apply;
 mod leases;
+mod split;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -394,7 +395,7 @@ impl Mirrors {
     }
 
     /// The revision of the next change after `current`.
-    pub(super) fn next_revision(&self, current: Revision) -> Revision {
+    pub(crate) fn next_revision(&self, current: Revision) -> Revision {
         current.next().max(self.0.meta.revision_floor)
     }
 

@@ -462,3 +462,67 @@ fn a_panic_while_what_was_applied_is_moved_to_the_engine_ends_the_replay() {
     });
     assert_eq!(said, "on purpose");
 }
+
+/// Replays the log of a standby: three revisions in one command, the promotion, and a client's write.
+fn replay_standby(is_leased: bool, target: RestorePoint) -> Result<ReplaySummary, RebuildError> {
+    use crate::state::*;
+    let name = || "dr".to_owned();
+    let steps = [Some("m/a"), None, Some("m/b"), Some("m/c")].into_iter().zip(1..).map(|(key, revision)| MirrorStep {
+        now: MirrorProgress { source: Some(CLUSTER), revision: Revision::new(revision), comparing: None },
+        writes: key.map(|key| (key.into(), Some("v".into()))).into_iter().collect(),
+    });
+    let lease = SourceLease {
+        id: crate::types::LeaseId::new(7),
+        ttl_ms: 1_000,
+        create_revision: Revision::ZERO,
+        mod_revision: Revision::ZERO,
+    };
+    let leased = |step| LeasedStep { step, leases: vec![("m/a".into(), Some(lease))] };
+    let was = MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() };
+    let take = match is_leased {
+        true => {
+            MirrorChange::TakeLeased { name: name(), was, steps: steps.map(leased).collect(), completes_leases: true }
+        }
+        false => MirrorChange::Take { name: name(), was, steps: steps.collect() },
+    };
+    let (declaration, prefixes) = (Bytes::new(), vec!["m/".into()]);
+    let operations = [
+        Operation::Raise(Level::NEWEST),
+        Operation::Mirror(MirrorChange::Add {
+            name: name(),
+            declaration,
+            prefixes,
+            is_paused: false,
+            overwrites: true,
+        }),
+        Operation::Mirror(take),
+        Operation::Mirror(MirrorChange::Remove { name: name() }),
+        Operation::Txn(Txn { success: vec![put(1, 1)], ..Txn::default() }),
+    ];
+    let entries = operations.into_iter().zip(1..).map(|(operation, index)| {
+        let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
+        let position = LogPosition { index: LogIndex::new(index), ..LogPosition::default() };
+        Ok(Step::Entry(LogEntry { position, content: LogContent::Commands(Batch::encode(&[command])) }))
+    });
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
+    replay(&mut machine, entries, target, |_| ())
+}
+
+#[test]
+fn a_standby_is_restored_to_each_revision_of_a_mirrors_command() {
+    for is_leased in [false, true] {
+        for revision in (1..=3).map(Revision::new) {
+            assert_eq!(replay_standby(is_leased, RestorePoint::Revision(revision)).unwrap().revision, revision);
+        }
+        let latest = replay_standby(is_leased, RestorePoint::Latest).unwrap();
+        assert_eq!(replay_standby(is_leased, RestorePoint::Revision(latest.revision)).unwrap(), latest);
+    }
+}
+
+#[test]
+fn a_revision_that_a_promotion_skipped_gives_the_earlier_keys_or_names_the_points_around_it() {
+    let skipped = RestorePoint::Revision(Revision::new(1_000));
+    assert_eq!(replay_standby(false, skipped).unwrap().revision.get(), 3);
+    let error = replay_standby(true, skipped).unwrap_err().to_string();
+    assert!(error.contains("--to-index 3 ") && error.contains("--to-revision 1000000005 "), "{error}");
+}

@@ -223,5 +223,6 @@ pub(super) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Fail
     call.query(&[])?;
     let (alarms, silent) = api.service().alarms(&call.caller).await?;
     let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
-    json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision: api.service().fault_revision() })
+    let (fault_revision, membership_index) = (api.service().fault_revision(), api.service().membership_index());
+    json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision, membership_index })
 }

@@ -182,6 +182,11 @@ impl Service {
         Some(self.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
     }
 
+    /// The log index of the last membership change since the bootstrap.
+    pub(crate) fn membership_index(&self) -> Option<u64> {
+        Some(self.node.roster().ok()?.position?.index.get()).filter(|index| *index > 0)
+    }
+
     /// The part of the metrics text that the caller may see.
     pub(crate) fn visible_metrics(&self, caller: &Caller, text: String) -> Result<String, ServiceError> {
         Ok(self.visibility(caller)?.redact_metrics(text))

@@ -1,7 +1,7 @@
 //! Keeps a mirror from inheriting the fault of one replica of its source.
 //!
 //! A comparison writes only keys that a majority of the source has confirmed. A watch can't wait for that, so the mirror
-//! compares all keys whenever the source has had a wrong replica.
+//! compares all keys whenever the source has had a wrong replica, or may have lost a member before its fault was found.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,6 +28,17 @@ pub(super) enum SourceFault {
     Recorded(u64),
     /// A member has an alarm about its quarantine.
     Quarantine { member: u64, since_unix_ms: u64 },
+    /// A member has not responded to the source's leader since this time, so its replica is no longer compared.
+    Unreachable { since_unix_ms: u64 },
+    /// The membership changed at this log index. A member that was removed or replaced may have been wrong.
+    MembershipChange(u64),
+}
+
+impl SourceFault {
+    /// Whether a replica is known to have been wrong.
+    fn is_proven(&self) -> bool {
+        matches!(self, Self::Recorded(_) | Self::Quarantine { .. })
+    }
 }
 
 pub(super) type SourceFaults = BTreeSet<SourceFault>;
@@ -59,19 +70,24 @@ pub(super) struct Fallback {
 }
 
 impl Source {
-    /// The faults that the source reports, if one of them is new.
+    /// The new faults that the source reports, if any.
     pub(super) async fn new_faults(&self, handled: &HandledFaults) -> Result<Option<SourceFaults>, Interrupt> {
-        let AlarmsAndFault { mut alarms, fault_revision, .. } = match self.client.alarms_and_fault().await {
+        let AlarmsAndFault { alarms, fault_revision, membership_index, .. } = match self.client.alarms_and_fault().await
+        {
             // The first release has no alarms.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
             response => response?.value,
         };
-        alarms.retain(|alarm| matches!(alarm.name.as_str(), "replica_quarantined" | "replica_repaired"));
-        let quarantine =
-            |alarm: AlarmInfo| SourceFault::Quarantine { member: alarm.node_id, since_unix_ms: alarm.since_unix_ms };
-        let mut faults: SourceFaults = alarms.into_iter().map(quarantine).collect();
+        let fault = |AlarmInfo { name, node_id: member, since_unix_ms, .. }| match name.as_str() {
+            "replica_quarantined" | "replica_repaired" => Some(SourceFault::Quarantine { member, since_unix_ms }),
+            "member_unreachable" => Some(SourceFault::Unreachable { since_unix_ms }),
+            _ => None,
+        };
+        let mut faults: SourceFaults = alarms.into_iter().filter_map(fault).collect();
+        faults.extend(membership_index.map(SourceFault::MembershipChange));
         faults.extend(fault_revision.filter(|revision| *revision > handled.compared).map(SourceFault::Recorded));
-        Ok((!faults.is_subset(&handled.faults)).then_some(faults))
+        faults.retain(|fault| !handled.faults.contains(fault));
+        Ok((!faults.is_empty()).then_some(faults))
     }
 
     pub(super) async fn wait_for_fault(&self, handled: &HandledFaults) -> SourceFaults {
@@ -161,8 +177,11 @@ impl SyncRunner {
     /// Ends a round of a switchover with a comparison, if the source has had a fault since the last one.
     pub(super) async fn check_faults(&mut self, source: &Source) -> Result<(), Interrupt> {
         match source.new_faults(&self.handled_faults()).await? {
-            Some(faults) => Box::pin(self.compare_after_fault(faults)).await,
-            None => Ok(()),
+            Some(faults) if faults.iter().any(SourceFault::is_proven) => {
+                Box::pin(self.compare_after_fault(faults)).await
+            }
+            // The switchover has just compared, and the source may be read-only by now.
+            _ => Ok(()),
         }
     }
 
@@ -173,7 +192,11 @@ impl SyncRunner {
         if at.source.is_some() {
             // Never at a lower revision: the source may also have lost data, of which this is the only copy.
             let now = MirrorProgress { comparing: Some(Default::default()), ..at.clone() };
-            tracing::warn!(sync = self.name, "the source has had a wrong replica; comparing all keys");
+            if faults.iter().any(SourceFault::is_proven) {
+                tracing::warn!(sync = self.name, "the source has had a wrong replica; comparing all keys");
+            } else {
+                tracing::info!(sync = self.name, "the source may have lost a member; comparing all keys");
+            }
             self.save_progress(&mut at, now).await?;
         }
         self.source_faults.extend(faults);

@@ -269,6 +269,9 @@ pub(crate) struct AlarmsAndFault {
     /// Present if a replica has ever been wrong. Data that was read before this revision may have come from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fault_revision: Option<u64>,
+    /// The log index of the last membership change, if there was one since the bootstrap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) membership_index: Option<u64>,
 }
 
 /// An active alarm.

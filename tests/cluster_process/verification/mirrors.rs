@@ -157,7 +157,7 @@ async fn a_standby_learns_of_a_fault_although_the_wrong_member_stays_quarantined
 }
 
 #[apply(concurrent_test!)]
-async fn a_switchover_compares_first_if_the_wrong_member_was_removed_before_its_fault_was_found() {
+async fn a_standby_corrects_itself_if_the_wrong_member_was_removed_before_its_fault_was_found() {
     let (mut source, mut standby) = misled_standby().await;
     source.nodes[0].kill();
     serves(&source.nodes[1], "outcome", "equal").await;
@@ -166,6 +166,15 @@ async fn a_switchover_compares_first_if_the_wrong_member_was_removed_before_its_
         get(&source.nodes[1], "", "/v1/alarms").await.filter(|reply| reply.1.contains(r#""silent":[]"#))
     };
     until("the removal", is_removed).await;
+    standby.start_all().await;
+    serves(&standby.nodes[0], "outcome", "equal").await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_switchover_compares_first_if_the_wrong_member_was_lost_before_its_fault_was_found() {
+    let (mut source, mut standby) = misled_standby().await;
+    source.nodes[0].kill();
+    serves(&source.nodes[1], "outcome", "equal").await;
     standby.start_all().await;
     let (code, output) = quorate(&standby.nodes[0], "", "sync switch dr").await;
     assert_eq!(code, 0, "{output}");

@@ -789,6 +789,10 @@ mod tests {
         let begun = clock::now();
         silent(upload.part(vec![0; PART_BYTES].into()).await);
         assert!(begun.elapsed() > limit && begun.elapsed() < Duration::from_secs(180), "{:?}", begun.elapsed());
+        // A later part outlasts the client's own timeout, so that the client sends it again.
+        let begun = clock::now();
+        silent(upload.part(vec![0; PART_BYTES].into()).await);
+        assert!((REQUEST_TIMEOUT + ANSWER_TIMEOUT..REQUEST_TIMEOUT * 2).contains(&begun.elapsed()));
     }
 
     #[tokio::test]

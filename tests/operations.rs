@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::http::Http;
 
-const METRICS: &str = include_str!("../docs/operate/monitoring.md");
+const METRICS: &str = include_str!("../docs/reference/metrics.md");
 
 /// Told only behind more than a small test does: a log that was purged, a place for backups, a certificate.
 const SELDOM: &[&str] = &[
@@ -64,7 +64,7 @@ async fn every_metric_is_documented_and_every_documented_one_exists() {
         told.extend(series(&Http::new(&node.url).get("/metrics").await.text().await.unwrap()));
     }
     let documented = documented_series();
-    assert_eq!(told.difference(&documented).collect::<Vec<_>>(), [""; 0], "not in docs/operate/monitoring.md");
+    assert_eq!(told.difference(&documented).collect::<Vec<_>>(), [""; 0], "not in docs/reference/metrics.md");
     let gone = documented.difference(&told).filter(|name| !SELDOM.contains(&name.as_str()));
-    assert_eq!(gone.collect::<Vec<_>>(), [""; 0], "in docs/operate/monitoring.md, but no node tells them");
+    assert_eq!(gone.collect::<Vec<_>>(), [""; 0], "in docs/reference/metrics.md, but no node tells them");
 }

@@ -21,12 +21,9 @@ const READY_INTERVAL: Duration = Duration::from_millis(100);
 /// Ports of `quorate dev`: two for each of three nodes.
 const PORTS: u16 = 8;
 
-/// The `sh` blocks under "Five minutes", but for the one that starts another node: `tests/manual` runs that.
+/// The tutorial's `sh` blocks, except those that start another node. `tests/manual` runs those.
 fn tour() -> Vec<String> {
-    let readme = include_str!("../README.md");
-    let (_, section) = readme.split_once("## Five minutes").expect("README has the tour");
-    let (section, _) = section.split_once("\n## ").expect("something follows the tour");
-    blocks(section).into_iter().filter(|block| !block.contains("quorate serve")).collect()
+    blocks(include_str!("../docs/start/tutorial.md")).into_iter().filter(|block| !block.contains("quorate serve")).collect()
 }
 
 /// The `sh` blocks of a text.

@@ -1,4 +1,4 @@
-"""The members' memory settings, and the bound that docs/operate/deploy.md ("Memory for requests") derives from them."""
+"""The members' memory settings, and the bound that docs/operate/sizing.md ("Memory for requests") derives from them."""
 
 import dataclasses
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 MIB = 1 << 20
 
-# The sections "Limits" of docs/use/api.md and docs/start/etcd.md.
+# From docs/reference/limits.md.
 KEY_BYTES_MAX = 4_096
 PAGE_RECORDS_MAX = 10_000
 RANGE_KEYS_MAX = 100_000

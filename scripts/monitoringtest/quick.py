@@ -21,6 +21,9 @@ from monitoringtest.files import (
 
 PROMTOOL_SECONDS_MAX = 300
 MANUAL = DOCS / "operate" / "monitoring.md"
+METRICS = DOCS / "reference" / "metrics.md"
+ALARMS = DOCS / "reference" / "alarms.md"
+EQUIVALENTS = DOCS / "reference" / "etcd-equivalents.md"
 
 
 def promtool(*arguments: str | Path) -> Iterator[str]:
@@ -48,11 +51,11 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def table_keys(header: str) -> set[str]:
+def table_keys(page: Path, header: str) -> set[str]:
     """The quoted names in the first column of the manual's table that begins with `header`."""
-    _, found, rest = MANUAL.read_text().partition(f"\n{header}")
+    _, found, rest = page.read_text().partition(f"\n{header}")
     if not found:
-        raise Failure(f"{MANUAL.name} has no table that begins with '{header}'")
+        raise Failure(f"{page.name} has no table that begins with '{header}'")
     rows = rest.split("\n\n")[0].splitlines()[2:]
     return {name for row in rows for name in re.findall(r"`(\w+)`", row.split("|")[1])}
 
@@ -73,30 +76,30 @@ def rule_problems() -> Iterator[str]:
             yield f"the runbook_url of {name} must name a section of docs/runbooks.md"
     if re.search(r'severity="critical"[^}]*instance=', tests):
         yield "a critical alert has an instance label, so one fault can page once per node; aggregate it by cluster"
-    for file in (RULES, RULE_TESTS, MANUAL, DOCS / "runbooks.md"):
+    for file in (RULES, RULE_TESTS, MANUAL, METRICS, ALARMS, EQUIVALENTS, DOCS / "runbooks.md"):
         for name in sorted(set(re.findall(r"\bQuorate[A-Z]\w+", file.read_text())) - set(rules)):
             yield f"{file.name} mentions {name}, which is not an alert in {RULES.name}"
 
 
 def metric_problems() -> Iterator[str]:
-    documented = table_keys("| series |")
+    documented = table_keys(METRICS, "| series |")
     sources = {RULES.name: RULES.read_text()} | {"the dashboard": " ".join(query.expression for query in dashboard_queries("a"))}
     for source, text in sources.items():
         # The names of recording rules have colons.
         for name in sorted(set(re.findall(r"(?<![:\w])quorate_\w+", text))):
             if not {name, re.sub(r"_(bucket|sum|count)$", "", name)} & documented:
-                yield f"{source} uses {name}, which {MANUAL.name} does not list"
+                yield f"{source} uses {name}, which {METRICS.name} does not list"
 
 
 def alarm_problems() -> Iterator[str]:
-    documented, tests = table_keys("| alarm |"), RULE_TESTS.read_text()
+    documented, tests = table_keys(ALARMS, "| alarm |"), RULE_TESTS.read_text()
     known = set("|".join(re.findall(r'name!~"([^"]+)"', alerts()["QuorateUnknownAlarm"])).split("|"))
     for name in sorted(documented):
         if name not in known or f'name="{name}"' not in tests:
             yield f"the alarm {name} needs a rule, a unit test, and an entry in the list of QuorateUnknownAlarm"
     matched = set("|".join(re.findall(r'\bname=~?"([^"]+)"', RULES.read_text())).split("|"))
     for name in sorted((known | matched) - documented):
-        yield f"{RULES.name} uses the alarm {name}, which {MANUAL.name} does not list"
+        yield f"{RULES.name} uses the alarm {name}, which {ALARMS.name} does not list"
 
 
 def run() -> None:

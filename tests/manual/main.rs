@@ -65,7 +65,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
 fn is_run_elsewhere(block: &Block) -> bool {
     match (block.page.as_str(), block.heading.as_str()) {
         // tests/readme.rs
-        ("README", "Five minutes") => !block.text.contains("quorate serve"),
+        ("tutorial", _) => !block.text.contains("quorate serve"),
         ("api", _) => true,
         // tests/cluster_process/runbook.rs
         ("recovery", "All disks are gone, and there is an off-site archive") => true,

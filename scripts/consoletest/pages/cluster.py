@@ -218,9 +218,9 @@ def a_critical_alarm_leads_and_its_keys_stay_text(console: Console) -> None:
 @scenario(short=True)
 def every_documented_alarm_has_a_headline_and_a_runbook(console: Console) -> None:
     runbooks = console.open().evaluate("async () => (await import('./lib/alarms.js')).RUNBOOKS")
-    section = (ROOT / "docs/operate/monitoring.md").read_text().split("\n## Alarms\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/reference/alarms.md").read_text()
     documented = {name for cell in re.findall(r"^\| (`.*?) \|", section, re.MULTILINE) for name in re.findall(r"`(\w+)`", cell)}
-    assert documented, "docs/operate/monitoring.md has no table of alarms"
+    assert documented, "docs/reference/alarms.md has no table of alarms"
     missing = documented - {name for titles in runbooks.values() for name in titles}
     assert not missing, f"add {missing} to lib/alarms.js"
     unknown = set(runbooks) - set(re.findall(r"^#+ (.*)", (ROOT / "docs/runbooks.md").read_text(), re.MULTILINE))

@@ -154,7 +154,7 @@ eventually lacks 'http:' quorate member list
 declare_syncs
 check opened 1 2 3
 at 2
-printed deploy 'systemctl stop'
+printed upgrade 'systemctl stop'
 if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then
     ends 1 quorate level raise 9
     check old-leader 1 2 3

@@ -8,7 +8,7 @@ told 'revision: +1$'
 
 on 2
 QUORATE_ENDPOINT=http://n1.example:7480
-printed README 'mkdir archive'
+printed tutorial 'mkdir archive'
 on 2
 says '^hello$' quorate get greeting
 

@@ -7,7 +7,7 @@ quorate put app/replaced old
 echo 'TRIED=1' >.env
 echo '{"key": "app/replaced", "value": "2"}' >app.jsonl
 gzip -dc "$REPOSITORY/tests/manual/etcd.db.gz" >etcd.db
-printed deploy 'quorate import'
+printed import 'quorate import'
 for row in replaced,2 saved,3 followed,4; do says "$row" cat app.csv; done
 lacks TRIED cat app.csv
 

@@ -17,7 +17,7 @@ test -s run.history
 
 on 1
 process=$(<"$DISK/pid")
-printed deploy 'systemctl stop'
+printed upgrade 'systemctl stop'
 test "$(<"$DISK/pid")" != "$process"
 
 eventually quorate leader transfer n3
@@ -25,7 +25,7 @@ printed deploy 'leader transfer'
 eventually says n2 quorate leader show
 
 on 4
-printed deploy '--join'
+printed membership '--join'
 eventually says 'n4 +(voter|leader)' quorate member list
 
 # It listens elsewhere, and does not tell the others.
@@ -34,7 +34,7 @@ moved() (
     eventually quorate list --consistency stale
 )
 moved 3
-printed deploy 'member set n3 --peer-addr'
+printed membership 'member set n3 --peer-addr'
 eventually says 'n3 .*10.0.1.3:7481' quorate member list
 on 3
 ready
@@ -48,7 +48,7 @@ before() {
     'member set n1'*) (on 2 && ready) ;;
     esac
 }
-printed deploy 'member remove'
+printed membership 'member remove'
 eventually lacks n3 quorate member list
 says 'm2 .*10.0.1.2:7481' quorate member list
 eventually says n1 quorate leader show

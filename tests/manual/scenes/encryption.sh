@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # security.md: encryption at rest, and the runbooks that need its key.
 
-printed security '--encryption-key-from'
+printed encryption '--encryption-key-from'
 says '^600$' stat -c %a data.key
 quorate put telltale-key telltale-value
 systemctl stop quorate

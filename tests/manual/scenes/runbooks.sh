@@ -8,7 +8,7 @@ has_its_data() { ready; says '^kept$' curl -fsS "http://$HOST:7480/v1/kv/some/ke
 member 2 --snapshot-log-bytes 64KiB
 member 3
 at 1
-printed README '--initial-cluster'
+printed tutorial '--initial-cluster'
 quorate put some/key kept
 for n in 1 2 3; do at $n; has_its_data; done
 

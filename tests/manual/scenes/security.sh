@@ -2,7 +2,7 @@
 # security.md: TLS on one machine; users, JWTs and the audit log on another.
 
 SCHEME=https REST=${REST#--name n1}
-printed security 'tls init'
+printed tls 'tls init'
 told '"cluster_id"' READY
 ends 60 curl -sS https://n1.example:7480/v1/status
 (
@@ -16,7 +16,7 @@ ends 60 curl -sS https://n1.example:7480/v1/status
 SCHEME=http
 alone 2
 before() { echo "${QUORATE_TOKEN:-}" >root.token; }
-printed security 'auth role set' <<<'correct horse'
+printed authentication 'auth role set' <<<'correct horse'
 before() { :; }
 says unauthenticated curl -sS "$QUORATE_ENDPOINT/v1/kv/app/1"
 QUORATE_TOKEN=$(grep -Eo '^[^ ]{30,}$' told)
@@ -25,16 +25,16 @@ ends 1 quorate put config/1 refused
 QUORATE_TOKEN=$(quorate auth sign-in ada <<<'correct horse')
 quorate put secrets/1 hidden
 
-printed security '--jwt-keys'
+printed jwt '--jwt-keys'
 QUORATE_TOKEN=$WEB_TOKEN says hidden quorate get secrets/1
-printed security 'claim:realm_access'
+printed jwt 'claim:realm_access'
 QUORATE_TOKEN=$WEB_TOKEN says 'admin, app' quorate auth status
 echo 'correct horse' >ada.password
 QUORATE_TOKEN='' says hidden quorate --login ada --password-file ada.password get secrets/1
 
 QUORATE_TOKEN=$(<root.token)
 quorate auth disable
-printed security 'audit search'
+printed audit-log 'audit search'
 told ' ada ' '"hash"'
 quorate get secrets/1
 eventually says secrets/1 quorate audit search --key secrets/1
@@ -44,5 +44,5 @@ unset QUORATE_TOKEN
 alone 3 --setup-secret-file setup.secret
 ends 1 quorate auth enable
 QUORATE_TOKEN=$(<setup.secret)
-printed security 'auth role set' <<<'correct horse'
+printed authentication 'auth role set' <<<'correct horse'
 ends 1 quorate put app/1 refused

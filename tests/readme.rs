@@ -23,7 +23,10 @@ const PORTS: u16 = 8;
 
 /// The tutorial's `sh` blocks, except those that start another node. `tests/manual` runs those.
 fn tour() -> Vec<String> {
-    blocks(include_str!("../docs/start/tutorial.md")).into_iter().filter(|block| !block.contains("quorate serve")).collect()
+    blocks(include_str!("../docs/start/tutorial.md"))
+        .into_iter()
+        .filter(|block| !block.contains("quorate serve"))
+        .collect()
 }
 
 /// The `sh` blocks of a text.
@@ -127,7 +130,14 @@ fn curl(arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn the_tour_in_the_readme_works_as_printed() {
+fn the_readmes_requests_are_the_first_block_of_the_tutorial() {
+    let mut requests = blocks(include_str!("../README.md"));
+    requests.retain(|block| block.starts_with("curl "));
+    assert_eq!(requests, tour()[..1]);
+}
+
+#[test]
+fn the_tutorial_works_as_printed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
     let (requests, commands): (Vec<_>, Vec<_>) = tour().into_iter().partition(|block| block.contains("curl "));

@@ -27,7 +27,7 @@ quorate watch --prefix shop/price/ --from $((revision + 1)) --endpoint "$south" 
 # Compare-and-set: raise the price of tea, unless it has changed since it was read.
 before=$(quorate get shop/price/tea --output json | sed -E 's/.*"mod_revision":([0-9]+).*/\1/')
 quorate put shop/price/tea 3.40 --if-match "$before"
-quorate put shop/price/tea 2.90 --if-match "$before" && exit 1 || echo "refused: the price is another one by now"
+quorate put shop/price/tea 2.90 --if-match "$before" && exit 1 || echo "refused: the price has changed since it was read"
 
 # A bounded read is served in the south without contacting the north.
 quorate get shop/price/tea --consistency bounded --max-staleness 10s --min-revision $((before + 1)) --endpoint "$south"
@@ -49,4 +49,4 @@ for _ in $(seq 600); do
     sleep 0.1
 done
 [[ $(quorate get prices/tea --endpoint "$partner") == 3.60 ]]
-quorate put prices/tea 1.00 --endpoint "$partner" && exit 1 || echo "refused: prices are made in the shop"
+quorate put prices/tea 1.00 --endpoint "$partner" && exit 1 || echo "refused: mirrored prices are read-only"

@@ -66,9 +66,13 @@ fn is_run_elsewhere(block: &Block) -> bool {
     match (block.page.as_str(), block.heading.as_str()) {
         // tests/readme.rs
         ("tutorial", _) => !block.text.contains("quorate serve"),
+        ("README", _) => block.text.starts_with("curl "),
         ("api", _) => true,
         // tests/cluster_process/runbook.rs
-        ("recovery", "All disks are gone, and there is an off-site archive") => true,
+        (
+            "recovery",
+            "All disks are gone, and there is an off-site archive" | "Restoring a prefix into a running cluster",
+        ) => true,
         // scripts/helm-test, which fails if it leaves out a block
         ("kubernetes", _) => true,
         _ => false,

@@ -1,7 +1,6 @@
-//! The page about monitoring against the program: every metric that a node tells stands there, and no other.
+//! Checks that the manual lists exactly the metrics that nodes export.
 //!
-//! Method: a cluster does a little of everything, then all its `/metrics` are read. Leaves out: whether what the page says of
-//! them is right, and pages with tables that are made from the code (`test_support::pages`).
+//! A cluster serves a few kinds of request, and then every node is scraped. The descriptions are not checked.
 
 #[path = "support/http.rs"]
 #[allow(dead_code, reason = "only plain requests are needed here")]
@@ -17,8 +16,8 @@ use crate::http::Http;
 
 const METRICS: &str = include_str!("../docs/reference/metrics.md");
 
-/// Told only behind more than a small test does: a log that was purged, a place for backups, a certificate.
-const SELDOM: &[&str] = &[
+/// Series that need more than this test sets up, such as a purged log, a backup target or a certificate.
+const CONDITIONAL: &[&str] = &[
     "quorate_encryption_key_available",
     "quorate_raft_purged_index",
     "quorate_baseline_fsync_seconds",
@@ -35,7 +34,7 @@ fn documented_series() -> BTreeSet<String> {
     rows.map(|row| row.trim_start_matches("| `").split('`').next().unwrap_or_default().to_owned()).collect()
 }
 
-/// The names of the series in an OpenMetrics text, by which one asks for them.
+/// The names of the series in an OpenMetrics text, as a query spells them.
 fn series(text: &str) -> BTreeSet<String> {
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     let names = types.map(|(name, kind)| match kind {
@@ -54,17 +53,17 @@ async fn every_metric_is_documented_and_every_documented_one_exists() {
         http.put("key", "value").await;
         assert_eq!(http.get("/v1/kv/key").await.status(), 200);
         assert_eq!(http.get("/v1/snapshot").await.status(), 200);
-        // A stranger on the peer port is turned away, and counted.
+        // An HTTP request on the peer port is rejected, which creates the series that counts rejections.
         let mut stranger = TcpStream::connect(&node.node.status().member.peer_addr).await.unwrap();
         stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
         let _ = stranger.read_to_end(&mut Vec::new()).await;
     }
-    let mut told = BTreeSet::new();
+    let mut exported = BTreeSet::new();
     for node in &cluster.nodes {
-        told.extend(series(&Http::new(&node.url).get("/metrics").await.text().await.unwrap()));
+        exported.extend(series(&Http::new(&node.url).get("/metrics").await.text().await.unwrap()));
     }
     let documented = documented_series();
-    assert_eq!(told.difference(&documented).collect::<Vec<_>>(), [""; 0], "not in docs/reference/metrics.md");
-    let gone = documented.difference(&told).filter(|name| !SELDOM.contains(&name.as_str()));
-    assert_eq!(gone.collect::<Vec<_>>(), [""; 0], "in docs/reference/metrics.md, but no node tells them");
+    assert_eq!(exported.difference(&documented).collect::<Vec<_>>(), [""; 0], "not in docs/reference/metrics.md");
+    let gone = documented.difference(&exported).filter(|name| !CONDITIONAL.contains(&name.as_str()));
+    assert_eq!(gone.collect::<Vec<_>>(), [""; 0], "in docs/reference/metrics.md, but no node exports them");
 }

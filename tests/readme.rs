@@ -1,8 +1,7 @@
-//! README's five-minute tour, the page on the HTTP API and the examples, run as they are printed.
+//! Runs the README's requests, the tutorial, the page on the HTTP API and the example scripts as they are printed.
 //!
-//! Method: every `sh` block is run by bash against `quorate dev` on a fresh directory, with nothing changed but
-//! the ports and the length of the benchmark; each `curl` also prints the status it got, and the statuses are compared.
-//! Needs bash and curl, as the pages themselves do. Leaves out: what bodies hold; the contract tests look at those.
+//! bash runs each `sh` block against a fresh `quorate dev`. Only the ports and the benchmark's duration are changed.
+//! The status of each `curl` is checked here, and response bodies in the contract tests. Needs bash and curl.
 
 use std::fs;
 use std::net::TcpListener;
@@ -12,13 +11,12 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What the `curl` commands of each block that has some are answered with, in the order of the tour.
+/// The expected statuses of the tutorial's `curl` commands, block by block.
 const STATUSES: [&[u16]; 5] = [&[201, 200], &[200, 200, 412], &[200], &[200, 200, 200, 200], &[200, 200]];
 /// How long three nodes on one machine may take to elect a leader.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// Between two looks at whether they have.
 const READY_INTERVAL: Duration = Duration::from_millis(100);
-/// Ports of `quorate dev`: two for each of three nodes.
+/// Two ports for each of three nodes, and two for the second cluster of `catalogue.sh`.
 const PORTS: u16 = 8;
 
 /// The tutorial's `sh` blocks, except those that start another node. `tests/manual` runs those.
@@ -34,18 +32,18 @@ fn blocks(text: &str) -> Vec<String> {
     text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap_or("").to_owned()).collect()
 }
 
-/// The statuses that a block says itself, each in a comment behind its command.
-fn promised(block: &str) -> Vec<u16> {
+/// The statuses that a block documents, each in a comment after its command.
+fn documented_statuses(block: &str) -> Vec<u16> {
     let comments = block.lines().filter_map(|line| Some(line.split_once(" # ")?.1));
     comments.map(|comment| comment.get(..3).and_then(|status| status.parse().ok()).expect("a status")).collect()
 }
 
-/// The first of as many neighbouring ports as a cluster takes, all free now.
+/// The first of [`PORTS`] consecutive free ports.
 fn base_port() -> u16 {
-    /// Tests of this file run side by side.
+    /// Gives each concurrent test its own range.
     static CLUSTERS: AtomicU16 = AtomicU16::new(0);
     let all_free = |base: &u16| (*base..*base + PORTS).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
-    // Below those that the system gives to outgoing connections, so that none is taken before its node listens.
+    // Below the ephemeral range, so that no outgoing connection takes a port before its node listens.
     let own = CLUSTERS.fetch_add(500, Ordering::Relaxed);
     let start = 22_000 + own + u16::try_from(std::process::id() % 8_500).expect("below 8,500");
     (start..start + 500).step_by(usize::from(PORTS)).find(all_free).expect("eight neighbouring ports are free")
@@ -60,7 +58,7 @@ struct Cluster {
 impl Cluster {
     fn start(folder: &Path) -> Self {
         let port = base_port();
-        let log = fs::File::create(folder.join("dev.log")).expect("the folder takes a file");
+        let log = fs::File::create(folder.join("dev.log")).expect("the log file is created");
         let process = Command::new(env!("CARGO_BIN_EXE_quorate"))
             .args(["dev", "--port", &port.to_string(), "--data-dir"])
             .arg(folder.join("data"))
@@ -86,8 +84,8 @@ impl Cluster {
         }
     }
 
-    /// Runs a block, which must end with success, and whose requests must be answered with these statuses.
-    fn answers(&self, block: &str, expected: &[u16], folder: &Path) {
+    /// Runs a block, which must succeed, and whose requests must get these statuses.
+    fn assert_statuses(&self, block: &str, expected: &[u16], folder: &Path) {
         let output = self.run(block, folder);
         let text = String::from_utf8_lossy(&output.stdout);
         let statuses: Vec<u16> =
@@ -97,7 +95,7 @@ impl Cluster {
         assert!(output.status.success(), "{block}\nended with {}:\n{text}\n{errors}", output.status);
     }
 
-    /// Runs a block as it is printed, but for ports and the length of the benchmark.
+    /// Runs a block as it is printed, except for ports and the length of the benchmark.
     fn run(&self, block: &str, folder: &Path) -> Output {
         let mut script = block.replace("--duration 5s", "--duration 1s");
         for node in 0..3 {
@@ -105,7 +103,7 @@ impl Cluster {
         }
         let show_status =
             "curl() { command curl --silent --show-error --write-out '\\nstatus %{http_code}\\n' \"$@\"; }";
-        let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("a program lies in a folder");
+        let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("the program has a parent folder");
         let path = std::env::var("PATH").unwrap_or_default();
         Command::new("bash")
             .args(["-e", "-c", &format!("{show_status}\n{script}")])
@@ -119,7 +117,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to stop.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -141,11 +139,11 @@ fn the_tutorial_works_as_printed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
     let (requests, commands): (Vec<_>, Vec<_>) = tour().into_iter().partition(|block| block.contains("curl "));
-    assert_eq!(requests.len(), STATUSES.len(), "the tour has other blocks than this test knows");
+    assert_eq!(requests.len(), STATUSES.len(), "STATUSES does not match the tutorial's blocks");
     for (block, expected) in requests.iter().zip(STATUSES) {
-        cluster.answers(block, expected, folder.path());
+        cluster.assert_statuses(block, expected, folder.path());
     }
-    assert!(commands.iter().any(|block| block.contains("quorate bench ")), "the tour has lost its commands");
+    assert!(commands.iter().any(|block| block.contains("quorate bench ")), "the tutorial has no bench command");
     for block in commands {
         let output = cluster.run(&block, folder.path());
         let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -154,20 +152,23 @@ fn the_tutorial_works_as_printed() {
 }
 
 #[test]
-fn the_commands_on_the_page_of_the_api_are_answered_as_it_says() {
+fn requests_on_the_api_page_get_the_documented_statuses() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = Cluster::start(folder.path());
     let page = blocks(include_str!("../docs/use/api.md"));
-    assert!(page.iter().map(|block| promised(block).len()).sum::<usize>() > 20, "the page has lost its commands");
+    assert!(
+        page.iter().map(|block| documented_statuses(block).len()).sum::<usize>() > 20,
+        "the page has too few requests"
+    );
     for block in &page {
-        cluster.answers(block, &promised(block), folder.path());
+        cluster.assert_statuses(block, &documented_statuses(block), folder.path());
     }
 }
 
-/// Each starts a cluster of its own, and ends with success only if it found what it says.
+/// Each script starts its own cluster, and checks its own results.
 #[test]
-fn the_examples_run_to_their_end() {
-    let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("a program lies in a folder");
+fn the_example_scripts_succeed() {
+    let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("the program has a parent folder");
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default());
     for example in ["catalogue.sh", "ledger.sh", "sensors.sh"] {
         let script = Path::new("docs/examples").join(example);

@@ -1,9 +1,8 @@
-//! docs/operate/recovery.md, "All disks are gone": its commands as they stand there, after such a disaster.
+//! Runs the commands of "All disks are gone" in docs/operate/recovery.md, after such a disaster.
 //!
-//! Method: three nodes archive to a folder and lose everything; the blocks of that section are read out of the document, the
-//! names in them are replaced by those of this machine, and they are run one behind the other. In the end a part of the old
-//! cluster comes back, against the advice, and goes on writing and archiving. Guarantees: a command that is changed in the
-//! document is the one that is tried. Leaves out: stores that are no folder (`scripts/backup-stores`).
+//! Three nodes archive to a folder and lose their data. The section's blocks are read from the page, and run in order
+//! with local hosts and paths. A majority of the old cluster then comes back, and keeps writing and archiving.
+//! `scripts/backup-stores` covers object stores.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -25,10 +24,10 @@ use crate::process::{Member, PATIENCE, POLL, http};
 const DOCUMENT: &str = include_str!("../../docs/operate/recovery.md");
 const SECTION: &str = "## All disks are gone, and there is an off-site archive";
 
-/// The shell blocks of the section, one a string, each command on one line.
+/// The shell blocks of the section, without comments and line continuations.
 fn blocks() -> Vec<String> {
     let section = DOCUMENT.split_once(SECTION).expect("the document has the section").1;
-    let section = section.split_once("\n## ").expect("another one follows").0;
+    let section = section.split_once("\n## ").expect("another section follows").0;
     let (mut blocks, mut open) = (Vec::new(), None::<String>);
     for line in section.lines().map(str::trim) {
         match (line, &mut open) {
@@ -47,7 +46,7 @@ fn blocks() -> Vec<String> {
     blocks
 }
 
-/// Ends with the test.
+/// A server process that is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -57,7 +56,7 @@ impl Drop for Server {
     }
 }
 
-/// What the names in the document stand for here.
+/// Local replacements for the page's hosts and paths.
 struct Site {
     names: Vec<(&'static str, String)>,
     endpoint: String,
@@ -74,7 +73,7 @@ impl Site {
         command
     }
 
-    /// Runs a block to its end; what it said on standard output.
+    /// Runs a block and returns its standard output.
     fn run(&self, block: &str) -> String {
         let script = self.filled_in(block);
         let output = self.shell(&script).output().unwrap();
@@ -83,15 +82,15 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Starts a block that is a server.
+    /// Starts a block that runs a server.
     fn serve(&self, block: &str) -> Server {
         let script = format!("exec {}", self.filled_in(block).trim());
-        // What it says is shown if the test fails.
+        // The server's log is shown if the test fails.
         Server(self.shell(&script).env("RUST_LOG", "quorate=warn,openraft=off").stdout(Stdio::null()).spawn().unwrap())
     }
 }
 
-/// Where a node of the new cluster is, as the document's commands start it.
+/// The replacements for commands that run on `node`. `first` is the restored node.
 fn site(archived: &Archived, key: &str, node: &Member, first: &Member, times: &str) -> Site {
     let config = archived.cluster.dir.path().join("quorate.toml").display().to_string();
     let own = |node: &Member| (node.peer_addr.clone(), format!("http://{}", node.client_addr));
@@ -109,13 +108,13 @@ fn site(archived: &Archived, key: &str, node: &Member, first: &Member, times: &s
         ("0.0.0.0:7481", node.peer_addr.clone()),
         ("--name n2", format!("--name {}", node.name)),
         ("2026-11-20T09:30:00Z", times.to_owned()),
-        // Behind the paths that end with it.
+        // Last, because `/var/lib/quorate` ends with the same word.
         ("quorate ", format!("{} ", env!("CARGO_BIN_EXE_quorate"))),
     ];
     Site { names, endpoint: first_url }
 }
 
-/// Waits until a node says something of itself.
+/// Waits until a node's status meets a condition.
 async fn until(node: &Member, what: &str, holds: impl Fn(&StatusReply) -> bool) -> StatusReply {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -128,7 +127,7 @@ async fn until(node: &Member, what: &str, holds: impl Fn(&StatusReply) -> bool) 
     }
 }
 
-/// What `quorate backup` tells.
+/// Runs `quorate backup`, and returns its JSON output.
 fn backup(arguments: &[&str]) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let output = command.arg("backup").args(arguments).args(["--output", "json"]).output().unwrap();
@@ -137,7 +136,7 @@ fn backup(arguments: &[&str]) -> Value {
 }
 
 #[apply(concurrent_test!)]
-async fn the_runbook_brings_a_cluster_back_as_it_stands() {
+async fn the_documented_commands_restore_a_cluster_from_its_archive() {
     let key = tempfile::tempdir().unwrap();
     let key = key.path().join("key.txt");
     let public = Identities::generate_into(&key).unwrap();
@@ -145,7 +144,7 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     let mut archived = Archived::start(&format!("recipients = ['{public}']\nflush_interval = '200ms'"), &[]).await;
     let mut load = Load::start(&archived.cluster.endpoints(), WRITERS);
     load.acknowledged(200).await;
-    // The first full snapshot is there, so that what follows can be restored.
+    // Wait for the first full snapshot, so that later writes can be restored.
     let begun =
         until(&archived.cluster.nodes[0], "something is applied", |status| status.applied_index.is_some()).await;
     archived.archived(begun.applied_index.unwrap()).await;
@@ -164,7 +163,7 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     archived.archived(before.applied_index.unwrap()).await;
     let old = ClusterId::new(before.cluster_id);
 
-    // The disaster; but two disks were only thought to be lost.
+    // All nodes lose their data. Two directories are kept, to come back later.
     let list = archived.cluster.nodes[0].initial_cluster.clone();
     for node in &mut archived.cluster.nodes {
         node.kill();
@@ -174,7 +173,7 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
         (&archived.cluster.nodes[0], archived.cluster.later("n2", &[]), archived.cluster.later("n3", &[]));
     let lost: Vec<Member> =
         archived.cluster.nodes[1..].iter().map(|node| node.beside(&format!("{}-lost", node.name))).collect();
-    // All nodes share a file, and the list of first members stands in it.
+    // All nodes share one configuration file, which lists the initial members.
     let config = archived.cluster.dir.path().join("quorate.toml");
     let shared = format!("initial_cluster = '{}'\n{}", list.as_ref().unwrap(), fs::read_to_string(&config).unwrap());
     fs::write(&config, shared).unwrap();
@@ -186,16 +185,16 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     let here = site(&archived, key, first, first, &middle);
     let there = [site(&archived, key, &second, first, &middle), site(&archived, key, &third, first, &middle)];
     let blocks = blocks();
-    let [look, restore, start, read, join, watch, part] = &blocks[..] else { panic!("other blocks: {blocks:#?}") };
-    let told = here.run(&look.replace("00a1f3…", &cluster_name(old)));
-    assert!(told.contains(&cluster_name(old)) && told.contains("Reached: the end of the archive"), "{told}");
-    assert!(told.contains(&format!("Reached: the last write before {middle}")), "{told}");
-    let told = here.run(&restore.replace("--data-dir", "--yes --data-dir"));
-    assert!(told.contains(&before.state_hash) && told.contains("is the only member of a new cluster"), "{told}");
+    let [look, restore, start, read, join, watch, part] = &blocks[..] else { panic!("unexpected blocks: {blocks:#?}") };
+    let output = here.run(&look.replace("00a1f3…", &cluster_name(old)));
+    assert!(output.contains(&cluster_name(old)) && output.contains("Reached: the end of the archive"), "{output}");
+    assert!(output.contains(&format!("Reached: the last write before {middle}")), "{output}");
+    let output = here.run(&restore.replace("--data-dir", "--yes --data-dir"));
+    assert!(output.contains(&before.state_hash) && output.contains("is the only member of a new cluster"), "{output}");
     let mut servers = vec![here.serve(start)];
     until(first, "it serves", |status| status.ready).await;
-    let told = here.run(read);
-    assert!(told.contains("some/prefix/1"), "{told}");
+    let output = here.run(read);
+    assert!(output.contains("some/prefix/1"), "{output}");
     kept.check_on(first).await;
     servers.extend(there.iter().map(|site| site.serve(join)));
     for node in [&second, &third] {
@@ -205,7 +204,7 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     let new = ClusterId::new(leader.cluster_id);
     assert_ne!(new, old);
 
-    // A part of the old cluster comes back with its data, and is more than half of it.
+    // A majority of the old cluster comes back with its data.
     let mut lost = lost;
     for node in &mut lost {
         node.initial_cluster.clone_from(&list);
@@ -215,21 +214,24 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
     old_load.acknowledged(100).await;
     let mut new_load = Load::start(&[first, &second, &third].map(|node| node.url("")), WRITERS);
     new_load.acknowledged(100).await;
-    let (old_told, new_told) = (old_load.stop().await, new_load.stop().await);
-    assert!(new_told.refused.is_empty() && new_told.unknown.is_empty(), "{new_told:?}");
+    let (old_writes, new_writes) = (old_load.stop().await, new_load.stop().await);
+    assert!(new_writes.refused.is_empty() && new_writes.unknown.is_empty(), "{new_writes:?}");
     let still = first.status().await.unwrap();
-    assert_eq!((still.role, still.term), (NodeRole::Leader, leader.term), "it was disturbed");
+    assert_eq!((still.role, still.term), (NodeRole::Leader, leader.term), "the old cluster caused an election");
     for node in [first, &second, &third] {
-        new_told.check_on(node).await;
+        new_writes.check_on(node).await;
         kept.check_on(node).await;
     }
 
-    // Both archives go on, each by itself, and what each gives is what its cluster had.
-    let told = here.run(watch);
-    assert!(told.contains("main") && told.contains(&cluster_name(old)) && told.contains(&cluster_name(new)), "{told}");
-    for (cluster, node, told) in [(old, &lost[0], &old_told), (new, first, &new_told)] {
+    // Each cluster archives separately, and each archive reaches its last acknowledged write.
+    let output = here.run(watch);
+    assert!(
+        output.contains("main") && output.contains(&cluster_name(old)) && output.contains(&cluster_name(new)),
+        "{output}"
+    );
+    for (cluster, node, writes) in [(old, &lost[0], &old_writes), (new, first, &new_writes)] {
         let deadline = Instant::now() + PATIENCE;
-        let newest = *told.acknowledged.values().max().unwrap();
+        let newest = *writes.acknowledged.values().max().unwrap();
         loop {
             let checked = backup(&[
                 "verify",
@@ -253,7 +255,7 @@ async fn the_runbook_brings_a_cluster_back_as_it_stands() {
         node.kill();
     }
 
-    // A part of the data as it was before the mistake, into the new cluster; the repository has two now, so the old one is named.
+    // Restore one prefix to before the mistake. The repository now holds two clusters, so `--cluster` is needed.
     let spoilt = http().get(first.url("/v1/kv/users/1")).send().await.unwrap();
     assert_eq!(spoilt.text().await.unwrap(), "spoilt");
     here.run(&part.replace("--prefix", &format!("--cluster {} --yes --prefix", cluster_name(old))));

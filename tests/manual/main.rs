@@ -1,8 +1,10 @@
-//! The manual against the program: its commands do what it says, and its settings are understood.
+//! Checks the manual against the program: its commands work, its settings parse, and its links resolve.
 //!
-//! Method: a scene (`scenes/`) is a script that brings a situation about, runs blocks of the pages by `printed PAGE 'WORDS'`, and
-//! looks at what they did. A block is changed in nothing but the names that `site` lists. Needs Linux, bash, curl, gzip and openssl.
-//! Leaves out: commands in running text, stores that are no folder (`scripts/backup-stores`), and what brokers are told.
+//! A scene (`scenes/`) is a script that sets up a situation, runs blocks of the manual with `printed PAGE 'WORDS'`, and
+//! checks their effect. Only the hosts, ports and paths that `site` lists are replaced in a block. Needs Linux, bash,
+//! curl, gzip and openssl.
+//!
+//! Not covered: commands in prose, object stores (`scripts/backup-stores`), and delivery to NATS and Kafka.
 
 #[path = "../clients/fake.rs"]
 #[allow(dead_code, reason = "each test file uses its part")]
@@ -17,7 +19,7 @@ use quorate::config::Settings;
 
 use crate::pages::Block;
 
-/// A test for each scene, and the list of them.
+/// Defines a test for each scene, and the list `SCENES`.
 macro_rules! scenes {
     ($($scene:literal => $test:ident,)*) => {
         const SCENES: &[&str] = &[$($scene),*];
@@ -30,17 +32,17 @@ macro_rules! scenes {
 
 scenes! {
     "all-on" => the_runbooks_work_with_every_feature_on_after_an_upgrade,
-    "backups" => what_is_saved_and_archived_comes_back,
-    "data" => data_comes_in_and_goes_out,
+    "backups" => snapshots_verify_and_archives_restore,
+    "data" => import_export_feeds_and_migration_work,
     "deploy" => a_cluster_is_started_and_changed_while_it_serves,
     "encryption" => a_directory_is_encrypted,
     "recovery" => a_survivor_or_a_snapshot_becomes_a_cluster,
-    "runbooks" => the_runbooks_show_and_mend_what_is_broken,
+    "runbooks" => the_runbooks_diagnose_and_repair_failures,
     "security" => certificates_users_and_the_audit_log_are_turned_on,
-    "syncs" => a_copy_follows_takes_over_and_is_followed,
+    "syncs" => a_mirror_replicates_switches_over_and_fails_over,
 }
 
-/// Blocks that no test runs: page, words, and why. Reasons are cargo itself, root, other programs, and hours.
+/// Blocks that no test runs: the page, words that identify the block, and what running it would need.
 const EXEMPT: &[(&str, &str, &str)] = &[
     ("README", "cargo install", "cargo itself"),
     ("etcd", "put greeting", "etcdctl; scripts/etcd-clients does the same"),
@@ -90,7 +92,7 @@ fn every_block_of_commands_is_run_by_a_test_or_says_why_not() {
 }
 
 #[test]
-fn a_path_or_host_outside_of_the_site_is_noticed() {
+fn a_path_or_host_outside_the_sandbox_is_detected() {
     for word in ["/var/lib/quorate", "file:/etc/key", "file:///srv", "s3://other", "n4.example:1", "10.3.0.1:7481"] {
         assert_eq!(site::foreign(&format!("true\nquorate --flag='{word}'")), Some(word));
     }
@@ -98,11 +100,11 @@ fn a_path_or_host_outside_of_the_site_is_noticed() {
 }
 
 #[test]
-fn every_block_of_settings_is_understood() {
+fn every_block_of_settings_parses() {
     let folder = tempfile::tempdir().unwrap();
     let recipient = Identities::generate_into(&folder.path().join("key.txt")).unwrap().to_string();
     let blocks = pages::blocks(&["toml"]);
-    assert!(blocks.len() >= 3, "the manual has lost its settings");
+    assert!(blocks.len() >= 3, "the manual has too few toml blocks");
     for block in blocks {
         if let Err(error) = Settings::from_toml(&block.text.replace("age1...", &recipient), Path::new(&block.page)) {
             panic!("{error}: {block:#?}");

@@ -1,16 +1,16 @@
 //! README and the pages of the manual, and the fenced blocks in them.
 //!
-//! Guarantees: a block is found by its words, wherever on its page it stands. Leaves out: commands in running text and tables.
+//! A block is identified by its page and by words in it, so it can move within the page.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What stands between two fences.
+/// A fenced code block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Block {
-    /// The name of its file, without folder and ending.
+    /// The name of its file, without folder and extension.
     pub page: String,
-    /// The last heading in front of it.
+    /// The last heading before the block.
     pub heading: String,
     pub text: String,
 }
@@ -57,7 +57,7 @@ pub(crate) fn commands() -> Vec<Block> {
     blocks(&["sh", "bash", "shell", "console"])
 }
 
-/// The block of commands that is these words, or else the only one of its page that has them.
+/// The command block that equals `words`, or else the only block on the page that contains them.
 pub(crate) fn find(page: &str, words: &str) -> Block {
     let mut found = commands();
     found.retain(|block| block.page == page && block.text.contains(words));

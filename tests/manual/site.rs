@@ -1,7 +1,7 @@
-//! Where a scene is played: the manual's machines as addresses on loopback and as folders, and those whom they call.
+//! The sandbox ("site") of a scene. Each machine of the manual becomes a loopback address and a temporary folder.
 //!
-//! Guarantees: no block is run in which an absolute path or a foreign host is left; nothing of the caller's environment but
-//! `PATH` and [`OLD_PROGRAM`] reaches it; all its processes end with the test. Leaves out: what stands in for systemd (`stage.sh`).
+//! A block is rejected if it still has an absolute path or an outside host after the replacements. A scene inherits only
+//! `PATH` and [`OLD_PROGRAM`], and its processes are killed when the test ends. `stage.sh` has the fake `systemctl`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -30,7 +30,8 @@ const SCENE_MAX: Duration = Duration::from_secs(240);
 /// Names the program of the last release, for a scene that upgrades from it.
 const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";
 
-/// What the names of the manual stand for, replaced in this order. Machine N is 127.0.7.N; `stage.sh` and the scenes set the variables.
+/// Replacements for the names in the manual, applied in this order. Machine N is 127.0.7.N. `stage.sh` and the scenes
+/// set the variables.
 const NAMES: &[(&str, &str)] = &[
     ("127.0.0.1", "${HOST}"),
     ("0.0.0.0", "${HOST}"),
@@ -55,10 +56,11 @@ const NAMES: &[(&str, &str)] = &[
     (" …", " ${REST}"),
 ];
 
-/// The ports of the manual: of brokers, where nobody listens, for clients, and for members. 4222 is first: one that is put in may begin so.
+/// The manual's broker ports (nothing listens there), client ports and peer ports. 4222 is replaced first, because a
+/// substituted port may begin with those digits.
 const PORTS: [[&str; 2]; 3] = [[":4222", ":9092"], [":7480", ":7580"], [":7481", ":7581"]];
 
-/// The first word of a block that leads out of the site.
+/// The first word of a block that names a path or host outside the sandbox.
 pub(crate) fn foreign(block: &str) -> Option<&str> {
     let is_ours = |host: &str| host.starts_with("127.0.7.") || host.starts_with('$');
     let is_host = |part: &str| part.ends_with(".example") || part == "localhost" || part.parse::<Ipv4Addr>().is_ok();
@@ -83,8 +85,8 @@ pub(crate) fn printed(line: &str) -> Option<(Block, &str)> {
     Some((pages::find(page, words), rest))
 }
 
-/// An etcd with one key, and a webhook that keeps what is signed in the file `hooked`.
-fn others(site: &Path) -> Server {
+/// Fakes an etcd with one key, and a webhook that appends signed deliveries to the file `hooked`.
+fn fake_services(site: &Path) -> Server {
     let hooked = File::create(site.join("hooked")).unwrap();
     let kvs = json!([{ "key": STANDARD.encode("app/followed"), "value": STANDARD.encode("4"), "mod_revision": "2" }]);
     Server::start(move |_, request| match request.target.as_str() {
@@ -100,8 +102,8 @@ fn others(site: &Path) -> Server {
     })
 }
 
-/// Writes `jwks.json` as a single sign-on would publish it, and gives its token for the user ada.
-fn web_token(site: &Path) -> String {
+/// Writes `jwks.json` as an identity provider would, and returns a JWT for the user ada.
+fn issue_jwt(site: &Path) -> String {
     let key = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
     let keys = json!({ "keys": [{ "kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key.public_key()) }] });
     fs::write(site.join("jwks.json"), keys.to_string()).unwrap();
@@ -110,7 +112,7 @@ fn web_token(site: &Path) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes())))
 }
 
-/// A terminal, for commands that ask before they act: where one types, and where they read it.
+/// A pseudo-terminal for confirmation prompts. Returns the end to type into, and the end that commands read.
 fn terminal() -> (File, File) {
     let keyboard = File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
     grantpt(&keyboard).unwrap();
@@ -137,29 +139,29 @@ fn write_scene(name: &str, site: &Path, ports: &[TcpListener; 3]) {
             continue;
         };
         let text = mapped(&block.text);
-        assert_eq!(foreign(&text), None, "nothing stands for it here: {block:#?}");
+        assert_eq!(foreign(&text), None, "NAMES has no replacement for this word: {block:#?}");
         fs::write(site.join(format!("blocks/{number}")), text + "\n").unwrap();
         script += &format!("printed {number}{rest}\n");
     }
     fs::write(site.join("scene.sh"), mapped(&script)).unwrap();
 }
 
-/// Plays a scene, which must end with success and have run each block that it names.
+/// Runs a scene, which must succeed and must run each block that it names.
 pub(crate) fn play(name: &str) {
     let folder = tempfile::tempdir().unwrap();
     let site = folder.path();
-    // While a port is held here, no other scene gets it, and nobody listens to it on all interfaces.
+    // Holding a port keeps other scenes from choosing it, and other processes from binding it on all interfaces.
     let ports = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     write_scene(name, site, &ports);
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
     let old_program = std::env::var_os(OLD_PROGRAM).filter(|program| !program.is_empty());
-    let (others, (keyboard, input)) = (others(site), terminal());
+    let (others, (keyboard, input)) = (fake_services(site), terminal());
     let mut bash = Command::new("bash")
         .args(["-eu", "scene.sh"])
         .env_clear()
         .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
         .envs([("SITE", site), ("HOME", site), ("TMPDIR", site), ("REPOSITORY", root())])
-        .envs([("OTHERS", others.url.clone()), ("WEB_TOKEN", web_token(site))])
+        .envs([("OTHERS", others.url.clone()), ("JWT", issue_jwt(site))])
         .envs(old_program.map(|program| (OLD_PROGRAM, fs::canonicalize(program).expect("the old program exists"))))
         .current_dir(site)
         .stdin(input)
@@ -168,13 +170,13 @@ pub(crate) fn play(name: &str) {
         .process_group(0)
         .spawn()
         .expect("bash is installed");
-    let (group, (tell, ended)) = (Pid::from_child(&bash), mpsc::sync_channel(1));
-    thread::spawn(move || tell.send(bash.wait().unwrap()));
+    let (group, (sender, ended)) = (Pid::from_child(&bash), mpsc::sync_channel(1));
+    thread::spawn(move || sender.send(bash.wait().unwrap()));
     let ended = ended.recv_timeout(SCENE_MAX);
-    // As a rule the scene has left nobody.
+    // This fails if all processes have already exited, which is the usual case.
     let _ = kill_process_group(group, Signal::KILL);
     println!("{}", String::from_utf8_lossy(&fs::read(site.join("transcript")).unwrap()));
     assert!(ended.is_ok_and(|status| status.success()), "{name}.sh: {ended:?}");
     let left: Vec<_> = fs::read_dir(site.join("blocks")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert!(left.is_empty(), "{name}.sh has passed over the blocks in its lines {left:?}");
+    assert!(left.is_empty(), "{name}.sh skipped the blocks on lines {left:?}");
 }

@@ -1,15 +1,15 @@
 # shellcheck shell=bash disable=SC2015
-# What stands in front of every scene: machines with one service each, and words to look at what a block did.
+# The prelude of every scene: simulated machines with one service each, and assertions.
 # Hosts, ports and paths are those of the manual, here and in the scenes; site.rs replaces them.
 
-# Standard output comes as the keyboard of the terminal that is standard input.
+# Standard input is a pseudo-terminal, and standard output is its other end. Keep that end as descriptor 9.
 exec 9>&1 1>&2
-# Blocks have all variables and functions.
+# Export all variables and functions to the blocks.
 set -a
 
 THREE=n1=n1.example:7481,n2=n2.example:7481,n3=n3.example:7481
 
-# on N: what follows happens on machine N, and asks its node. REST is what a block leaves out of 'quorate serve'.
+# on N: later commands run on machine N, against its node. REST has the flags that a block abbreviates as '…'.
 on() {
     NAME=n$1 HOST=127.0.7.$1 DISK=$SITE/machine-$1
     export QUORATE_ENDPOINT=http://$HOST:7480
@@ -20,47 +20,47 @@ on() {
 eventually() {
     local end=$((SECONDS + 60))
     until "$@" >"$SITE/tried" 2>&1; do
-        ((SECONDS < end)) || { echo "never: $*"; cat "$SITE/tried"; return 1; }
+        ((SECONDS < end)) || { echo "timed out: $*"; cat "$SITE/tried"; return 1; }
         sleep 0.1
     done
 }
 
-# says PATTERN COMMAND...: it succeeds, and a line of what it prints fits.
+# says PATTERN COMMAND...: the command succeeds, and a line of its output matches.
 says() {
     local text
     text=$("${@:2}" 2>&1) && grep -Eq -- "$1" <<<"$text" || { echo "not '$1' from ${*:2}: $text"; return 1; }
 }
 
-# lacks PATTERN COMMAND...: it succeeds, and no line fits.
+# lacks PATTERN COMMAND...: the command succeeds, and no line matches.
 lacks() {
     local text
     text=$("${@:2}" 2>&1) && ! grep -Eq -- "$1" <<<"$text" || { echo "'$1' from ${*:2}: $text"; return 1; }
 }
 
-# ends CODE COMMAND...
-ends() {
+# exits_with CODE COMMAND...: the command exits with this code.
+exits_with() {
     local code=0
     "${@:2}" || code=$?
     ((code == $1)) || { echo "exit code $code from ${*:2}"; return 1; }
 }
 
-# Runs the block that site.rs has put in the place of page and words.
+# Runs a block of the manual. site.rs has replaced the page and the words with the block's file name.
 printed() {
     mv "blocks/$1" block
     sed 's/^/$ /' block
-    bash -eu block >told 2>&1 || { cat told; return 1; }
-    cat told
+    bash -eu block >block.out 2>&1 || { cat block.out; return 1; }
+    cat block.out
 }
 
-# told PATTERN...: the last block has printed each.
-told() { for pattern; do says "$pattern" cat told; done; }
+# output_has PATTERN...: the output of the last block matches each pattern.
+output_has() { for pattern; do says "$pattern" cat block.out; done; }
 
-# What the operator answers to the next question.
+# Types the answer to the next prompt.
 types() { echo "$1" >&9; }
 
 ready() { eventually curl -fsSk "${SCHEME:-http}://$HOST:7480/readyz"; }
 
-# Beside start and stop: 'kill' is a crash.
+# A fake systemctl with start, stop and kill, which simulates a crash.
 systemctl() {
     [[ $2 == quorate ]] || return 5
     case $1 in
@@ -80,30 +80,30 @@ systemctl() {
     esac
 }
 
-# Makes 'quorate serve' with these flags the service of this machine, in the place of one that runs.
+# Makes 'quorate serve' with these flags the service of this machine, and stops the previous one.
 service() {
     [[ ! -e $DISK/pid ]] || systemctl stop quorate
     echo "exec quorate serve ${*@Q}" >"$DISK/unit"
     systemctl start quorate
 }
 
-# member N FLAG...: starts one of three first members.
+# member N FLAG...: starts one of three initial members.
 member() {
     on "$1"
     service --name "$NAME" --data-dir /var/lib/quorate --zone "dc$1" --initial-cluster "$THREE" "${@:2}"
 }
 
-# alone N FLAG...: a cluster of one.
+# alone N FLAG...: starts a single-node cluster.
 alone() {
     on "$1"
     # shellcheck disable=SC2086 # several words
     quorate serve $REST "${@:2}"
 }
 
-# What an operator does between the commands of a block; a scene may define it anew. It is given the next one's arguments.
+# A hook that runs before each quorate command, with its arguments. Scenes redefine it to act within a block.
 before() { :; }
 
-# The program; what does not end by itself runs as in a terminal of its own.
+# Wraps the program, so that long-running commands run in the background.
 quorate() {
     before "$@"
     case "$*" in

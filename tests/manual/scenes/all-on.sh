@@ -78,7 +78,7 @@ check_data() {
     lacks '"queue/1"' echo "$listed"
 }
 
-# The lease of the fixture lives, and fencing tokens only grow.
+# The fixture's lease still exists, and fencing tokens only grow.
 check_leases() {
     local token
     says '"app/leased"' http "$BILLING" GET /v1/leases/77
@@ -114,7 +114,7 @@ check() {
         at "$n"
         check_permissions
         check_data
-        ends 1 grep -r --exclude-dir audit telltale- /var/lib/quorate
+        exits_with 1 grep -r --exclude-dir audit telltale- /var/lib/quorate
     done
     eventually answers 404 "$BILLING" GET "/v1/kv/app/brief/$1"
     eventually lacks 'backup_|sync_|audit_|certificate_' alarms
@@ -127,7 +127,7 @@ declare_syncs() {
     quorate sync add hook --to https://hooks.example/quorate --data orders/ --secret-file hook.secret --overwrite
 }
 
-# A new cluster has its syncs paused, and says so.
+# A new cluster has its syncs paused, and raises an alarm for that.
 resume_syncs() {
     eventually says sync_paused alarms
     quorate sync resume shop
@@ -156,7 +156,7 @@ check opened 1 2 3
 at 2
 printed upgrade 'systemctl stop'
 if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then
-    ends 1 quorate level raise 9
+    exits_with 1 quorate level raise 9
     check old-leader 1 2 3
     eventually quorate leader transfer n2
     check new-leader 1 3 2
@@ -187,7 +187,7 @@ for n in 1 2 3; do at $n && systemctl kill quorate; done
 printed recovery 'quorate recover --data-dir /var/lib/quorate'
 types "$old_cluster"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
-told 'quorate sync resume shop' 'quorate sync resume hook'
+output_has 'quorate sync resume shop' 'quorate sync resume hook'
 printed recovery 'systemctl start quorate && quorate status'
 at 1
 printed recovery 'mv -T'
@@ -237,7 +237,7 @@ printed syncs 'sync switch'
 lacks '^shop' quorate sync list
 WRITER=1 READER=11
 check switched 1 2
-# Both still end with a lease, and the next holder's fencing token is greater.
+# Both keys still have a lease, and the next holder's fencing token is greater.
 for prefix in shop/brief shop/till/; do
     quorate lease revoke "$(http "$ROOT" GET "/v1/kv?prefix=$prefix" | number lease)"
     lacks "$prefix" quorate list shop/

@@ -1,10 +1,10 @@
 # shellcheck shell=bash disable=SC2034,SC2329 # blocks and stage.sh use them
-# backups.md, and the end of README's tour.
+# backups.md, and the end of tutorial.md.
 
 alone 1
 quorate put greeting hello
 printed backups 'snapshot save'
-told 'revision: +1$'
+output_has 'revision: +1$'
 
 on 2
 QUORATE_ENDPOINT=http://n1.example:7480
@@ -20,4 +20,4 @@ before() { [[ $* != 'backup remove main' ]] || quorate backup run main --wait; }
 printed backups 'backup add'
 eventually lacks main quorate backup status
 quorate backup verify s3://bucket/prefix --level 4 --identity key.txt
-ends 2 quorate backup verify s3://bucket/prefix --level 4
+exits_with 2 quorate backup verify s3://bucket/prefix --level 4

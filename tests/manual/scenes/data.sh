@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Imports and exports of deploy.md, feeds.md, and the migration of import.md.
-# etcd.db is the file of an etcd 3.4.23 that was given one key.
+# import.md and feeds.md.
+# etcd.db is a snapshot of etcd 3.4.23 with one key.
 
 alone 1
 quorate put app/replaced old
@@ -14,13 +14,13 @@ lacks TRIED cat app.csv
 mkdir -p /var/lib/quorate/sync-files
 echo "whsec_$(head -c 32 /dev/urandom | base64)" >/var/lib/quorate/sync-files/hook.secret
 printed feeds 'sync add hook'
-told '^hook .*orders/' '^stream .*nats:' '^topic .*kafka:'
+output_has '^hook .*orders/' '^stream .*nats:' '^topic .*kafka:'
 quorate put orders/1 paid
 eventually says '"subject":"orders/1"' cat hooked
 
 systemctl stop quorate
 rm -r /var/lib/quorate
 printed import 'quorate migrate'
-told '^revision: +2$' '^keys: +1$'
+output_has '^revision: +2$' '^keys: +1$'
 alone 1
 says 3 quorate get app/saved

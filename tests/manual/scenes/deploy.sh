@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# deploy.md from the first start on, and the histories of testing.md.
+# deploy.md, upgrade.md, membership.md, the support bundle, and the histories of testing.md.
 
 member 2
 member 3
@@ -7,9 +7,9 @@ on 1
 printed deploy '--initial-cluster'
 for n in 3 2 1; do on $n; ready; done
 printed deploy 'quorate doctor'
-told FSYNC 'n1 .*dc1' 'n3 .*dc3'
+output_has FSYNC 'n1 .*dc1' 'n3 .*dc3'
 printed monitoring '--bundle'
-told 'reports from n1, n2, n3' members/n3/settings.json
+output_has 'reports from n1, n2, n3' members/n3/settings.json
 
 export QUORATE_ENDPOINT=http://n1.example:7480,http://n2.example:7480,http://n3.example:7480
 printed testing 'quorate workload'
@@ -28,7 +28,7 @@ on 4
 printed membership '--join'
 eventually says 'n4 +(voter|leader)' quorate member list
 
-# It listens elsewhere, and does not tell the others.
+# Restarts a member on another peer address, while it still advertises the old one.
 moved() (
     member "$1" --peer-addr "10.0.1.$1:7481" --advertise-peer-addr "10.0.0.$1:7481"
     eventually quorate list --consistency stale

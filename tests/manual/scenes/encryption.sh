@@ -1,14 +1,14 @@
 # shellcheck shell=bash
-# security.md: encryption at rest, and the runbooks that need its key.
+# encryption.md, and the runbooks that need the key.
 
 printed encryption '--encryption-key-from'
 says '^600$' stat -c %a data.key
 quorate put telltale-key telltale-value
 systemctl stop quorate
-ends 1 grep -r telltale /var/lib/quorate
+exits_with 1 grep -r telltale /var/lib/quorate
 
-# In the words by which the runbooks know it.
-refused() { ends 2 command quorate serve --name n1 --data-dir /var/lib/quorate --client-addr 0.0.0.0:7480 --peer-addr 0.0.0.0:7481 "$@"; }
+# The errors must contain the words that the runbooks quote.
+refused() { exits_with 2 command quorate serve --name n1 --data-dir /var/lib/quorate --client-addr 0.0.0.0:7480 --peer-addr 0.0.0.0:7481 "$@"; }
 says 'is encrypted' refused
 openssl rand -hex 32 >other.key
 says 'needs the key' refused --encryption-key-from other.key
@@ -23,10 +23,10 @@ export QUORATE_CONFIG=/etc/quorate.toml
 alone 1
 quorate snapshot save plain.snapshot
 printed runbooks 'snapshot verify'
-told ^sha256
+output_has ^sha256
 lost=$(quorate auth enable)
 printed runbooks 'auth recover'
-told "$(cut -d _ -f 2 <<<"$lost")" "created by 'quorate auth recover' on n1"
+output_has "$(cut -d _ -f 2 <<<"$lost")" "created by 'quorate auth recover' on n1"
 
 systemctl stop quorate
 snapshots=(/var/lib/quorate/snapshots/*.snapshot)
@@ -34,7 +34,7 @@ cp "${snapshots[-1]}" last.snapshot
 cp /var/lib/quorate/keyring .
 types "$(quorate snapshot inspect last.snapshot | awk '/^cluster_id/ { print $2 }')"
 printed recovery '--from last.snapshot'
-told 'will be encrypted'
+output_has 'will be encrypted'
 quorate serve --name n1 --data-dir /var/lib/quorate.new
 says telltale-value quorate get telltale-key
-ends 1 grep -r telltale /var/lib/quorate.new
+exits_with 1 grep -r telltale /var/lib/quorate.new

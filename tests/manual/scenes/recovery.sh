@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# recovery.md without an archive: one survivor of three, then a log without its end, then nothing but a file.
+# recovery.md without an archive: one survivor of three, then a truncated log, then only a snapshot file.
 
 cluster_id() { curl -fsS "$QUORATE_ENDPOINT/v1/status" | grep -Eo '"cluster_id": ?[0-9]+' | tr -dc 0-9; }
 
@@ -16,14 +16,14 @@ on 3
 systemctl stop quorate
 
 printed recovery 'quorate recover --data-dir /var/lib/quorate'
-told '^role: +voter' ^uncommitted_writes: ^last_log: ^revision_max: ^last_write_at: '^lost_end_bytes: +0'
+output_has '^role: +voter' ^uncommitted_writes: ^last_log: ^revision_max: ^last_write_at: '^lost_end_bytes: +0'
 types "$first"
 printed recovery 'quorate recover --data-dir /var/lib/quorate --as-new-cluster'
-told 'Join n1, n2 with an empty directory' "join must contain $HOST:7481" "status --wait 10m --endpoint $QUORATE_ENDPOINT"
-told 'quorate backup set main'
+output_has 'Join n1, n2 with an empty directory' "join must contain $HOST:7481" "status --wait 10m --endpoint $QUORATE_ENDPOINT"
+output_has 'quorate backup set main'
 test -d /var/lib/quorate/before-recovery-1
 printed recovery 'systemctl start quorate && quorate status'
-told some/prefix/1
+output_has some/prefix/1
 second=$(cluster_id)
 test "$second" != "$first"
 
@@ -40,7 +40,7 @@ chunks=(/var/lib/quorate/log/*.wal)
 truncate -s -10000 "${chunks[-1]}"
 types "$second"
 printed recovery '--accept-lost-end'
-told 'lost_end_bytes: +[1-9]' revision_before
+output_has 'lost_end_bytes: +[1-9]' revision_before
 systemctl start quorate
 ready
 says kept quorate get some/prefix/1

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2329 # blocks and stage.sh use them
-# runbooks.md, on the three machines of README.
+# runbooks.md, on the three machines of tutorial.md.
 
-# As the page assumes, commands ask all nodes.
+# As the page assumes, commands have all nodes as endpoints.
 at() { on "$1"; QUORATE_ENDPOINT=http://n1.example:7480,http://n2.example:7480,http://n3.example:7480; }
 has_its_data() { ready; says '^kept$' curl -fsS "http://$HOST:7480/v1/kv/some/key"; }
 
@@ -14,26 +14,26 @@ for n in 1 2 3; do at $n; has_its_data; done
 
 quorate quota set tenants/a/ 20
 quorate put tenants/a/1 fits
-ends 1 quorate put tenants/a/2 'too much'
+exits_with 1 quorate put tenants/a/2 'too much'
 printed runbooks 'quota list'
-told tenants/a/1
+output_has tenants/a/1
 for n in 2 3; do quorate put tenants/a/$n "$(head -c 75000 /dev/urandom | base64 -w 0)"; done
 
 printed runbooks 'requests_refused'
-told ^quorate_http_requests_in_flight write_bytes_limit ^quorate_raft_log_flush
+output_has ^quorate_http_requests_in_flight write_bytes_limit ^quorate_raft_log_flush
 printed runbooks 'quorate_catchup'
 
 at 2
 eventually compgen -G "/var/lib/quorate/snapshots/*.snapshot"
 for n in 3 2; do at $n; systemctl kill quorate; done
 printed runbooks 'snapshot verify'
-told revision
+output_has revision
 
-# With nodes that are down among its endpoints, 'status' ends with 3.
+# Use one endpoint, because 'status' exits with 3 if any of its endpoints is down.
 on 1
-eventually ends 22 curl -f http://n1.example:7480/readyz
+eventually exits_with 22 curl -f http://n1.example:7480/readyz
 printed runbooks 'consistency=stale'
-told READY kept quorate_peer_call_errors
+output_has READY kept quorate_peer_call_errors
 
 at 3
 systemctl start quorate
@@ -41,7 +41,7 @@ at 2
 printed runbooks 'df -h'
 has_its_data
 printed runbooks 'LAG falls'
-told LAG '200 OK'
+output_has LAG '200 OK'
 printed runbooks 'systemctl stop quorate &&'
 has_its_data
 
@@ -52,7 +52,7 @@ rm -r /var/lib/quorate/log
 systemctl start quorate
 has_its_data
 printed runbooks 'damaged-*'
-told damaged-1
+output_has damaged-1
 eventually says '^1[0-9]{3} +n3 +(voter|leader)' quorate member list
 eventually lacks '^3 ' quorate member list
 

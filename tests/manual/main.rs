@@ -9,6 +9,7 @@
 #[path = "../clients/fake.rs"]
 #[allow(dead_code, reason = "each test file uses its part")]
 mod fake;
+mod links;
 mod pages;
 mod site;
 

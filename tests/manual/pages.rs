@@ -19,23 +19,26 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Name and text of the pages in a folder of the repository.
-pub(crate) fn pages(folder: &str) -> Vec<(String, String)> {
-    let read = |path: PathBuf| {
-        Some((path.file_name()?.to_str()?.strip_suffix(".md")?.to_owned(), fs::read_to_string(&path).unwrap()))
-    };
-    fs::read_dir(root().join(folder)).unwrap().filter_map(|entry| read(entry.unwrap().path())).collect()
+/// All files in a folder and its subfolders.
+pub(crate) fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-pub(crate) fn manual() -> impl Iterator<Item = (String, String)> {
-    let folders = ["docs", "docs/start", "docs/use", "docs/operate", "docs/reference", "docs/internals"];
-    pages(".").into_iter().filter(|(name, _)| name == "README").chain(folders.into_iter().flat_map(pages))
+/// The paths of all pages.
+pub(crate) fn manual() -> Vec<PathBuf> {
+    let mut pages = files_below(&root().join("docs"));
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.extend(["README.md", "scripts/README.md"].map(|path| root().join(path)));
+    pages
 }
 
 /// All blocks of the manual that are in one of these languages.
 pub(crate) fn blocks(languages: &[&str]) -> Vec<Block> {
     let mut blocks = Vec::new();
-    for (page, text) in manual() {
+    for path in manual() {
+        let page = path.file_stem().unwrap().to_string_lossy().into_owned();
+        let text = fs::read_to_string(&path).unwrap();
         let (mut lines, mut heading) = (text.lines(), "");
         while let Some(line) = lines.next() {
             if line.starts_with('#') {

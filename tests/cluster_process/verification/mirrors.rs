@@ -127,6 +127,11 @@ async fn misled_standby() -> (Cluster, Cluster) {
     source.ready().await;
     // So that no slow probe makes the mirror choose another member.
     source.nodes[1..].iter_mut().for_each(Member::kill);
+    // Their URLs stay, because a membership change would make the mirror compare.
+    for node in &mut source.nodes[1..] {
+        let url = node.url("");
+        node.settings.flags.extend(["--advertise-client-url".to_owned(), url]);
+    }
     let hidden: Vec<_> =
         source.nodes[1..].iter_mut().map(|node| std::mem::replace(&mut node.client_addr, address())).collect();
     source.nodes[1..].iter_mut().for_each(Member::start);
@@ -141,6 +146,7 @@ async fn misled_standby() -> (Cluster, Cluster) {
         node.start();
     }
     source.ready().await;
+    assert!(!get(&source.nodes[1], "", "/v1/alarms").await.unwrap().1.contains("membership_index"));
     (source, standby)
 }
 

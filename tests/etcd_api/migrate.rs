@@ -256,8 +256,9 @@ async fn the_last_revision_is_kept_when_no_key_has_it() {
     store.write(&[("b/last", None)]);
     store.compacted = 4;
     let target = Target::new();
-    let (result, _) =
-        target.migrate(&target.file("etcd.db", &store.snapshot()), &["--source-prefix", "a/"]).exits_with(0);
+    let (result, _) = target
+        .migrate(&target.file("etcd.db", &store.snapshot()), &["--source-prefix", "a/", "--bump-revision", "0"])
+        .exits_with(0);
     assert_eq!([&result["revision"], &result["keys"]], [4, 2]);
     // etcd no longer had the lease of this key.
     let (_node, client) = target.serve().await;

@@ -3,8 +3,8 @@
 //! Nothing is written before both ports are bound. Health checks are served while the cluster bootstraps. Shutdown
 //! drains clients, then stops Raft, then closes peer connections; a leader can transfer leadership first.
 //!
-//! Raft and the peer listener run on a thread that the member starts, so client work cannot delay a heartbeat. Everything
-//! else runs on the caller's runtime.
+//! Raft and the peer listener run on a thread that the member starts, so client work cannot delay a heartbeat.
+//! Everything else runs on the caller's runtime.
 //!
 //! This example embeds a cluster of one member, and writes to it:
 //!
@@ -133,7 +133,7 @@ pub struct ServerOptions {
     pub client_rate_max: Option<u32>,
     /// The directory of the files that syncs refer to; by default inside the data directory.
     pub sync_files: Option<PathBuf>,
-    /// Syncs that it declares to the cluster.
+    /// The syncs that this member declares to the cluster.
     pub syncs: Vec<(Name, SyncDeclaration)>,
 }
 
@@ -177,7 +177,7 @@ pub enum ServerError {
 pub struct Server {
     node: Node,
     api: Api,
-    /// The folder with their files, and those that this member declares.
+    /// The directory of the files that syncs refer to, and the syncs that this member declares.
     syncs: (PathBuf, Vec<(Name, SyncDeclaration)>),
     config: NodeConfig,
     metrics: Metrics,
@@ -233,10 +233,10 @@ impl Server {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub async fn open_with(extras: ServerOptions, config: ServerConfig) -> Result<Self, ServerError> {
+    pub async fn open_with(options: ServerOptions, config: ServerConfig) -> Result<Self, ServerError> {
         let clients = listen(&config.client_addr, "clients", "--client-addr").await?;
         let peers = listen(&config.peer_addr, "members", "--peer-addr").await?;
-        Self::open_on_with(extras, config, clients, peers)
+        Self::open_on_with(options, config, clients, peers)
     }
 
     /// As [`Self::open`], on listeners that are already bound.

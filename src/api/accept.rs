@@ -5,65 +5,65 @@
 use http::HeaderMap;
 use http::header::{ACCEPT, HeaderValue};
 
-/// The whole of a weight: weights are thousandths.
-const WHOLE: u16 = 1_000;
+/// The weight of `q=1`. Weights are in thousandths.
+const WEIGHT_MAX: u16 = 1_000;
 
-/// For answers that have more than one form: a cache must keep them apart.
+/// The `Vary` header of responses with several representations, which caches must keep apart.
 pub(super) const VARY: HeaderValue = HeaderValue::from_static("accept");
 
-/// How welcome a media type is.
+/// The client's preference for a media type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Preference {
-    /// 0 for not at all.
+    /// 0 means not acceptable.
     pub(super) weight: u16,
-    /// Whether the client has named it, rather than everything or every type of its kind.
+    /// Whether the client named the type itself, and not only a wildcard that matches it.
     pub(super) named: bool,
 }
 
-/// How exactly a media range says what it means.
+/// How specific a media range is: `*/*`, `type/*` or `type/subtype`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Exactness {
-    Anything,
-    Kind,
-    Type,
+enum Specificity {
+    AnyType,
+    AnySubtype,
+    Exact,
 }
 
-/// How welcome a media type (`kind/name`) is to the client that sent these headers.
+/// The preference for a media type (`type/subtype`) in these request headers.
 pub(super) fn preference(headers: &HeaderMap, media_type: &str) -> Preference {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|line| line.to_str().ok());
     let ranges = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|range| !range.is_empty());
-    let mut best: Option<(Exactness, u16)> = None;
+    let mut best: Option<(Specificity, u16)> = None;
     let mut any = false;
     for range in ranges {
         any = true;
         let mut parts = range.split(';').map(str::trim);
-        let fits = parts.next().and_then(|range| exactness(range, media_type));
-        best = best.max(fits.map(|exactness| (exactness, parts.find_map(weight).unwrap_or(WHOLE))));
+        let fits = parts.next().and_then(|range| specificity(range, media_type));
+        best = best.max(fits.map(|specificity| (specificity, parts.find_map(weight).unwrap_or(WEIGHT_MAX))));
     }
     match best {
-        Some((exactness, weight)) => Preference { weight, named: exactness == Exactness::Type },
-        None => Preference { weight: if any { 0 } else { WHOLE }, named: false },
+        Some((specificity, weight)) => Preference { weight, named: specificity == Specificity::Exact },
+        None => Preference { weight: if any { 0 } else { WEIGHT_MAX }, named: false },
     }
 }
 
-/// Whether a media range holds a type, and how exactly it says so.
-fn exactness(range: &str, media_type: &str) -> Option<Exactness> {
+/// How specific a media range is; `None` if it does not match the type.
+fn specificity(range: &str, media_type: &str) -> Option<Specificity> {
     // Java's own client sends a lone `*`.
     if range == "*/*" || range == "*" {
-        return Some(Exactness::Anything);
+        return Some(Specificity::AnyType);
     }
     if range.eq_ignore_ascii_case(media_type) {
-        return Some(Exactness::Type);
+        return Some(Specificity::Exact);
     }
     let (kind, _) = media_type.split_once('/')?;
-    range.strip_suffix("/*").filter(|range| range.eq_ignore_ascii_case(kind)).map(|_| Exactness::Kind)
+    range.strip_suffix("/*").filter(|range| range.eq_ignore_ascii_case(kind)).map(|_| Specificity::AnySubtype)
 }
 
-/// The weight that a parameter of a media range gives, if it is the one that does.
+/// The weight in a `q` parameter; `None` for any other parameter.
 fn weight(parameter: &str) -> Option<u16> {
     let (name, value) = parameter.split_once('=')?;
     let share: f32 = name.trim().eq_ignore_ascii_case("q").then(|| value.trim().parse().ok())??;
-    Some((share.clamp(0.0, 1.0) * f32::from(WHOLE)).round() as u16)
+    Some((share.clamp(0.0, 1.0) * f32::from(WEIGHT_MAX)).round() as u16)
 }
 
 #[cfg(test)]
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_exact_range_decides_with_its_weight() {
+    fn the_most_specific_range_sets_the_weight() {
         let cases: [(&[&str], (u16, bool)); 12] = [
             (&[], (1_000, false)),
             (&[""], (1_000, false)),
@@ -106,7 +106,7 @@ mod tests {
         #[test]
         fn no_header_makes_it_panic(line in "[ -~]*") {
             let (weight, _) = preference_in(&[&line], "text/plain");
-            prop_assert!(weight <= WHOLE);
+            prop_assert!(weight <= WEIGHT_MAX);
         }
     }
 }

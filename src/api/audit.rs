@@ -72,7 +72,11 @@ pub(super) fn end(
             request_id: response.headers().get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
             code: failure.as_ref().map(|failure| failure.class().code.to_string()),
             revision: call.revision.unwrap_or_else(|| api.service().revision()).get(),
-            order: call.order.get().filter(|_| is_accepted).and_then(|order| without_secrets(order)),
+            admin_body: call
+                .admin_body
+                .get()
+                .filter(|_| is_accepted)
+                .and_then(|admin_body| without_secrets(admin_body)),
             jwt_rejection: match failure {
                 Some(Failure::Service(ServiceError::Jwt(rejection))) => Some(rejection.clone()),
                 _ => None,
@@ -83,13 +87,13 @@ pub(super) fn end(
     api.service().end(audit_event, status.as_u16(), ended, refused)
 }
 
-fn without_secrets(order: &[u8]) -> Option<serde_json::Value> {
-    let mut order: serde_json::Value = serde_json::from_str(&text::read(order).ok()?).ok()?;
-    if let Some(fields) = order.as_object_mut() {
+fn without_secrets(admin_body: &[u8]) -> Option<serde_json::Value> {
+    let mut admin_body: serde_json::Value = serde_json::from_str(&text::read(admin_body).ok()?).ok()?;
+    if let Some(fields) = admin_body.as_object_mut() {
         SECRETS.iter().for_each(|secret| drop(fields.remove(*secret)));
         fields.iter_mut().for_each(|(name, value)| redact_strings(value, name == "sink"));
     }
-    Some(order)
+    Some(admin_body)
 }
 
 /// Removes credentials from the URLs in a value. The path of a sink is often its credential.
@@ -132,9 +136,9 @@ mod tests {
 
     #[test]
     fn secrets_stay_out_of_records() {
-        let order =
+        let admin_body =
             without_secrets(b"\xef\xbb\xbf{\"user\":\"ada\",\"password\":\"hunter22\",\"token\":\"quorate_1\"}");
-        assert_eq!(order, Some(serde_json::json!({"user": "ada"})));
+        assert_eq!(admin_body, Some(serde_json::json!({"user": "ada"})));
         assert_eq!(without_secrets(b"hunter22"), None);
         let sync = br#"{"sink":"https://hooks.test/hunter22","source":["https://ada:hunter22@n1.test:7480"]}"#;
         let recorded = without_secrets(sync).unwrap().to_string();

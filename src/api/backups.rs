@@ -17,13 +17,11 @@ use crate::wire::{
     BackupsReply, Invalid, Problem,
 };
 
-/// What stands before the name in the path.
 const PATH_PREFIX: &str = "/v1/backups/";
 
-/// What stands behind it in an order.
-const RUN: &str = "/run";
+const RUN_SUFFIX: &str = "/run";
 
-/// An order has no body; so much of one is read and passed over.
+/// A request to start a backup needs no body. One of up to this many bytes is ignored.
 const BODY_BYTES_MAX: usize = 1_024;
 
 /// List backup targets
@@ -158,12 +156,12 @@ fn name(call: &Call) -> &str {
     call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default()
 }
 
-fn options(call: &Call, may_be_tried: bool) -> Result<BackupChangeOptions, Invalid> {
-    let known: &[&'static str] = if may_be_tried { &["dry_run", "force"] } else { &["force"] };
+fn options(call: &Call, allows_dry_run: bool) -> Result<BackupChangeOptions, Invalid> {
+    let known: &[&'static str] = if allows_dry_run { &["dry_run", "force"] } else { &["force"] };
     let query = call.query(known)?;
     call.reject_idempotency_key()?;
     let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
-    Ok(BackupChangeOptions { dry_run: may_be_tried && flag("dry_run")?, force: flag("force")? })
+    Ok(BackupChangeOptions { dry_run: allows_dry_run && flag("dry_run")?, force: flag("force")? })
 }
 
 async fn change(
@@ -206,7 +204,7 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
     let deadline = call.deadline(api)?;
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let path = call.head.uri.path();
-    let name = path.strip_prefix(PATH_PREFIX).and_then(|rest| rest.strip_suffix(RUN)).unwrap_or_default();
+    let name = path.strip_prefix(PATH_PREFIX).and_then(|rest| rest.strip_suffix(RUN_SUFFIX)).unwrap_or_default();
     let node = api.service().run_backup(Request { caller: call.caller.clone(), deadline, operation: name }).await?;
     json(StatusCode::ACCEPTED, &BackupRunReply { name: name.to_owned(), node: node.get() })
 }

@@ -19,11 +19,11 @@ use crate::codec::text;
 use crate::service::{Admission, OverloadReason, Permit};
 use crate::wire::{Invalid, spelling};
 
-/// What is set aside of the byte budget before a body has shown more. Not what it declares: a few clients that declare
-/// much and send nothing would shut out everybody else.
-const FIRST_SHARE: usize = 64 * 1024;
+/// The most memory that is reserved before a body arrives. Reserving the declared length would let a few clients that
+/// declare large bodies and send nothing block all others.
+const INITIAL_RESERVATION_BYTES: usize = 64 * 1024;
 
-/// The most bytes of an order.
+/// The largest body of an admin request.
 pub(super) const ADMIN_BODY_BYTES_MAX: usize = 4 * 1024;
 
 /// A body and its share of the byte budget, which is held until this is dropped.
@@ -32,8 +32,8 @@ pub(crate) struct BufferedBody {
     _share: Permit,
 }
 
-/// Reads a body of at most `limit` bytes within `time`. What there is no room for by what it declares is refused before any
-/// of it is kept.
+/// Reads a body of at most `limit` bytes within `time`. A body whose declared length exceeds the free capacity is
+/// rejected before it is read.
 pub(crate) async fn read(
     mut body: Body,
     limit: usize,
@@ -48,10 +48,13 @@ pub(crate) async fn read(
     let claimed = declared.lower() as usize;
     admission.writes.check_capacity(claimed)?;
     admission.bytes.check_capacity(claimed)?;
-    let first = declared.exact().map_or(FIRST_SHARE, |bytes| FIRST_SHARE.min(bytes as usize)).min(limit);
+    let first = declared
+        .exact()
+        .map_or(INITIAL_RESERVATION_BYTES, |bytes| INITIAL_RESERVATION_BYTES.min(bytes as usize))
+        .min(limit);
     let mut share = admission.bytes.enter(first)?;
-    let most = declared.upper().map_or(limit, |bytes| limit.min(bytes as usize));
-    match tokio::time::timeout(time, gather(&mut body, limit, most, &mut share)).await {
+    let expected_max = declared.upper().map_or(limit, |bytes| limit.min(bytes as usize));
+    match tokio::time::timeout(time, gather(&mut body, limit, expected_max, &mut share)).await {
         Ok(bytes) => Ok(BufferedBody { bytes: bytes?, _share: share }),
         Err(_) => Err(HttpError::BodyTooSlow { limit: time }.into()),
     }
@@ -72,16 +75,16 @@ pub(super) async fn read_json<T: DeserializeOwned>(
 
 /// Reads a body, and adds it to the audit record.
 pub(super) async fn read_audited(api: &Api, call: &Call, body: Body, limit: usize) -> Result<BufferedBody, Failure> {
-    let held = read(body, limit, api.config().body_timeout, api.admission()).await?;
-    let _ = call.order.set(held.bytes.clone());
-    Ok(held)
+    let buffered = read(body, limit, api.config().body_timeout, api.admission()).await?;
+    let _ = call.admin_body.set(buffered.bytes.clone());
+    Ok(buffered)
 }
 
 /// Parses a body that must be an object such as `example`. It may have a byte order mark, and values with units.
 pub(super) fn object<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Invalid> {
     let wrong = |why: String| Invalid::request(format!("the body must be an object such as {example}: {why}"));
     let text = text::read(body).map_err(|error| wrong(error.to_string()))?;
-    // The parser would take an array for the fields in their order; the contract knows objects only.
+    // serde would accept an array as the fields in order, but the API allows only objects.
     if text.trim_ascii_start().starts_with('[') {
         return Err(Invalid::request(format!("the body is a list; it must be an object such as {example}")));
     }
@@ -118,9 +121,9 @@ impl<'de> Visitor<'de> for UniqueFields {
     }
 }
 
-/// The data of all frames, of which there are at most `most` bytes if the body is as declared. A body in one frame, as small
-/// ones are, is not copied.
-async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) -> Result<Bytes, Failure> {
+/// Collects the data of all frames. `expected_max` is the declared length, or else the limit. A body in one frame, as
+/// small ones are, is not copied.
+async fn gather(body: &mut Body, limit: usize, expected_max: usize, share: &mut Permit) -> Result<Bytes, Failure> {
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
@@ -130,8 +133,8 @@ async fn gather(body: &mut Body, limit: usize, most: usize, share: &mut Permit) 
             return Err(HttpError::BodyTooLarge { limit }.into());
         }
         if sum > share.size() {
-            // Doubling keeps both the reservations and the copies few; no more than what is to come is set aside.
-            let wanted = (2 * share.size()).min(most).max(sum);
+            // Doubling keeps reservations and copies few. Nothing is reserved beyond the declared length.
+            let wanted = (2 * share.size()).min(expected_max).max(sum);
             share.grow(wanted - share.size())?;
         }
         if first.is_empty() {

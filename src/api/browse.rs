@@ -94,7 +94,7 @@ impl Mode {
 }
 
 impl Listing {
-    /// The part of the range beyond an edge, in the order of the listing.
+    /// The rest of the range from `edge` on, in the order of the listing.
     fn beyond(&self, edge: Bytes) -> Option<KeyRange> {
         let (start, end) = (self.range.start().clone(), self.range.end().cloned());
         match self.descending {
@@ -103,7 +103,7 @@ impl Listing {
         }
     }
 
-    /// The part of the range after the entry that `after` is, or is a part of.
+    /// The rest of the range after the key `after`, or after the whole subtree that contains it.
     fn after(&self, after: &[u8]) -> Result<Option<KeyRange>, Invalid> {
         let Mode::Delimiter(delimiter) = &self.mode else { return Err(after_needs_delimiter()) };
         let (after, prefix) = (Bytes::copy_from_slice(after), self.range.start());
@@ -227,8 +227,8 @@ pub(super) fn json_size(key: &[u8], value: &[u8]) -> usize {
     Encoding::Text.record_len(key, value)
 }
 
-/// Finds a text in keys, ignoring case. Bytes that are not UTF-8 match only themselves. The time is linear in the length of
-/// the key (Knuth-Morris-Pratt).
+/// Finds a text in keys, ignoring case. Bytes that are not UTF-8 match only themselves. The time is linear in the
+/// length of the key (Knuth-Morris-Pratt).
 struct TextSearch {
     /// In lower case, and not empty.
     text: Vec<u8>,

@@ -34,55 +34,53 @@ pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id"
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
-/// By what whoever is not signed in can show who they are.
+/// The `WWW-Authenticate` header of a 401 response: the supported authentication schemes.
 const CHALLENGE: HeaderValue =
     HeaderValue::from_static("Bearer realm=\"quorate\", Basic realm=\"quorate\", charset=\"UTF-8\"");
 
-/// For the console's requests, which carry `X-Requested-With`: `Basic` would make the browser open its own password box.
+/// For the console's requests, which carry `X-Requested-With`: `Basic` would make the browser open its own password
+/// box.
 const BEARER_CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"quorate\"");
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The query parameter of writes that says how safe they are to be.
+/// The query parameter that sets the durability of a write.
 pub(super) const DURABILITY: &str = "durability";
 
-/// The longest name of a request, in characters.
-const NAME_CHARS_MAX: usize = 128;
+const IDEMPOTENCY_KEY_CHARS_MAX: usize = 128;
 
-/// The longest request id that is taken over, in characters.
+/// The longest `X-Request-Id` that is accepted from a client. A longer one is replaced.
 const REQUEST_ID_CHARS_MAX: usize = 128;
 
-/// A request without its body, and what is known of the answer so far.
+/// A request without its body, and the values collected for the headers of its response.
 pub(super) struct Call {
     pub(super) head: Parts,
-    /// Who asks.
     pub(super) caller: Caller,
-    /// The revision the answer speaks of; the node's newest where none was set.
+    /// The revision in `Quorate-Revision`; the node's newest by default.
     pub(super) revision: Option<Revision>,
-    /// How old the data may be, if the answer must tell: `Some(None)` where nothing is proven.
+    /// The bound on the age of the data, if the response must report one. `Some(None)` means that no bound is proven.
     pub(super) staleness: Option<Option<Duration>>,
-    /// Whether a write is answered only once it is off-site.
+    /// Whether the response to a write waits until the write is archived off-site.
     pub(super) offsite: bool,
     /// The consistency of a read.
     pub(super) consistency: Option<&'static str>,
     request_id: Option<HeaderValue>,
-    /// The name that the client has given a write.
-    pub(super) name: Option<RequestId>,
-    /// Its place among the requests at work.
+    pub(super) idempotency_key: Option<RequestId>,
+    /// Counts the request against the in-flight limit.
     pub(super) permit: Option<Permit>,
-    /// The body of an order to the cluster.
-    pub(super) order: OnceLock<Bytes>,
+    /// The body of an admin request, for the audit record.
+    pub(super) admin_body: OnceLock<Bytes>,
     /// See [`Self::budget`].
     pub(super) budget: OnceLock<ResponseBudget>,
 }
 
 impl Call {
     pub(super) fn new(head: Parts) -> Self {
-        let sound = |id: &&HeaderValue| {
+        let is_valid = |id: &&HeaderValue| {
             (1..=REQUEST_ID_CHARS_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
         };
-        let request_id = head.headers.get(&REQUEST_ID).filter(sound).cloned();
+        let request_id = head.headers.get(&REQUEST_ID).filter(is_valid).cloned();
         Self {
             head,
             caller: Caller::default(),
@@ -91,9 +89,9 @@ impl Call {
             offsite: false,
             consistency: None,
             request_id,
-            name: None,
+            idempotency_key: None,
             permit: None,
-            order: OnceLock::new(),
+            admin_body: OnceLock::new(),
             budget: OnceLock::new(),
         }
     }
@@ -106,7 +104,7 @@ impl Call {
         Query::parse(self.head.uri.query(), allowed)
     }
 
-    /// Reads how safe a write is to be before it is answered: the parameter [`DURABILITY`] of a query.
+    /// Parses and records the value of the query parameter [`DURABILITY`].
     pub(super) fn note_durability(&mut self, query: Option<&str>) -> Result<(), Invalid> {
         self.offsite = match query {
             None | Some("quorum") => false,
@@ -121,17 +119,17 @@ impl Call {
         Ok(())
     }
 
-    /// When the caller stops waiting, counted from now.
+    /// The deadline if the caller's timeout starts now.
     pub(super) fn deadline(&self, api: &Api) -> Result<Instant, Invalid> {
         Ok(api.service().deadline(self.timeout()?))
     }
 
-    /// The request as the value that the service takes.
+    /// Wraps an operation with the caller and the deadline, for the service.
     pub(super) fn request<O>(&self, api: &Api, operation: O) -> Result<Request<O>, Invalid> {
         Ok(Request { caller: self.caller.clone(), deadline: self.deadline(api)?, operation })
     }
 
-    /// How long the caller waits, if it says so.
+    /// The timeout in `Quorate-Timeout`, if any.
     pub(super) fn timeout(&self) -> Result<Option<Duration>, Invalid> {
         let mut values = self.headers().get_all(&TIMEOUT).iter();
         let Some(value) = values.next() else { return Ok(None) };
@@ -171,9 +169,11 @@ impl Call {
         if names.next().is_some() {
             return Err(Invalid::request("the header idempotency-key is given twice"));
         }
-        let is_sound = |name: &&str| (1..=NAME_CHARS_MAX).contains(&name.len());
-        let name = name.to_str().ok().map(|name| name.trim_matches('"')).filter(is_sound).ok_or_else(|| {
-            Invalid::request(format!("the header idempotency-key must have 1 to {NAME_CHARS_MAX} ASCII characters"))
+        let has_valid_length = |name: &&str| (1..=IDEMPOTENCY_KEY_CHARS_MAX).contains(&name.len());
+        let name = name.to_str().ok().map(|name| name.trim_matches('"')).filter(has_valid_length).ok_or_else(|| {
+            Invalid::request(format!(
+                "the header idempotency-key must have 1 to {IDEMPOTENCY_KEY_CHARS_MAX} ASCII characters"
+            ))
         })?;
         let mut digest = Xxh3::new();
         let target = self.head.uri.path_and_query().map_or("", |target| target.as_str());
@@ -183,21 +183,21 @@ impl Call {
             digest.update(&(part.len() as u64).to_le_bytes());
             digest.update(part);
         }
-        self.name = Some(RequestId { key: name.to_owned(), fingerprint: digest.digest128() });
+        self.idempotency_key = Some(RequestId { key: name.to_owned(), fingerprint: digest.digest128() });
         Ok(())
     }
 
-    /// The request's name for logs and problems: the client's, or one made now.
+    /// The request id for logs and problem documents: the client's, or a generated one.
     pub(super) fn request_id(&mut self) -> HeaderValue {
         self.request_id
             .get_or_insert_with(|| {
-                let made = format!("{:016x}", rand::random::<u64>());
-                HeaderValue::try_from(made).unwrap_or(HeaderValue::from_static("-"))
+                let generated = format!("{:016x}", rand::random::<u64>());
+                HeaderValue::try_from(generated).unwrap_or(HeaderValue::from_static("-"))
             })
             .clone()
     }
 
-    /// Where the leader takes this write, if the client wants to be sent there and this node is not it.
+    /// A redirect to the leader, if the client prefers one and another node is the leader.
     pub(super) fn redirect(&self, api: &Api) -> Option<Response> {
         if !self.prefers("redirect") {
             return None;
@@ -211,7 +211,7 @@ impl Call {
         Some(response)
     }
 
-    /// Turns a failure into its document and sets the headers every answer carries.
+    /// Turns a failure into its problem document, and sets the headers that every response carries.
     pub(super) fn finish(mut self, api: &Api, result: Result<Response, Failure>) -> CompletedRequest {
         let mut failure = None;
         let mut response = result.unwrap_or_else(|error| {
@@ -220,20 +220,20 @@ impl Call {
             response
         });
         let details = self.headers().get(&DETAILS).is_some_and(|value| value.as_bytes() == b"1");
-        let is_unknown = response.status() == StatusCode::UNAUTHORIZED;
+        let is_unauthenticated = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
         let revision = self.revision.unwrap_or_else(|| api.service().revision());
         headers.insert(REVISION, HeaderValue::from(revision.get()));
         if let Some(proven) = self.staleness {
             let unknown = HeaderValue::from_static("unknown");
-            // Rounded up: a bound that is told must hold.
+            // Rounded up, so that the reported bound holds.
             let millis = |age: Duration| HeaderValue::from(age.as_micros().div_ceil(1_000).min(u64::MAX.into()) as u64);
             headers.insert(STALENESS, proven.map_or(unknown, millis));
         }
         if let Some(id) = &self.request_id {
             headers.insert(REQUEST_ID, id.clone());
         }
-        if is_unknown {
+        if is_unauthenticated {
             let is_from_page = self.head.headers.contains_key("x-requested-with");
             headers.insert(header::WWW_AUTHENTICATE, if is_from_page { BEARER_CHALLENGE } else { CHALLENGE });
         }
@@ -302,10 +302,11 @@ impl Call {
     }
 }
 
-/// Leaves the length behind in place of the body. The parser would do so too, but takes an empty body for an unknown one.
+/// Drops the body of a response to `HEAD`, and sets `Content-Length`. hyper would do so too, but omits the length of an
+/// empty body.
 fn leave_out_body(response: &mut Response) {
     let body = std::mem::take(response.body_mut());
-    // What has not changed has the length that it had.
+    // In a 304 response, `Content-Length` would describe the unchanged value, so it must not be 0.
     if let Some(length) = body.size_hint().exact().filter(|_| response.status() != StatusCode::NOT_MODIFIED) {
         response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
     }
@@ -324,7 +325,7 @@ impl CompletedRequest {
     }
 }
 
-/// An answer that is JSON already.
+/// A response whose body is already encoded as JSON.
 pub(super) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -332,17 +333,16 @@ pub(super) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response 
     response
 }
 
-/// An answer in JSON.
 pub(super) fn json(status: StatusCode, value: &impl serde::Serialize) -> Result<Response, Failure> {
     let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
     Ok(json_bytes(status, body))
 }
 
 impl Call {
-    /// Does a write. `bytes` is how much it carries.
+    /// Proposes a transaction. `bytes` is the size of the request, for the adaptive write limit.
     pub(super) async fn write(&mut self, api: &Api, txn: Txn, bytes: usize) -> Result<TxnReply, Failure> {
-        let (name, keeps_level) = (self.name.clone(), self.prefers("keep-level"));
-        let operation = Write { txn, bytes, offsite: self.offsite, name, keeps_level };
+        let (idempotency_key, keeps_level) = (self.idempotency_key.clone(), self.prefers("keep-level"));
+        let operation = Write { txn, bytes, offsite: self.offsite, idempotency_key, keeps_level };
         let outcome = api.service().write(self.request(api, operation)?).await;
         if let Ok(TxnReply { revision, .. }) | Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) =
             &outcome
@@ -352,7 +352,7 @@ impl Call {
         Ok(outcome?)
     }
 
-    /// A view as fresh as is asked for, to read these keys of; none for what is no key.
+    /// A view at the requested consistency level. The caller needs permission to read `keys`, if they are given.
     pub(super) async fn read(
         &mut self,
         api: &Api,
@@ -365,7 +365,7 @@ impl Call {
         Ok(read.view)
     }
 
-    /// Notes what a read promised, for the headers of the answer.
+    /// Records the revision, consistency and staleness of a read, for the response headers.
     pub(super) fn note_read(&mut self, freshness: Freshness, revision: Revision, staleness: Option<Duration>) {
         self.revision = Some(revision);
         self.consistency = Some(freshness::name(freshness.consistency));
@@ -375,7 +375,7 @@ impl Call {
     }
 }
 
-/// The only answer of a transaction of one operation.
+/// The response of a transaction with a single operation.
 pub(super) fn only(reply: TxnReply) -> Result<OpReply, Failure> {
     let mut responses = reply.responses.into_iter();
     match (responses.next(), responses.next()) {
@@ -400,13 +400,13 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_request_id_is_taken_over_and_any_other_replaced() {
+    fn a_valid_request_id_is_kept_and_an_invalid_one_is_replaced() {
         assert_eq!(call(&[("x-request-id", "a-1")]).request_id(), "a-1");
         for bad in ["", "with space", "ü", &"x".repeat(129)] {
             let mut call = call(&[("x-request-id", bad)]);
-            let made = call.request_id();
-            assert_eq!(made.len(), 16, "{bad}");
-            assert_eq!(call.request_id(), made);
+            let generated = call.request_id();
+            assert_eq!(generated.len(), 16, "{bad}");
+            assert_eq!(call.request_id(), generated);
         }
     }
 

@@ -17,7 +17,7 @@ use crate::wire::{
     StatusReply, TransferPreview,
 };
 
-/// What says who shall lead.
+/// An example body, for error messages.
 const LEADER_EXAMPLE: &str = "{\"to\": 2}";
 
 /// Get the status of this node
@@ -67,9 +67,9 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
     let is_dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
     call.reject_idempotency_key()?;
     call.deadline(api)?;
-    let held = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
-    let order: LeaderRequest = body::object(&held.bytes, LEADER_EXAMPLE)?;
-    let request = call.request(api, NodeId::new(order.to))?;
+    let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
+    let parsed: LeaderRequest = body::object(&buffered.bytes, LEADER_EXAMPLE)?;
+    let request = call.request(api, NodeId::new(parsed.to))?;
     if is_dry_run {
         return json(StatusCode::OK, &TransferPreview::new(api.service().preview_transfer(request).await?));
     }
@@ -94,8 +94,8 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let order: LevelRequest = body::read_json(api, call, body, "{\"level\": 2}").await?;
-    let level = api.service().raise_level(call.request(api, Level::new(order.level))?).await?;
+    let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 2}").await?;
+    let level = api.service().raise_level(call.request(api, Level::new(parsed.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
 }
 
@@ -104,10 +104,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_object_with_an_id_says_who_shall_lead() {
+    fn a_transfer_request_must_be_an_object_with_a_member_id() {
         let parse = |body: &str| body::object::<LeaderRequest>(body.as_bytes(), LEADER_EXAMPLE);
         assert_eq!(parse(" {\"to\": 2}").unwrap().to, 2);
-        assert_eq!(parse("\u{feff}{\"to\": 2}").unwrap().to, 2, "as Windows saves it");
+        assert_eq!(parse("\u{feff}{\"to\": 2}").unwrap().to, 2, "a byte order mark is ignored");
         for body in ["", "{}", "[2]", "2", "{\"to\":\"n2\"}", "{\"to\":-1}", "{\"to\":2,\"now\":true}", "{\"to\":2} 3"]
         {
             let refused = parse(body).unwrap_err();

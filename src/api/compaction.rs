@@ -28,7 +28,7 @@ use crate::wire::{CompactReply, CompactRequest, Problem};
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) async fn post_compact(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let order: CompactRequest = body::read_json(api, call, body, "{\"revision\": 1000}").await?;
-    let oldest = api.service().compact(call.request(api, Revision::new(order.revision))?).await?;
+    let parsed: CompactRequest = body::read_json(api, call, body, "{\"revision\": 1000}").await?;
+    let oldest = api.service().compact(call.request(api, Revision::new(parsed.revision))?).await?;
     json(StatusCode::OK, &CompactReply { compacted_revision: oldest.get() })
 }

@@ -1,6 +1,7 @@
 //! The public constructor of [`Api`], for programs that embed a node without a `Server`.
 //!
-//! This is the only file of the HTTP front end that names the node. It hands the node to a service and keeps nothing of it.
+//! This is the only file of the HTTP front end that names the node. It hands the node to a service and keeps nothing of
+//! it.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::node::Node;
 use crate::service::Service;
 
 impl Api {
-    /// The HTTP front end of `node`, with a service of its own. `metrics_text` gives what `/metrics` answers.
+    /// The HTTP front end of `node`, with a service of its own. `metrics_text` returns the body of `/metrics`.
     pub fn new(
         node: Node,
         config: ApiConfig,

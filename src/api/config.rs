@@ -8,7 +8,8 @@ use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 /// The most bytes of a transaction's JSON: base64 and escapes make it larger than what it holds.
 pub(super) const TXN_BODY_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 
-/// The least that can be set aside for answers, in bytes. A larger answer is given while there is no other.
+/// The smallest allowed memory for responses, in bytes. A response that exceeds the memory is still sent, one at a
+/// time.
 const ANSWER_BYTES_MIN: usize = 64 * 1024;
 
 /// The most headers of a request.
@@ -17,7 +18,8 @@ pub(crate) const HEADERS_MAX: usize = 64;
 /// The most bytes of a request's line and headers. A range with a cursor, all of it percent-encoded, fits.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// The hard limits of hyper stand above ours, so that what is a little over ours is answered like any other request.
+/// hyper's hard limits are this multiple of ours, so that a request slightly over our limits gets a regular error
+/// response.
 pub(crate) const PARSER_FACTOR: usize = 2;
 
 /// The most bytes of a head that hyper reads.
@@ -35,32 +37,32 @@ pub struct ApiConfig {
     pub spare_connections: usize,
     /// The most connections from one IP address.
     pub connections_per_ip_max: usize,
-    /// The most requests that are worked on at a time; more are refused with 429.
+    /// The most requests in flight; more are refused with 429.
     pub in_flight_max: usize,
     /// The most bytes of request bodies held at a time; more are refused with 429.
     pub in_flight_bytes_max: usize,
     /// The memory for responses that clients have not read yet, in bytes. Reads beyond it are rejected with 429. Small
     /// responses don't count.
     pub answer_bytes_max: usize,
-    /// The latency target of writes, from the complete request to its outcome. If more than 1 % take longer, fewer writes
-    /// are admitted, and the others are rejected with 429.
+    /// The latency target of writes, from the complete request to its outcome. If more than 1 % take longer, fewer
+    /// writes are admitted, and the others are rejected with 429.
     pub write_time_target: Duration,
     /// The most listings that read the disk at a time.
     pub scans_max: usize,
     /// The most responses streamed at a time: whole listings and snapshots.
     pub streams_max: usize,
-    /// From the first byte of a request, or from connecting, to the end of its headers.
+    /// The time limit from connecting, or from the first byte of a request, to the end of its headers.
     pub header_timeout: Duration,
-    /// Between two requests of a connection, and without any progress while a response is sent.
+    /// The longest a connection may be idle between requests, or make no progress while a response is sent.
     pub idle_timeout: Duration,
-    /// From the end of the headers to the end of the body.
+    /// The time limit from the end of the headers to the end of the body.
     pub body_timeout: Duration,
     /// The timeout of a request without a `Quorate-Timeout` header.
     pub default_timeout: Duration,
-    /// How long requests may run on once the node stops.
+    /// How long requests in flight may continue after shutdown begins.
     pub drain_timeout: Duration,
-    /// Refuse requests whose `Host` is a name with a dot: one that a stranger's name server points here would let web pages
-    /// read (DNS rebinding).
+    /// Refuse requests whose `Host` is a name with a dot. An attacker's DNS server could point such a name here, and so
+    /// let a web page read data (DNS rebinding).
     pub local_hosts_only: bool,
 }
 
@@ -116,7 +118,7 @@ impl ApiConfig {
     /// Checks every setting against its bounds.
     ///
     /// # Errors
-    /// [`InvalidConfig`] with the first that is out of them.
+    /// [`InvalidConfig`] for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), InvalidConfig> {
         let counts = [
             ("value_bytes_max", self.value_bytes_max, 1, TXN_BYTES_MAX - KEY_BYTES_MAX),

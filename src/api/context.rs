@@ -13,9 +13,9 @@ use crate::state::Grant;
 
 /// The HTTP front end of one node. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Api(Arc<Shared>);
+pub struct Api(Arc<ApiState>);
 
-struct Shared {
+struct ApiState {
     service: Arc<Service>,
     config: ApiConfig,
     metrics: ApiMetrics,
@@ -27,14 +27,14 @@ struct Shared {
 }
 
 impl Api {
-    /// The HTTP front end of `service`. `metrics_text` gives what `/metrics` answers.
+    /// The HTTP front end of `service`. `metrics_text` returns the body of `/metrics`.
     pub(crate) fn with_service(
         service: Arc<Service>,
         config: ApiConfig,
         metrics: ApiMetrics,
         metrics_text: impl Fn() -> String + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(ApiState {
             service,
             config,
             metrics,

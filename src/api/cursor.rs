@@ -23,10 +23,10 @@ const VERSION: u8 = 1;
 /// The longest text that can be a cursor: two bounds, a key, a search text and some numbers, in base64.
 const CHARS_MAX: usize = (3 * (KEY_BYTES_MAX + 8) + 512) * 4 / 3;
 
-/// Everything that must stay the same from page to page, and the place reached.
+/// The parameters that must stay the same from page to page, and the position of the listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
-    /// All of the listing.
+    /// The range of the whole listing.
     pub(super) range: KeyRange,
     /// Largest key first.
     pub(super) descending: bool,
@@ -69,21 +69,21 @@ impl Cursor {
 
     pub(super) fn decode(text: &str) -> Result<Self, Invalid> {
         let cursor: Self = open(MAGIC, text)?;
-        let sound = (1..=JSON_INTEGER_MAX).contains(&cursor.revision.get());
-        if sound && cursor.range.contains(cursor.last.as_bytes()) { Ok(cursor) } else { Err(refused()) }
+        let valid = (1..=JSON_INTEGER_MAX).contains(&cursor.revision.get());
+        if valid && cursor.range.contains(cursor.last.as_bytes()) { Ok(cursor) } else { Err(refused()) }
     }
 
     pub(super) fn order(&self) -> Order {
         if self.descending { Order::Descending } else { Order::Ascending }
     }
 
-    /// What is left of the range behind the last key; `None` if nothing can be.
+    /// The rest of the range after the last key; `None` if it is empty.
     pub(super) fn rest(&self) -> Option<KeyRange> {
         let last = self.last.as_bytes();
         if self.descending {
             return KeyRange::new(self.range.start().clone(), Some(last.clone())).ok();
         }
-        // The smallest key behind `last` is `last` with a zero byte appended.
+        // The smallest key after `last` is `last` with a zero byte appended.
         let mut next = BytesMut::with_capacity(last.len() + 1);
         next.put_slice(last);
         next.put_u8(0);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_goes_on_right_behind_its_last_key() {
+    fn a_cursor_resumes_directly_after_its_last_key() {
         let up = cursor("c", false).rest().unwrap();
         assert!(!up.contains(b"c") && up.contains(b"c\0") && up.contains(b"l") && !up.contains(b"m"));
         let down = cursor("c", true).rest().unwrap();
@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_cursor_comes_back(
+        fn any_cursor_round_trips(
             last in proptest::collection::vec(any::<u8>(), 1..40),
             descending: bool,
             keys_only: bool,
@@ -162,10 +162,10 @@ mod tests {
         }
 
         #[test]
-        fn one_changed_character_is_noticed(place in 0_usize..27, with in "[A-Za-z0-9_-]") {
+        fn one_changed_character_is_noticed(index in 0_usize..27, with in "[A-Za-z0-9_-]") {
             let text = cursor("c", false).encode();
             let mut changed = text.clone();
-            changed.replace_range(place..=place, &with);
+            changed.replace_range(index..=index, &with);
             prop_assume!(changed != text);
             prop_assert!(Cursor::decode(&changed).is_err());
         }
@@ -179,8 +179,8 @@ mod tests {
 
     #[test]
     fn fuzzed_cursors_with_right_checksums_are_read_or_refused() {
-        let sound = URL_SAFE_NO_PAD.decode(cursor("c", false).encode()).unwrap();
-        crate::test_support::fuzz::run([framed::open(MAGIC, VERSION, &sound).unwrap().1], |body| {
+        let valid = URL_SAFE_NO_PAD.decode(cursor("c", false).encode()).unwrap();
+        crate::test_support::fuzz::run([framed::open(MAGIC, VERSION, &valid).unwrap().1], |body| {
             Cursor::decode(&URL_SAFE_NO_PAD.encode(framed::seal(MAGIC, VERSION, body)))
                 .is_ok_and(|cursor| cursor.rest().is_some())
         });

@@ -18,7 +18,7 @@ use crate::wire::{ConfirmedDigest, DigestReply, Problem, Selector};
 const PARAMETERS: &[&str] =
     &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
 
-/// The most keys that one answer is about, and how many it is about unless told.
+/// The most keys that one digest covers, and the default.
 const KEYS_MAX: u64 = 100_000;
 const KEYS_DEFAULT: u64 = 10_000;
 

@@ -79,7 +79,7 @@ impl FrontEnd {
     }
 }
 
-/// The address that a request came from, which goes with it on the way through the router.
+/// The client's address, carried through the router as a request extension.
 #[derive(Clone, Copy)]
 struct ClientIp(IpAddr);
 
@@ -95,7 +95,7 @@ pub fn router(api: Api) -> Router {
     let mut router = Router::new();
     for route in Route::ALL.iter().copied() {
         router = match route {
-            // The key is read from the raw path, so the router must only find out that there is one.
+            // Handlers read the key from the raw path, so the router only has to match the prefix.
             Route::Key | Route::History | Route::Quota | Route::Lock | Route::Election | Route::Outcome => {
                 let folder = route.template().split_once('{').map_or("", |(folder, _)| folder);
                 router.route(folder, to(Some(route))).route(&format!("{folder}{{*key}}"), to(Some(route)))
@@ -107,7 +107,7 @@ pub fn router(api: Api) -> Router {
 }
 
 impl Api {
-    /// Answers a request to an endpoint, or to none, that came from this address.
+    /// Serves a request from `client`. `route` is `None` for an unknown path.
     fn answer(&self, route: Option<Route>, request: Request, client: Option<IpAddr>) -> impl Future<Output = Response> {
         let started = clock::now();
         stages::scope(Stage::Admission, started, self.answer_timed(route, request, client, started))
@@ -129,7 +129,7 @@ impl Api {
         let mut call = Call::new(head);
         let (caller, audit_event) = self.service().begin(kind, client, || audit::request(&call, client));
         call.caller = caller;
-        // A handler that panics has broken its own promise and nobody else's: the request fails, the node lives on.
+        // A panic in a handler fails only its own request. The node keeps running.
         let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
             let what = "the request handler panicked; see the log of this node".to_owned();
@@ -151,7 +151,7 @@ impl Api {
         request_log::log(self.log_throttle(), route, finished, took)
     }
 
-    /// Refuses a request without a look at what it asks for.
+    /// Rejects a request without routing it.
     fn refuse(&self, request: Request, why: Failure) -> Response {
         let started = clock::now();
         if let Failure::Service(ServiceError::Busy(what)) = &why {
@@ -166,10 +166,11 @@ impl Api {
     async fn handle(&self, route: Option<Route>, call: &mut Call, body: Body) -> Result<Response, Failure> {
         guard::check(&call.head, self.config(), self.origins())?;
         let route = route.ok_or(HttpError::UnknownEndpoint)?;
-        let shown = FrontEnd::credentials(&call.head);
+        let credentials = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
-        call.permit = self.service().admit(route.kind(&call.head.method), &mut call.caller, shown, deadline).await?;
+        call.permit =
+            self.service().admit(route.kind(&call.head.method), &mut call.caller, credentials, deadline).await?;
         let mut result = route.handle(self, call, body).await;
         // A read that lacked memory for its response runs again once it has that memory.
         while result.is_err()

@@ -10,10 +10,10 @@ use crate::types::Revision;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::wire::Invalid;
 
-/// The forms in which a key is answered.
+/// The representations of a key in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// Its value, byte by byte.
+    /// The raw value.
     Value,
     /// The record, as JSON.
     Record,
@@ -23,12 +23,12 @@ pub(super) enum Form {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tag {
     pub(super) revision: Revision,
-    /// `None` for a form that only a proxy knows.
+    /// `None` for a representation that a proxy has created, such as `"7-gzip"`.
     pub(super) form: Option<Form>,
     pub(super) is_weak: bool,
 }
 
-fn spelled(revision: Revision, form: Form) -> String {
+fn tag_text(revision: Revision, form: Form) -> String {
     match form {
         Form::Value => format!("\"{revision}\""),
         Form::Record => format!("\"0{revision}\""),
@@ -38,7 +38,7 @@ fn spelled(revision: Revision, form: Form) -> String {
 /// The entity tag of a key at a mod revision, in one of its forms.
 pub(super) fn etag(revision: Revision, form: Form) -> HeaderValue {
     // Digits in quotes are always a valid header value.
-    HeaderValue::try_from(spelled(revision, form)).unwrap_or(HeaderValue::from_static("\"\""))
+    HeaderValue::try_from(tag_text(revision, form)).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
 impl Tag {
@@ -50,7 +50,7 @@ impl Tag {
             let digits = opaque.split('-').next().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))?;
             let revision = digits.parse::<u64>().ok().filter(|revision| (1..=JSON_INTEGER_MAX).contains(revision))?;
             let revision = Revision::new(revision);
-            let form = [Form::Value, Form::Record].into_iter().find(|form| spelled(revision, *form) == text);
+            let form = [Form::Value, Form::Record].into_iter().find(|form| tag_text(revision, *form) == text);
             Some(Self { revision, form, is_weak: weak.is_some() })
         });
         parsed.ok_or_else(|| {
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_come_back_also_as_proxies_change_them() {
+    fn tags_round_trip_and_parse_after_a_proxy_changed_them() {
         let seven = Revision::new(7);
         for (form, expected) in [(Form::Value, "\"7\""), (Form::Record, "\"07\"")] {
             let own = etag(seven, form);
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_revision_is_refused() {
+    fn a_tag_without_a_valid_revision_is_refused() {
         for tag in
             ["7", "\"7", "\"\"", "\"x\"", "\"-7\"", "\"0\"", "w/\"7\"", "W/7", "\"7x\"", "\"99999999999999999999\""]
         {

@@ -7,13 +7,13 @@ use crate::node::Consistency;
 use crate::service::Freshness;
 use crate::wire::Invalid;
 
-/// The loosest bound a read may name.
+/// The largest allowed `max_staleness`.
 const STALENESS_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// The names it reads.
+/// The query parameters that [`parse`] reads.
 pub(super) const PARAMETERS: [&str; 4] = ["consistency", "max_staleness", "min_revision", "revision"];
 
-/// Reads how fresh a read must be.
+/// Parses the consistency options of a read.
 pub(super) fn parse(query: &Query<'_>, local_only: bool) -> Result<Freshness, Invalid> {
     let bound = query.duration("max_staleness", STALENESS_MAX)?;
     let consistency = match (query.bytes("consistency"), bound) {

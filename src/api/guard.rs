@@ -13,10 +13,10 @@ use super::problem::{Failure, HttpError};
 use super::query::shown;
 use crate::wire::Invalid;
 
-/// Judges a request by its head.
+/// Checks the size, host, origin and codings in the head of a request.
 ///
 /// # Errors
-/// Why it is not served.
+/// The first check that fails.
 pub(super) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedOrigins) -> Result<(), Failure> {
     let headers = &head.headers;
     let path_bytes = head.uri.path().len() + head.uri.query().map_or(0, str::len);
@@ -32,8 +32,8 @@ pub(super) fn check(head: &Parts, config: &ApiConfig, origins: &AllowedOrigins) 
     check_codings(&head.method, headers)
 }
 
-/// RFC 9112 §3.2: exactly one `Host` where the version is 1.1. On HTTP/2 `:authority` stands for it, which the parser puts
-/// into the URI; a `Host` beside it must say the same (RFC 9113 §8.3.1). Returns the host.
+/// Returns the host. HTTP/1.1 requires exactly one `Host` (RFC 9112 §3.2). HTTP/2 uses `:authority`, which hyper puts
+/// into the URI; an additional `Host` must equal it (RFC 9113 §8.3.1).
 fn check_host<'a>(head: &'a Parts, config: &ApiConfig) -> Result<&'a [u8], Failure> {
     let mut hosts = head.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
     let authority = head.uri.authority().filter(|_| head.version == Version::HTTP_2);
@@ -49,7 +49,8 @@ fn check_host<'a>(head: &'a Parts, config: &ApiConfig) -> Result<&'a [u8], Failu
     Ok(host)
 }
 
-/// Whether a host is an address or a name without a dot, like `localhost`: no stranger's name server answers for those.
+/// Whether a host is an IP address, or a name without a dot such as `localhost`. An attacker's DNS server cannot rebind
+/// those.
 fn is_local(host: &[u8]) -> bool {
     let Some(text) = std::str::from_utf8(host).ok().filter(|text| text.is_ascii()) else { return false };
     if let Some(bracketed) = text.strip_prefix('[') {
@@ -59,8 +60,8 @@ fn is_local(host: &[u8]) -> bool {
     (!name.is_empty() && !name.contains('.')) || name.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
-/// Bodies are taken byte by byte, so a coding of them would be stored, and given out without its name; and so would the
-/// boundaries of a form be.
+/// Rejects encoded, multipart and partial bodies. A body is stored verbatim, so readers would get the encoded bytes
+/// without their coding, or the boundaries of the form.
 fn check_codings(method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
     let named = |name| headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     let other_than = |name, allowed: &[u8]| {
@@ -106,18 +107,18 @@ mod tests {
     }
 
     #[test]
-    fn plain_requests_pass_and_what_would_be_misread_does_not() {
+    fn plain_requests_pass_and_ambiguous_hosts_or_encoded_bodies_are_rejected() {
         let config = ApiConfig::default();
         let host = ("host", "db.example:7480");
         assert_eq!(checked("PUT", &[host, ("content-encoding", "identity")], &config), Ok(()));
         assert_eq!(checked("PUT", &[host, ("transfer-encoding", "Chunked")], &config), Ok(()));
-        assert_eq!(checked("GET", &[host, ("content-encoding", "gzip")], &config), Ok(()), "there is no body to undo");
+        assert_eq!(
+            checked("GET", &[host, ("content-encoding", "gzip")], &config),
+            Ok(()),
+            "a GET has no body to decode"
+        );
         for kind in ["application/x-www-form-urlencoded", "multipart/mixed; boundary=x", "multipart"] {
-            assert_eq!(
-                checked("PUT", &[host, ("content-type", kind)], &config),
-                Ok(()),
-                "{kind} is a value like others"
-            );
+            assert_eq!(checked("PUT", &[host, ("content-type", kind)], &config), Ok(()), "{kind} is an ordinary value");
         }
         for headers in [
             &[][..],
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_development_cluster_answers_to_no_name_that_a_stranger_could_point_at_it() {
+    fn a_development_cluster_rejects_host_names_that_allow_dns_rebinding() {
         let config = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
         for host in ["127.0.0.1:7480", "127.0.0.1", "localhost:7480", "LOCALHOST", "[::1]:7480", "devbox:7480"] {
             assert_eq!(checked("GET", &[("host", host)], &config), Ok(()), "{host}");

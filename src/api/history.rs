@@ -19,7 +19,7 @@ use crate::wire::{HistoryPage, Invalid, Problem};
 
 const PATH_PREFIX: &str = "/v1/history/";
 
-/// The first is allowed only if the path has no key.
+/// `key` is allowed only if the path has no key.
 const PARAMETERS: &[&str] = &["key", "limit", "keys_only", "consistency", "max_staleness", "min_revision", "revision"];
 
 /// The most versions in a page, and the default.

@@ -35,10 +35,11 @@ const LEASE: HeaderName = HeaderName::from_static("quorate-lease");
 const OCTET_STREAM: &str = "application/octet-stream";
 const OCTETS: HeaderValue = HeaderValue::from_static(OCTET_STREAM);
 
-/// How many headers the answer with a value has, as a rule.
+/// The usual number of headers in a response with a value.
 const VALUE_HEADERS: usize = 8;
 
-/// Keys and values of up to so many bytes are encoded as JSON on the serving thread. Escapes can make them six times as long.
+/// Keys and values of up to so many bytes are encoded as JSON on the serving thread. Escapes can make them six times as
+/// long.
 pub(super) const ENCODE_INLINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The parameters that choose a range.
@@ -133,8 +134,8 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
 #[expect(dead_code, reason = "the document needs an operation of its own; get_key does the work")]
 pub(super) fn head_key() {}
 
-/// The form in which a client wants a key: the record only if it is more welcome than the value. Many clients ask for
-/// JSON and for everything else alike (`application/json, text/plain, */*`) without a thought of either.
+/// The representation that the client wants: the record only if JSON has a higher weight than raw bytes. Many clients
+/// accept both equally by default (`application/json, text/plain, */*`).
 fn form_of(headers: &HeaderMap) -> Form {
     let weight = |media_type| preference(headers, media_type).weight;
     let wants_record = headers.contains_key(header::ACCEPT) && weight("application/json") > weight(OCTET_STREAM);
@@ -145,7 +146,7 @@ fn record_response(api: &Api, call: &Call, record: state::Record, form: Form) ->
     if form == Form::Record {
         return counted_json(api, call, &Record::from_state(record, false));
     }
-    // A head is answered with the length alone.
+    // A response to `HEAD` has no body, so it needs no memory.
     let mut value = record.value;
     if is_counted(value.len()) && call.head.method != Method::HEAD {
         call.budget(api).require(value.len())?;
@@ -168,9 +169,9 @@ fn set_meta(headers: &mut HeaderMap, meta: RecordMeta, form: Form) {
 /// The lease or TTL of a put.
 #[derive(Debug, PartialEq, Eq)]
 enum PutExpiry {
-    /// A lease that there is; zero for none.
+    /// An existing lease; zero for none.
     Lease(LeaseId),
-    /// One of its own, for so long.
+    /// A new lease for this key alone.
     Ttl { ttl_ms: u64 },
 }
 
@@ -228,17 +229,17 @@ pub(super) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Re
         return Ok(redirect);
     }
     let config = api.config();
-    let held = body::read(body, config.value_bytes_max, config.body_timeout, api.admission()).await?;
-    let (key_put, value) = (key.clone(), held.bytes.clone());
+    let buffered = body::read(body, config.value_bytes_max, config.body_timeout, api.admission()).await?;
+    let (key_put, value) = (key.clone(), buffered.bytes.clone());
     let put = match lease {
         PutExpiry::Lease(lease) => TxnOp::Put { key: key_put, value, lease },
         PutExpiry::Ttl { ttl_ms } => {
             TxnOp::PutFor { key: key_put, value, lease: crate::service::new_lease_id(), ttl_ms }
         }
     };
-    call.note_idempotency_key(&held.bytes)?;
+    call.note_idempotency_key(&buffered.bytes)?;
     let guarded = precondition.guard(&key, put)?;
-    match guarded_write(api, call, guarded, held.bytes.len()).await? {
+    match guarded_write(api, call, guarded, buffered.bytes.len()).await? {
         OpReply::Put { key, meta } => {
             let status = if meta.version == 1 { StatusCode::CREATED } else { StatusCode::OK };
             let mut response = json(status, &PutReply::from_state(key, meta))?;
@@ -341,7 +342,7 @@ pub(super) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Response, 
     }
 }
 
-/// Reads the query of a write, and takes note of how safe it is to be.
+/// Parses the query of a write, and records its durability.
 pub(super) fn note_durability(call: &mut Call, allowed: &'static [&'static str]) -> Result<(), Invalid> {
     let durability = call.query(allowed)?.text(DURABILITY)?.map(ToOwned::to_owned);
     call.note_durability(durability.as_deref())
@@ -358,11 +359,11 @@ fn deleted_response(call: &Call, deleted: u64) -> Result<Response, Failure> {
     json(StatusCode::OK, &DeleteReply { deleted, revision })
 }
 
-/// Does a write under its precondition, and gives the answer of the write.
+/// Runs a conditional write. Returns its response, or fails if the precondition does not hold.
 async fn guarded_write(api: &Api, call: &mut Call, guarded: GuardedWrite, bytes: usize) -> Result<OpReply, Failure> {
-    let (done_if, had_weak_tag) = (guarded.done_if, guarded.had_weak_tag);
+    let (applied_if, had_weak_tag) = (guarded.applied_if, guarded.had_weak_tag);
     let reply = call.write(api, guarded.txn, bytes).await?;
-    let done = reply.succeeded == done_if;
+    let done = reply.succeeded == applied_if;
     match only(reply)? {
         response if done => Ok(response),
         OpReply::Get { records, .. } => {
@@ -406,10 +407,10 @@ mod tests {
                 Some("text/html,application/xml;q=0.9,image/webp,*/*;q=0.8,application/signed-exchange;v=b3;q=0.7"),
                 Form::Value,
             ),
-            ("whoever wants bytes", Some("application/octet-stream, application/json;q=0.9"), Form::Value),
-            ("whoever wants what there is not", Some("image/png"), Form::Value),
-            ("whoever refuses it", Some("application/json;q=0"), Form::Value),
-            ("whoever follows the contract", Some("application/json"), Form::Record),
+            ("a client that prefers bytes", Some("application/octet-stream, application/json;q=0.9"), Form::Value),
+            ("a client that wants an unsupported type", Some("image/png"), Form::Value),
+            ("a client that refuses JSON", Some("application/json;q=0"), Form::Value),
+            ("a client that accepts only JSON", Some("application/json"), Form::Record),
             ("Spring, for an object", Some("application/json, application/*+json"), Form::Record),
             ("jQuery's getJSON", Some("application/json, text/javascript, */*; q=0.01"), Form::Record),
             ("HTTPie with --json", Some("application/json, */*;q=0.5"), Form::Record),

@@ -22,20 +22,18 @@ use crate::wire::{
     LeasesReply, OutcomeReply, Problem, TxnReply,
 };
 
-/// What stands before an id in a path.
 const PATH_PREFIX: &str = "/v1/leases/";
 
-/// What stands before an idempotency key in a path.
 const OUTCOME_PREFIX: &str = "/v1/outcomes/";
 
-/// What grants a lease.
+/// An example body, for error messages.
 const EXAMPLE: &str = "{\"ttl_seconds\": 30}";
 
-/// The shortest and the longest time of a lease.
+/// The shortest and the longest TTL of a lease.
 pub(super) const TTL_MIN: Duration = Duration::from_secs(1);
 pub(super) const TTL_MAX: Duration = Duration::from_secs(TTL_SECONDS_MAX);
 
-/// The most leases in a page, and keys that are told of one.
+/// The most leases in a page, and the most keys that are listed for one lease.
 const PAGE_MAX: usize = 10_000;
 const PAGE_DEFAULT: u64 = 1_000;
 
@@ -43,7 +41,7 @@ const PAGE_DEFAULT: u64 = 1_000;
 const DETAILS_MAX: u64 = 1_000;
 const DETAILS_DEFAULT: u64 = 100;
 
-/// How long a lease is to last, in milliseconds.
+/// Validates a TTL, and converts it to milliseconds.
 pub(super) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
         let shown = humantime::format_duration(ttl);
@@ -125,19 +123,19 @@ pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, 
 pub(super) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
     call.deadline(api)?;
-    let held = body::read(body, body::ADMIN_BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
-    let GrantLeaseRequest { ttl_seconds, id } = body::object(&held.bytes, EXAMPLE)?;
+    let buffered = body::read(body, body::ADMIN_BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    let GrantLeaseRequest { ttl_seconds, id } = body::object(&buffered.bytes, EXAMPLE)?;
     let ttl_ms = ttl_ms(Duration::from_secs(ttl_seconds))?;
     if id == Some(0) {
         return Err(
             Invalid::request("lease id 0 is reserved and means no lease; omit `id` to have one generated").into()
         );
     }
-    call.note_idempotency_key(&held.bytes)?;
+    call.note_idempotency_key(&buffered.bytes)?;
     let grant = TxnOp::Grant { lease: id.map_or_else(new_lease_id, LeaseId::new), ttl_ms };
     match only(call.write(api, Txn { success: vec![grant], ..Txn::default() }, 0).await?)? {
         OpReply::Granted { lease } => json(StatusCode::CREATED, &LeaseReply { id: lease.get(), ttl_seconds }),
-        _ => Err(other_answer()),
+        _ => Err(mismatched_response()),
     }
 }
 
@@ -190,7 +188,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     let lease = id(call, "")?;
     call.note_idempotency_key(b"")?;
     let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
-    let revoked = api.service().revoke_lease(request, call.name.clone(), keeps_level).await;
+    let revoked = api.service().revoke_lease(request, call.idempotency_key.clone(), keeps_level).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {
         call.revision = Some(*revision);
     }
@@ -248,10 +246,10 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
     counted_json(api, call, &reply)
 }
 
-/// The id in the path, with what is to stand behind it.
-fn id(call: &Call, behind: &str) -> Result<LeaseId, Invalid> {
+/// The lease id in a path that ends with `suffix`.
+fn id(call: &Call, suffix: &str) -> Result<LeaseId, Invalid> {
     let rest = call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
-    let text = rest.strip_suffix(behind).unwrap_or(rest);
+    let text = rest.strip_suffix(suffix).unwrap_or(rest);
     text.parse().map_err(|_| {
         Invalid::request(format!(
             "\"{}\" is not a lease id; it must be a whole number, as GET /v1/leases lists them",
@@ -260,6 +258,6 @@ fn id(call: &Call, behind: &str) -> Result<LeaseId, Invalid> {
     })
 }
 
-fn other_answer() -> Failure {
+fn mismatched_response() -> Failure {
     HttpError::InternalInWrite("the response belongs to another operation".to_owned()).into()
 }

@@ -49,7 +49,8 @@ pub(super) const PARAMETERS: &[&str] = &[
 
 const NDJSON_TYPE: &str = "application/x-ndjson";
 
-/// The most bytes of JSON for the records of a page; a single record may take more. The rest of 16 MiB is for the cursor.
+/// The most bytes of JSON for the records of a page; a single record may take more. The rest of 16 MiB is for the
+/// cursor.
 const PAGE_JSON_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX - 64 * 1024;
 
 /// The most records in one chunk of a stream.
@@ -115,7 +116,7 @@ impl Plan {
         })
     }
 
-    /// Takes everything from the cursor; what was said beside it must say the same.
+    /// Continues a listing from its cursor. Parameters given with the cursor must agree with it.
     fn resume(
         self,
         cursor: Cursor,
@@ -149,8 +150,8 @@ impl Plan {
         })
     }
 
-    /// How the view for this page is had. The first page settles the revision; what stood at a revision is the same
-    /// everywhere, so a later page needs no barrier, only a node that has come as far.
+    /// The consistency of this page. The first page fixes the revision. The data at a revision is the same on every
+    /// node, so a later page needs no read barrier, only a node that has applied that revision.
     fn page_freshness(&self) -> Freshness {
         let Some(cursor) = &self.cursor else { return self.freshness };
         Freshness {
@@ -221,27 +222,27 @@ pub(super) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Fa
                 return Err(Invalid::request(detail).into());
             }
         }
-        let pass = api.admission().streams.enter(1)?;
+        let permit = api.admission().streams.enter(1)?;
         let view = call.read(api, plan.freshness, Some((&plan.range).into())).await?;
         let (api, caller, rest) = (api.clone(), call.caller.clone(), Some(plan.range.clone()));
-        return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _pass: pass }));
+        return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _permit: permit }));
     }
     let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
-    let told = plan.freshness;
+    let requested = plan.freshness;
     let staleness = call.staleness.take().flatten();
-    call.note_read(told, view.revision(), staleness);
+    call.note_read(requested, view.revision(), staleness);
     let mut response = scanned_json(api, call, move |budget| page_body(&plan, &view, budget)).await?;
     response.headers_mut().insert(header::VARY, VARY);
     Ok(response)
 }
 
-/// Whether a client wants lines: only if it names them, and likes a page no better.
+/// Whether the client wants NDJSON: it must name that type, with at least the weight of JSON.
 fn wants_stream(headers: &HeaderMap) -> bool {
     let lines = preference(headers, NDJSON_TYPE);
     lines.named && lines.weight > 0 && lines.weight >= preference(headers, "application/json").weight
 }
 
-/// Reads and writes out one page.
+/// Reads and encodes one page.
 fn page_body(plan: &Plan, view: &StateView, budget: &ResponseBudget) -> Result<Bytes, Failure> {
     let revision = view.revision();
     let listing = if plan.count_only {
@@ -294,12 +295,12 @@ impl Plan {
 
     fn listing(&self, page: Page, revision: Revision, count: u64) -> Listing {
         let last = page.records.last().filter(|_| page.more).map(|record| record.key.clone());
-        let next_cursor = last.map(|last| self.cursor_behind(last, revision, count).encode());
+        let next_cursor = last.map(|last| self.cursor_after(last, revision, count).encode());
         let items = page.records.into_iter().map(|record| Record::from_state(record, self.keys_only)).collect();
         Listing { revision: revision.get(), count, items, next_cursor }
     }
 
-    fn cursor_behind(&self, last: crate::types::Key, revision: Revision, count: u64) -> Cursor {
+    fn cursor_after(&self, last: crate::types::Key, revision: Revision, count: u64) -> Cursor {
         Cursor {
             range: self.range.clone(),
             descending: self.order == Order::Descending,
@@ -319,12 +320,12 @@ struct ListingStream {
     view: StateView,
     /// What is still to be read; `None` at the end.
     rest: Option<KeyRange>,
-    /// The stream's place among the streamed answers.
-    _pass: Permit,
+    /// Counts the stream against the limit on streamed responses.
+    _permit: Permit,
 }
 
-/// Streams a whole range. Nothing is read before the client has taken what was read before. A compaction on command
-/// breaks it off, and so does a loss of access; a compaction that the leader does by itself does not.
+/// Streams a whole range. A chunk is read only after the client has taken the previous one. A manual compaction or a
+/// loss of access aborts the stream; automatic compaction does not.
 fn stream_response(start: ListingStream) -> Response {
     let chunks = stream::try_unfold(start, |mut streaming| async move {
         let Some(range) = streaming.rest.take() else { return Ok(None) };
@@ -349,7 +350,7 @@ impl ListingStream {
         };
         let (bytes, Page { records, more }) = service.scan(None, measure).await?;
         let last = records.last().filter(|_| more).map(|record| record.key.clone());
-        self.rest = last.and_then(|last| self.plan.cursor_behind(last, revision, 0).rest());
+        self.rest = last.and_then(|last| self.plan.cursor_after(last, revision, 0).rest());
         let memory = self.api.admission().reserve_stream_part(bytes).await;
         let lines = service.scan(None, move || lines(records, keys_only, bytes)).await?;
         service.check_listing(&self.caller, &self.plan.range, revision)?;

@@ -84,7 +84,7 @@ pub(super) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure
 ))]
 pub(super) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: LockRequest = body::read_json(api, call, body, LOCK_EXAMPLE).await?;
-    take(api, call, LOCKS, request, None).await
+    acquire(api, call, LOCKS, request, None).await
 }
 
 /// Release a lock
@@ -128,8 +128,8 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let name = name(call, ELECTIONS)?;
     let range = KeyRange::prefix([&name[..], b"/"].concat()).map_err(Invalid::key)?;
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
-    let rights = &[Permission::Read];
-    let watch = Watch { selector, rights, after_revision: None, previous: false, deletes: None, progress };
+    let permissions = &[Permission::Read];
+    let watch = Watch { selector, permissions, after_revision: None, previous: false, deletes: None, progress };
     let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
     let form = watch::form_of(call.headers());
     let caller = call.caller.clone();
@@ -210,7 +210,7 @@ impl ElectionWatch {
 pub(super) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: CampaignRequest = body::read_json(api, call, body, ELECTION_EXAMPLE).await?;
     let CampaignRequest { value, ttl_seconds, lease, wait_seconds } = request;
-    take(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, Some(value.into())).await
+    acquire(api, call, ELECTIONS, LockRequest { ttl_seconds, lease, wait_seconds }, Some(value.into())).await
 }
 
 /// Resign, or withdraw a candidacy
@@ -241,7 +241,7 @@ async fn holder(api: &Api, call: &Call, route: &str) -> Result<Response, Failure
     counted_json(api, call, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }
 
-async fn take(
+async fn acquire(
     api: &Api,
     call: &mut Call,
     route: &str,

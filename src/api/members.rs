@@ -16,10 +16,9 @@ use crate::types::NodeId;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::wire::{AddMemberRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
 
-/// The most bytes of an order to change the members.
+/// The largest body of a membership change.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 
-/// What stands before the id in the path.
 const PATH_PREFIX: &str = "/v1/cluster/members/";
 
 /// Add a member
@@ -114,11 +113,11 @@ fn id(call: &Call) -> Result<NodeId, Invalid> {
     })
 }
 
-/// Reads an order as JSON.
+/// Reads the JSON body of an admin request.
 pub(super) async fn read<T: DeserializeOwned>(api: &Api, call: &Call, body: Body, example: &str) -> Result<T, Failure> {
     call.deadline(api)?;
-    let held = body::read_audited(api, call, body, BODY_BYTES_MAX).await?;
-    Ok(body::object(&held.bytes, example)?)
+    let buffered = body::read_audited(api, call, body, BODY_BYTES_MAX).await?;
+    Ok(body::object(&buffered.bytes, example)?)
 }
 
 async fn change(

@@ -19,10 +19,10 @@ use crate::service::{Admission, OverloadReason};
 const SECONDS: [f64; 16] =
     [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];
 
-/// Methods with a place of their own; any other is counted as `other`.
+/// The values of the `method` label. Any other method is counted as `other`.
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
 
-/// Statuses with a place of their own; any other falls into the last.
+/// The values of the `status` label. Any other status is counted as 0.
 const STATUSES: [u16; 21] =
     [200, 201, 304, 307, 400, 403, 404, 405, 408, 410, 412, 413, 429, 431, 500, 503, 504, 507, 409, 422, 0];
 
@@ -48,7 +48,7 @@ struct RejectedLabels {
     reason: &'static str,
 }
 
-/// The metrics of the HTTP edge.
+/// The metrics of the HTTP front end.
 #[derive(Debug)]
 pub struct ApiMetrics {
     routes: &'static [&'static str],
@@ -135,12 +135,12 @@ impl ApiMetrics {
         drop(self.requests.get_or_create_owned(&RequestLabels { route, method, status }));
     }
 
-    /// Counts a request that was refused for lack of something.
+    /// Counts a request that was rejected because of overload.
     pub(crate) fn refused(&self, what: OverloadReason) {
         self.refused[what as usize].inc();
     }
 
-    /// Takes over what is in flight, which is counted elsewhere.
+    /// Copies the current usage from admission control into the gauges.
     pub(super) fn update_from_admission(&self, admission: &Admission) {
         let set = |gauge: &Gauge, bytes: usize| gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         set(&self.body_bytes, admission.bytes.taken());

@@ -126,7 +126,7 @@ struct Document;
 #[must_use]
 pub fn openapi_json() -> Bytes {
     static TEXT: OnceLock<Bytes> = OnceLock::new();
-    // The document is fixed at compile time, and a test parses what comes out here.
+    // The document is fixed at compile time and a test parses it, so generating it cannot fail.
     TEXT.get_or_init(|| Bytes::from(generate().unwrap_or_default())).clone()
 }
 
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_shown_as_what_is_sent() {
+    fn raw_bodies_are_described_as_binary_strings() {
         let document = document();
         assert_eq!(lists_of_numbers(&document), [&serde_json::Value::Null; 0]);
         let key = &document["paths"]["/v1/kv/{key}"];
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_is_openapi_3_1_and_every_reference_in_it_leads_somewhere() {
+    fn the_document_is_openapi_3_1_and_every_reference_resolves() {
         let document = document();
         assert_eq!(document["openapi"], "3.1.0");
         let text = document.to_string();

@@ -114,7 +114,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     call.query(&[])?;
     let deadline = api.service().deadline(call.timeout()?.or(Some(TIMEOUT_MAX)));
     let request = Request { caller: call.caller.clone(), deadline, operation: () };
-    let (snapshot, pass) = api.service().snapshot(request).await?;
+    let (snapshot, permit) = api.service().snapshot(request).await?;
     let unreadable = |error: io::Error| {
         HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
@@ -124,8 +124,8 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let digest = format!("sha-256=:{}:", STANDARD.encode(snapshot.sha256));
     call.revision = Some(snapshot.revision);
     let (size, revision) = (snapshot.size, snapshot.revision);
-    // The file and the place among the streams are held until the last piece is sent.
-    let (held, api, caller) = ((snapshot, pass), api.clone(), call.caller.clone());
+    // The file and the stream's permit are held until the last piece is sent.
+    let (held, api, caller) = ((snapshot, permit), api.clone(), call.caller.clone());
     let pieces = pieces_of(file).map(move |piece| {
         let _held = &held;
         api.service().check_download(&caller).map_err(io::Error::other)?;

@@ -1,7 +1,8 @@
 //! Decides which web pages may call the API: only the console of this node.
 //!
-//! Browsers send `Origin` with every request that can write. It is not enough that it equals `Host`: after DNS rebinding,
-//! a foreign page is same-origin under the attacker's name. So the name must also be one that no attacker can point here.
+//! Browsers send `Origin` with every request that can write. It is not enough that it equals `Host`: after DNS
+//! rebinding, a foreign page is same-origin under the attacker's name. So the name must also be one that no attacker
+//! can point here.
 
 use http::request::Parts;
 use parking_lot::RwLock;

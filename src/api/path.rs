@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::types::Key;
 use crate::wire::Invalid;
 
-/// What stands before a key in a path.
+/// The part of a path before the key.
 pub(super) const KEY_PREFIX: &str = "/v1/kv/";
 
 /// A `%` that is not followed by two hexadecimal digits, at this byte.
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_the_key_byte_by_byte() {
+    fn a_path_is_decoded_without_normalization() {
         let cases: [(&str, &[u8]); 10] = [
             ("a", b"a"),
             ("a/b/c", b"a/b/c"),
@@ -105,7 +105,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_key_comes_back_from_its_encoding(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
+        fn any_key_round_trips_through_percent_encoding(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
             let all = percent_encoding::percent_encode(&bytes, percent_encoding::NON_ALPHANUMERIC).to_string();
             prop_assert_eq!(key(&all), Ok(bytes));
         }

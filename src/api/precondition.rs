@@ -24,19 +24,19 @@ pub(super) enum Tags {
     Listed(Vec<Tag>),
 }
 
-/// What must hold.
+/// The conditional headers of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Precondition {
     if_match: Option<Tags>,
     if_none_match: Option<Tags>,
 }
 
-/// What a read does after its precondition was looked at.
+/// The result of evaluating the precondition of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadVerdict {
-    /// Answer with the record.
+    /// Respond with the key.
     Answer,
-    /// The client has it already.
+    /// The client already has this version.
     NotModified,
     /// `If-Match` does not hold.
     Failed,
@@ -46,9 +46,9 @@ pub(super) enum ReadVerdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GuardedWrite {
     pub(super) txn: Txn,
-    /// The branch that does the write; the other reads the key instead, without its value.
-    pub(super) done_if: bool,
-    /// Whether `If-Match` listed a weak tag, for whoever has to say why it does not hold.
+    /// The value of `succeeded` with which the write was applied. The other branch reads the key, without its value.
+    pub(super) applied_if: bool,
+    /// Whether `If-Match` listed a weak tag, for the error message.
     pub(super) had_weak_tag: bool,
 }
 
@@ -63,7 +63,7 @@ impl Precondition {
         if self.if_match.as_ref().is_some_and(|tags| !tags.any(holds)) {
             return ReadVerdict::Failed;
         }
-        // A cache that has the other form must not be told to give that out.
+        // A 304 for the other representation would make a cache serve the wrong one.
         match &self.if_none_match {
             Some(tags) if tags.any(|tag| tag.revision == current && tag.form == Some(form)) => ReadVerdict::NotModified,
             _ => ReadVerdict::Answer,
@@ -85,7 +85,7 @@ impl Precondition {
         };
         let had_weak_tag = self.has_weak_tag();
         let exists = |operator| vec![compare(CompareTarget::Version(0), operator)];
-        let (compares, done_if) = match (self.if_match, self.if_none_match) {
+        let (compares, applied_if) = match (self.if_match, self.if_none_match) {
             (None, None) => (Vec::new(), true),
             (Some(Tags::Any), None) => (exists(CompareOperator::Greater), true),
             (Some(Tags::Listed(tags)), None) => (none_of(tags.into_iter().filter(|tag| !tag.is_weak).collect()), false),
@@ -97,13 +97,13 @@ impl Precondition {
             }
         };
         let done = vec![operation];
-        let failed = match compares.is_empty() && done_if {
+        let failed = match compares.is_empty() && applied_if {
             true => Vec::new(),
-            // The answer is a mod revision: the value, which may be large, stays where it is.
+            // The response needs only the mod revision, so the value, which may be large, is not read.
             false => vec![TxnOp::Get { selector: Selector::Key(key.clone()), limit: 1, keys_only: true }],
         };
-        let (success, failure) = if done_if { (done, failed) } else { (failed, done) };
-        Ok(GuardedWrite { txn: Txn { compares, success, failure }, done_if, had_weak_tag })
+        let (success, failure) = if applied_if { (done, failed) } else { (failed, done) };
+        Ok(GuardedWrite { txn: Txn { compares, success, failure }, applied_if, had_weak_tag })
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         (key.clone(), TxnOp::Put { key, value: Bytes::new(), lease: Default::default() })
     }
 
-    /// Whether the write is done on a key at this mod revision (0: absent), by the meaning of comparisons.
+    /// Evaluates the comparisons for a key at this mod revision (0: absent), and returns whether the write is applied.
     fn done(precondition: Precondition, at: u64) -> bool {
         let (key, operation) = put();
         let guarded = precondition.guard(&key, operation.clone()).unwrap();
@@ -183,12 +183,12 @@ mod tests {
         };
         let succeeded = guarded.txn.compares.iter().all(holds);
         let branch = if succeeded { &guarded.txn.success } else { &guarded.txn.failure };
-        assert_eq!(branch.contains(&operation), succeeded == guarded.done_if);
-        succeeded == guarded.done_if
+        assert_eq!(branch.contains(&operation), succeeded == guarded.applied_if);
+        succeeded == guarded.applied_if
     }
 
     #[test]
-    fn a_write_is_done_where_its_precondition_holds() {
+    fn a_write_is_applied_only_if_its_precondition_holds() {
         let cases: [(HeaderName, &[&str], [bool; 3]); 12] = [
             (IF_MATCH, &[], [true, true, true]),
             (IF_MATCH, &["*"], [false, true, true]),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_tell_what_the_client_has_already() {
+    fn a_conditional_read_compares_the_revision_and_the_representation() {
         use Form::{Record, Value};
         use ReadVerdict::{Answer, Failed, NotModified};
         for (name, line, value, record) in [
@@ -229,8 +229,8 @@ mod tests {
             (IF_MATCH, "W/\"7\"", Failed, Failed),
         ] {
             let precondition = parse(name.clone(), &[line]).unwrap();
-            let judged = [Value, Record].map(|form| precondition.evaluate_read(Revision::new(7), form));
-            assert_eq!(judged, [value, record], "{name}: {line}");
+            let verdicts = [Value, Record].map(|form| precondition.evaluate_read(Revision::new(7), form));
+            assert_eq!(verdicts, [value, record], "{name}: {line}");
         }
     }
 

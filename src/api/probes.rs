@@ -29,10 +29,10 @@ const METHODS: &str = "GET, HEAD";
 
 /// The handler of the probe port. Cloning it is cheap.
 #[derive(Clone, Default)]
-pub(crate) struct ProbeFrontEnd(Arc<Shared>);
+pub(crate) struct ProbeFrontEnd(Arc<ProbeState>);
 
 #[derive(Default)]
-struct Shared {
+struct ProbeState {
     node: OnceLock<OpenNode>,
     /// Held during a scrape. Anyone can scrape, so scrapes must not crowd out the node's other work.
     scraping: Mutex<()>,
@@ -84,7 +84,7 @@ impl ProbeFrontEnd {
         if route == Route::Readyz && node.api.shutdown_token().is_cancelled() {
             return Err(not_ready("it is stopping"));
         }
-        let _turn = if route == Route::Metrics { Some(self.0.scraping.lock().await) } else { None };
+        let _scraping = if route == Route::Metrics { Some(self.0.scraping.lock().await) } else { None };
         let api = node.api.clone();
         let task = node.runtime.spawn(async move {
             match route {

@@ -17,13 +17,13 @@ use crate::state::{Denial, MirrorRejection, Rejection};
 use crate::types::Revision;
 use crate::wire::{Code, Invalid, OutcomeKind, Reason};
 
-/// When to try again where nothing better is known: about as long as an election takes.
+/// The default for `Retry-After`: about as long as an election takes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// When to try again where too many answers are kept: they go as the oldest are ten minutes old.
-const ANSWERS_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// `Retry-After` when too many responses are stored for idempotency keys. They expire after ten minutes.
+const STORED_RESPONSES_RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// Why a request was not answered as asked.
+/// Why an HTTP request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(transparent)]
@@ -44,12 +44,12 @@ pub(crate) enum Failure {
 }
 
 impl From<OverloadReason> for Failure {
-    fn from(what: OverloadReason) -> Self {
-        Self::Service(what.into())
+    fn from(reason: OverloadReason) -> Self {
+        Self::Service(reason.into())
     }
 }
 
-/// What the edge itself refuses or fails at.
+/// The errors that arise in the HTTP front end itself.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpError {
     #[error("there is no endpoint at this path; GET /openapi.json lists all endpoints")]
@@ -99,12 +99,12 @@ pub(crate) enum HttpError {
     InternalInWrite(String),
 }
 
-/// What every request with a body may be answered with instead, for the OpenAPI document.
+/// The error responses that every request with a body can get, for the OpenAPI document.
 pub(super) struct BodyErrorResponses;
 
 impl IntoResponses for BodyErrorResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let told = [
+        let errors = [
             ("408", "bad_request: the body arrived too slowly"),
             ("413", "value_too_large"),
             ("429", "too_many_requests"),
@@ -115,11 +115,11 @@ impl IntoResponses for BodyErrorResponses {
         let answer = |description: &str| {
             ResponseBuilder::new().description(description).content("application/problem+json", content.clone()).build()
         };
-        told.map(|(status, description)| (status.to_owned(), answer(description).into())).into()
+        errors.map(|(status, description)| (status.to_owned(), answer(description).into())).into()
     }
 }
 
-/// How a failure is told.
+/// How a failure is reported to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Class {
     pub(crate) status: StatusCode,
@@ -140,7 +140,7 @@ impl Class {
         Self { reason: Some(reason), ..self }
     }
 
-    const fn later(status: StatusCode, code: Code, retry_after: Duration) -> Self {
+    const fn retry_later(status: StatusCode, code: Code, retry_after: Duration) -> Self {
         Self { retryable: true, retry_after: Some(retry_after), ..Self::refused(status, code) }
     }
 
@@ -150,7 +150,7 @@ impl Class {
 }
 
 impl Failure {
-    /// Status, code and the rest for each failure there is.
+    /// The status, code and retry advice for this failure.
     pub(crate) fn class(&self) -> Class {
         match self {
             Self::Invalid(invalid) => of_invalid(invalid),
@@ -176,15 +176,17 @@ fn of_invalid(invalid: &Invalid) -> Class {
 }
 
 fn of_write(error: &WriteError) -> Class {
-    let unavailable = |code| Class::later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
+    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         WriteError::NoLeader => unavailable(Code::NoLeader),
         WriteError::NoQuorum => unavailable(Code::NoQuorum),
         WriteError::NotReady(_) => unavailable(Code::NotReady),
         WriteError::Overloaded { retry_after } => {
-            Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, *retry_after)
+            Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, *retry_after)
         }
-        WriteError::NoRoom { .. } => Class::later(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded, RETRY_AFTER),
+        WriteError::NoRoom { .. } => {
+            Class::retry_later(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded, RETRY_AFTER)
+        }
         WriteError::NoOffsite { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
         WriteError::LevelHeldBack { .. } => {
             Class::refused(StatusCode::CONFLICT, Code::Conflict).because(Reason::FormatLevelTooLow)
@@ -221,13 +223,13 @@ fn of_rejection(rejection: &Rejection) -> Class {
         | Rejection::TooManyQuotas { .. }
         | Rejection::LeaseExists { .. }
         | Rejection::LeaseOfKey { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
-        // Not to be tried again unseen: somebody has to make room first.
+        // Not retryable: keys must be deleted first, or the quota raised.
         Rejection::QuotaExceeded { .. } => Class::refused(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded),
         Rejection::NoSuchQuota { .. } => Class::refused(StatusCode::NOT_FOUND, Code::QuotaNotFound),
         Rejection::NoSuchLease { .. } => Class::refused(StatusCode::NOT_FOUND, Code::LeaseNotFound),
         Rejection::RequestReused { .. } => Class::refused(StatusCode::UNPROCESSABLE_ENTITY, Code::IdempotencyMismatch),
         Rejection::TooManyAnswers { .. } => {
-            Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, ANSWERS_RETRY_AFTER)
+            Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, STORED_RESPONSES_RETRY_AFTER)
         }
         Rejection::TargetChanged { .. } | Rejection::QuotaUncounted { .. } => {
             Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::Conflict) }
@@ -239,7 +241,7 @@ fn of_rejection(rejection: &Rejection) -> Class {
 }
 
 fn of_read(error: &ReadError) -> Class {
-    let unavailable = |code| Class::later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
+    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         ReadError::NoLeader => unavailable(Code::NoLeader),
         ReadError::NoQuorum => unavailable(Code::NoQuorum),
@@ -252,13 +254,13 @@ fn of_read(error: &ReadError) -> Class {
 }
 
 fn of_transfer(error: &TransferError) -> Class {
-    let unavailable = |code| Class::later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
+    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         TransferError::NotReady(_) => unavailable(Code::NotReady),
         TransferError::NoLeader | TransferError::NotLeader => unavailable(Code::NoLeader),
         TransferError::NoQuorum => unavailable(Code::NoQuorum),
         TransferError::UnknownMember { .. } => Class::refused(StatusCode::NOT_FOUND, Code::MemberNotFound),
-        // Not to be tried again unseen: somebody has to look at the member first.
+        // Not retryable: an operator must check the member first.
         TransferError::Learner { .. }
         | TransferError::Unreachable { .. }
         | TransferError::Behind { .. }
@@ -269,13 +271,13 @@ fn of_transfer(error: &TransferError) -> Class {
 }
 
 fn of_member(error: &MemberError) -> Class {
-    let unavailable = |code| Class::later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
+    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         MemberError::NotReady(_) => unavailable(Code::NotReady),
         MemberError::NoLeader | MemberError::NotLeader => unavailable(Code::NoLeader),
         MemberError::NoQuorum => unavailable(Code::NoQuorum),
         MemberError::UnknownMember { .. } => Class::refused(StatusCode::NOT_FOUND, Code::MemberNotFound),
-        // Not to be tried again unseen: somebody has to look at the node first.
+        // Not retryable: an operator must check the node first.
         MemberError::Conflict(_) | MemberError::Unreachable(_) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
         MemberError::WouldLoseQuorum(_) => Class::refused(StatusCode::CONFLICT, Code::WouldLoseQuorum),
         MemberError::Busy => Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::MembershipBusy) },
@@ -285,9 +287,9 @@ fn of_member(error: &MemberError) -> Class {
 
 fn of_backup(error: &BackupError) -> Class {
     match error {
-        BackupError::NotReady(_) => Class::later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
+        BackupError::NotReady(_) => Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
         BackupError::Unknown { .. } => Class::refused(StatusCode::NOT_FOUND, Code::BackupNotFound),
-        // Not to be tried again unseen: somebody has to look at the store first.
+        // Not retryable: an operator must check the object store first.
         BackupError::Nobody { .. } | BackupError::Conflict(_) | BackupError::Unusable(_) => {
             Class::refused(StatusCode::CONFLICT, Code::Conflict)
         }
@@ -303,8 +305,10 @@ fn failed() -> Class {
 
 fn of_service(error: &ServiceError) -> Class {
     match error {
-        ServiceError::Busy(_) => Class::later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
-        ServiceError::DeadlinePassed => Class::later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
+        ServiceError::Busy(_) => Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
+        ServiceError::DeadlinePassed => {
+            Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER)
+        }
         ServiceError::Internal(_) => failed(),
         ServiceError::SetupSecretRequired | ServiceError::Jwt(_) => of_denial(&Denial::NotSignedIn),
         ServiceError::Transfer(error) => of_transfer(error),

@@ -12,7 +12,7 @@ use crate::types::units::{self, Quantity};
 use crate::types::{LeaseId, Revision};
 use crate::wire::Invalid;
 
-/// The most characters of a foreign name or value that are shown in a message.
+/// The most bytes of a client's name or value that an error message quotes.
 const SHOWN_CHARS_MAX: usize = 64;
 
 /// The parameters of one request.
@@ -39,14 +39,14 @@ impl<'a> Query<'a> {
                 })
             };
             let name_bytes = decoded(name)?;
-            let Some(place) = allowed.iter().position(|known| known.as_bytes() == &*name_bytes) else {
+            let Some(index) = allowed.iter().position(|known| known.as_bytes() == &*name_bytes) else {
                 return Err(query.unknown(&name_bytes));
             };
             if query.values.is_empty() {
                 query.values.resize_with(allowed.len(), || None);
             }
-            if query.values[place].replace(decoded(value)?).is_some() {
-                return Err(Invalid::request(format!("the query parameter \"{}\" is given twice", allowed[place])));
+            if query.values[index].replace(decoded(value)?).is_some() {
+                return Err(Invalid::request(format!("the query parameter \"{}\" is given twice", allowed[index])));
             }
         }
         Ok(query)
@@ -62,8 +62,8 @@ impl<'a> Query<'a> {
 
     /// The bytes of a parameter.
     pub(super) fn bytes(&self, name: &'static str) -> Option<&[u8]> {
-        let place = self.allowed.iter().position(|known| *known == name)?;
-        self.values.get(place)?.as_deref()
+        let index = self.allowed.iter().position(|known| *known == name)?;
+        self.values.get(index)?.as_deref()
     }
 
     /// The text of a parameter.
@@ -139,7 +139,7 @@ fn wrong(name: &str, value: &[u8], allowed: &str) -> Invalid {
     Invalid::request(format!("the query parameter \"{name}\" is \"{}\"; it must be {allowed}", shown(value)))
 }
 
-/// Foreign bytes in a message: escaped and cut.
+/// Escapes and truncates a client's bytes for an error message.
 pub(super) fn shown(bytes: &[u8]) -> String {
     match bytes.get(..SHOWN_CHARS_MAX) {
         Some(head) if bytes.len() > SHOWN_CHARS_MAX => format!("{}…", head.escape_ascii()),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_what_is_allowed() {
+    fn an_error_names_the_parameter_and_the_allowed_values() {
         let cases = [
             ("limt=3", "the query parameter \"limt\" is unknown; allowed are: prefix, limit, keys_only, max_staleness"),
             ("limit=1&limit=2", "the query parameter \"limit\" is given twice"),

@@ -13,10 +13,9 @@ use super::problem::{BodyErrorResponses, Failure};
 use crate::service::{Request, SetQuota};
 use crate::wire::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
 
-/// What stands before a prefix in a path.
 const PATH_PREFIX: &str = "/v1/quotas/";
 
-/// What sets a quota.
+/// An example body, for error messages.
 const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 
 /// List quotas and total usage
@@ -146,8 +145,8 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
     let force = call.query(&["force"])?.flag("force")?.unwrap_or(false);
     call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
-    let held = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
-    let SetQuotaRequest { limit_bytes } = body::object(&held.bytes, EXAMPLE)?;
+    let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
+    let SetQuotaRequest { limit_bytes } = body::object(&buffered.bytes, EXAMPLE)?;
     let operation = SetQuota { prefix, limit_bytes, force };
     let quota = api.service().set_quota(Request { caller: call.caller.clone(), deadline, operation }).await?;
     let status = if quota.used_bytes.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };

@@ -13,20 +13,20 @@ use super::problem::{Failure, HttpError};
 use crate::service::OverloadReason;
 use crate::wire::Problem;
 
-/// What a connection over the limit is told before it is closed.
+/// The response that a connection over the limit gets before it is closed.
 pub(crate) fn too_many_connections() -> Vec<u8> {
-    whole(StatusCode::SERVICE_UNAVAILABLE, &OverloadReason::Connections.into())
+    encode_response(StatusCode::SERVICE_UNAVAILABLE, &OverloadReason::Connections.into())
 }
 
-/// The answer to send in place of a bare one of the parser; `None` for every other answer.
-pub(crate) fn replace_bare_response(answer: &[u8]) -> Option<Vec<u8>> {
-    // Nearly all answers end here.
-    if !answer.starts_with(b"HTTP/1.1 4") {
+/// The replacement for one of hyper's bare error responses; `None` for any other response.
+pub(crate) fn replace_bare_response(response: &[u8]) -> Option<Vec<u8>> {
+    // The fast path for nearly all responses.
+    if !response.starts_with(b"HTTP/1.1 4") {
         return None;
     }
-    let text = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
+    let text = std::str::from_utf8(response).ok()?.strip_suffix("\r\n\r\n")?;
     let (line, headers) = text.split_once("\r\n")?;
-    // Every answer of ours carries its revision, so this one is none of ours.
+    // Our own responses carry `Quorate-Revision`, so one with only these headers is hyper's.
     let bare =
         |header: &str| ["connection: close", "content-length: 0"].contains(&header) || header.starts_with("date:");
     if !headers.split("\r\n").all(bare) {
@@ -39,7 +39,7 @@ pub(crate) fn replace_bare_response(answer: &[u8]) -> Option<Vec<u8>> {
         _ => return None,
     };
     let failure = Failure::from(error);
-    Some(whole(failure.class().status, &failure))
+    Some(encode_response(failure.class().status, &failure))
 }
 
 /// The problem document of a failure on the probe port, which responds before there is a node.
@@ -66,13 +66,13 @@ fn problem(status: StatusCode, failure: &Failure) -> Problem {
     }
 }
 
-fn whole(status: StatusCode, failure: &Failure) -> Vec<u8> {
+fn encode_response(status: StatusCode, failure: &Failure) -> Vec<u8> {
     let (class, problem) = (failure.class(), problem(status, failure));
     let request_id = &problem.request_id;
     let body = serde_json::to_string(&problem).unwrap_or_default();
-    let later = if class.retry_after.is_some() { "retry-after: 1\r\n" } else { "" };
+    let retry_after = if class.retry_after.is_some() { "retry-after: 1\r\n" } else { "" };
     format!(
-        "HTTP/1.1 {status}\r\ncontent-type: application/problem+json\r\n{later}x-request-id: {request_id}\r\n\
+        "HTTP/1.1 {status}\r\ncontent-type: application/problem+json\r\n{retry_after}x-request-id: {request_id}\r\n\
          connection: close\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     )
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bare_answers_are_replaced() {
+    fn only_bare_responses_are_replaced() {
         let bare = "HTTP/1.1 414 URI Too Long\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
         let document = String::from_utf8(replace_bare_response(bare.as_bytes()).unwrap()).unwrap();
         assert!(document.starts_with("HTTP/1.1 414 URI Too Long\r\n"), "{document}");

@@ -51,7 +51,7 @@ pub(super) fn log(
     took: Duration,
 ) -> Response {
     let status = finished.response.status().as_u16();
-    // A node that is not ready says so once itself; who asks for it every second knows.
+    // A node logs once that it is not ready. Readiness probes would repeat that every second.
     let failed = status >= 500 && route != Some(Route::Readyz);
     let debug = tracing::enabled!(tracing::Level::DEBUG);
     let left_out = if failed { throttle.admit() } else { None };

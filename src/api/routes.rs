@@ -19,7 +19,7 @@ use super::{
 };
 use crate::service::RequestKind;
 
-/// Makes [`Route`] of a table. The names in front are those by which handlers refer to what they are given.
+/// Generates [`Route`] from a table. The leading names are the arguments that the handler expressions can use.
 macro_rules! endpoints {
     (|$api:ident, $call:ident, $body:ident| $(
         $route:ident $template:literal {
@@ -33,7 +33,7 @@ macro_rules! endpoints {
         }
 
         impl Route {
-            /// All of them; the place of each is its number.
+            /// All routes, indexed by their discriminant.
             pub(super) const ALL: &[Self] = &[$(Self::$route,)+];
 
             /// The paths of [`Self::ALL`], in the same order.
@@ -56,8 +56,8 @@ macro_rules! endpoints {
                 }
             }
 
-            /// Has its handler answer. Each is boxed by itself: one future for all would have the size of the largest, and be copied
-            /// several times for each request.
+            /// Calls the handler. Each handler is boxed separately: one future for all would have the size of the
+            /// largest, and be copied several times for each request.
             pub(super) fn handle<'a>(
                 self,
                 $api: &'a Api,
@@ -313,7 +313,7 @@ impl Route {
         }
     }
 
-    /// Whether this path is for those who look after the node, and so answered also on a spare connection.
+    /// Whether this path is for operators or health checks, and so is served on a spare connection slot too.
     pub(super) fn is_served_on_spare_slot(path: &str) -> bool {
         let is_at = |route: &Self| match route.template().split_once('{') {
             Some((prefix, _)) => path.starts_with(prefix),
@@ -345,13 +345,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn methods_are_listed_as_allow_wants_them() {
+    fn methods_are_listed_in_the_format_of_the_allow_header() {
         assert_eq!(Route::Key.allowed(), "GET, HEAD, PUT, DELETE");
         assert_eq!(Route::Txn.allowed(), "POST");
     }
 
     #[test]
-    fn a_spare_connection_serves_what_is_about_the_node() {
+    fn a_spare_slot_serves_health_checks_and_admin_requests_but_no_data() {
         for path in ["/healthz", "/v1/cluster/members/2", "/v1/backups/main/run"] {
             assert!(Route::is_served_on_spare_slot(path), "{path}");
         }

@@ -10,7 +10,7 @@ use super::context::Api;
 use super::problem::Failure;
 use crate::wire::{Problem, SeriesReply};
 
-/// The time that nodes keep.
+/// How long nodes keep their samples.
 const WINDOW_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Get the last hour of all members

@@ -19,7 +19,7 @@ use crate::wire::{
 
 const SYNCS: &str = "/v1/syncs/";
 
-/// What declares a sync.
+/// An example body, for error messages.
 const EXAMPLE: &str =
     "{\"source\": [\"http://10.0.0.1:7480\"], \"data\": [{\"from\": \"shop/\", \"into\": \"shop/\"}]}";
 
@@ -38,8 +38,8 @@ fn info(status: SyncStatus) -> SyncInfo {
         Mirror { compared: None, .. } => SyncState::Copying,
         Mirror { .. } => SyncState::Verifying,
     };
-    let looked_at = seen.as_ref().filter(|seen| seen.at.is_some() && mirror.progress.source.is_some());
-    let source_revision = looked_at.map(|seen| seen.revision.max(revision).get());
+    let source_status = seen.as_ref().filter(|seen| seen.at.is_some() && mirror.progress.source.is_some());
+    let source_revision = source_status.map(|seen| seen.revision.max(revision).get());
     let compared = mirror.compared.filter(|_| !mirror.is_feed());
     SyncInfo {
         name,
@@ -50,10 +50,10 @@ fn info(status: SyncStatus) -> SyncInfo {
         source_cluster_id: mirror.progress.source.map(|id| id.get()),
         revision: revision.get(),
         source_revision,
-        source_seen_at_unix_ms: looked_at.and_then(|seen| seen.at).map(|at| at.get()),
-        behind_ms: looked_at.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
-        behind_bytes: looked_at.map(|seen| seen.bytes_behind(revision)),
-        upstream: looked_at.map(|seen| seen.upstream.clone()).unwrap_or_default(),
+        source_seen_at_unix_ms: source_status.and_then(|seen| seen.at).map(|at| at.get()),
+        behind_ms: source_status.map(|seen| seen.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64)),
+        behind_bytes: source_status.map(|seen| seen.bytes_behind(revision)),
+        upstream: source_status.map(|seen| seen.upstream.clone()).unwrap_or_default(),
         trouble: warning.or(seen.and_then(|SourceStatus { trouble, .. }| trouble)).or(failed_switch),
         compared: compared.map(|compared| ComparedInfo {
             at_unix_ms: compared.at.get(),
@@ -64,7 +64,7 @@ fn info(status: SyncStatus) -> SyncInfo {
     }
 }
 
-/// The name in the path, without what stands behind it.
+/// The name of the sync in the path, without the action that may follow it.
 fn name(call: &Call) -> &str {
     let rest = call.head.uri.path().strip_prefix(SYNCS).unwrap_or_default();
     rest.split_once('/').map_or(rest, |(name, _)| name)
@@ -144,8 +144,8 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     call.reject_idempotency_key()?;
     let deadline = call.deadline(api)?;
     let name: Name = name(call).parse().map_err(|error| Invalid::request(format!("the name of a sync: {error}")))?;
-    let held = body::read_audited(api, call, body, DECLARATION_BYTES_MAX).await?;
-    let declaration: SyncDeclaration = body::object(&held.bytes, EXAMPLE)?;
+    let buffered = body::read_audited(api, call, body, DECLARATION_BYTES_MAX).await?;
+    let declaration: SyncDeclaration = body::object(&buffered.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
     if query.flag("dry_run")?.unwrap_or(false)
         && let MirrorChange::Add { declaration: operation, .. } = add.clone()

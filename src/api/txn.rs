@@ -15,7 +15,7 @@ use crate::service::{OverloadReason, ServiceError};
 use crate::state::{OpReply, Txn};
 use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};
 
-/// A body up to this size is parsed where it was read; a larger one would hold up other requests for too long.
+/// A body up to this size is parsed on the serving thread. A larger one would delay other requests for too long.
 const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
 
 /// Run a transaction
@@ -75,7 +75,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
             return Err(error.into());
         }
     }
-    let (deadline, is_read) = (call.deadline(api)?, txn.is_read_only() && call.name.is_none());
+    let (deadline, is_read) = (call.deadline(api)?, txn.is_read_only() && call.idempotency_key.is_none());
     let reply = call.write(api, txn, held.bytes.len()).await?;
     let bytes = reply.responses.iter().map(OpReply::memory_bytes).sum();
     let held = budget.hold_after_write(budget.with_encoding(bytes), deadline).await;
@@ -86,7 +86,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
         json.shrink_to_fit();
         Ok(budget.answer(json))
     };
-    // Not as a scan, which can be refused: the transaction is done.
+    // Not run as a scan, because a scan can be rejected and the transaction is already applied.
     let body = if is_large {
         crate::host::blocking(encode).await.unwrap_or_else(|error| Err(error.to_string()))
     } else {
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_transaction_is_refused_with_the_place() {
+    fn a_malformed_transaction_is_refused_with_line_and_column() {
         for body in ["", "[]", "{", "null", "{\"success\":{}}", "{} {}", "{\"success\":[],\"success\":[]}", "\u{0}"] {
             let refused = parse(&Bytes::from(body), 100).unwrap_err();
             assert!(refused.detail.contains("line 1 column"), "{body}: {refused}");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_read_as_windows_saves_it() {
+    fn a_transaction_may_be_utf16_or_have_a_byte_order_mark() {
         let text = r#"{"success":[{"delete":{"key":"grüße"}}]}"#;
         let plain = parse(&Bytes::from(text), 100).unwrap();
         let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Bytes>();

@@ -25,7 +25,7 @@ const USERS: &str = "/v1/auth/users/";
 const ROLES: &str = "/v1/auth/roles/";
 pub(super) const TOKENS: &str = "/v1/auth/tokens/";
 
-/// The most bytes of a role: of the longest prefixes only a few fit.
+/// The largest body of a role. Only a few prefixes of the maximum length fit.
 const ROLE_BYTES_MAX: usize = 256 * 1024;
 
 /// The name in the path.
@@ -263,9 +263,9 @@ pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure
 pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
     call.reject_idempotency_key()?;
-    let held = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
+    let buffered = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
     let rights: RoleRights =
-        body::object(&held.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
+        body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
     let (name, grants) = (name(call, ROLES), rights.into_grants());
     json(StatusCode::OK, &RoleDetails::new(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
 }

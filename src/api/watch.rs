@@ -30,22 +30,22 @@ use crate::wire::{Invalid, Problem, Selector, WatchMessage};
 const PARAMETERS: &[&str] =
     &["key", "prefix", "start", "end", "from_revision", "prev", "keys_only", "type", "progress"];
 
-/// Where a client of server-sent events stands that connects again.
+/// The last revision that a client of server-sent events received before it reconnected.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 const EVENTS_TYPE: &str = "text/event-stream";
 const LINES_TYPE: &str = "application/x-ndjson";
 
-/// Keeps nginx and those who follow it from holding back what comes.
+/// Disables response buffering in nginx and compatible proxies.
 const NO_BUFFERING: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
 
-/// How often a sign of life comes.
+/// The interval of progress notifications.
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(10);
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
 
-/// After so many milliseconds a client of server-sent events connects again.
+/// The delay before a client of server-sent events reconnects.
 const RECONNECT_MS: u64 = 1_000;
 
 /// Watch keys
@@ -88,19 +88,19 @@ pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
     Ok(response(form, WatchStream { api: api.clone(), watcher, form, keys_only, is_first: true }))
 }
 
-/// Somebody who is told piece by piece.
+/// Produces the messages of a streamed response.
 pub(super) trait MessageSource: Send + 'static {
-    /// The next piece, and whether it is the last.
+    /// The next encoded messages, and whether they are the last.
     fn next(&mut self) -> impl Future<Output = Result<(Bytes, bool), String>> + Send;
 }
 
-/// The answer that goes on as messages come.
-pub(super) fn response(form: Form, told: impl MessageSource) -> Response {
-    let pieces = stream::unfold(Some(told), |told| async move {
-        let mut told = told?;
-        Some(match told.next().await {
-            Ok((piece, is_last)) => (Ok(piece), (!is_last).then_some(told)),
-            // Breaks the connection off, which tells that there would be more.
+/// A response that streams the messages of `source`.
+pub(super) fn response(form: Form, source: impl MessageSource) -> Response {
+    let pieces = stream::unfold(Some(source), |source| async move {
+        let mut source = source?;
+        Some(match source.next().await {
+            Ok((piece, is_last)) => (Ok(piece), (!is_last).then_some(source)),
+            // Aborts the connection, so that the client sees that the stream is incomplete.
             Err(why) => {
                 tracing::debug!(why, "watch aborted");
                 (Err(std::io::Error::other(why)), None)
@@ -117,7 +117,7 @@ pub(super) fn response(form: Form, told: impl MessageSource) -> Response {
     response
 }
 
-/// How messages are written.
+/// The format of a stream: server-sent events, or lines of JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     Events,
@@ -125,7 +125,7 @@ pub(super) enum Form {
 }
 
 impl Form {
-    /// Writes a message; tells whether it is the last.
+    /// Writes a message, and returns whether it is the last.
     pub(super) fn write(self, message: &WatchMessage, out: &mut Vec<u8>) -> Result<bool, String> {
         self.begin(message.name(), message.revision(), out);
         serde_json::to_writer(&mut *out, message).map_err(|error| error.to_string())?;
@@ -174,11 +174,11 @@ fn parse(query: &Query<'_>, headers: &HeaderMap, idle_timeout: Duration) -> Resu
     }
     Ok(Watch {
         selector: selector.unwrap_or_else(|| types::Selector::Range(KeyRange::all())),
-        rights: &[Permission::Watch],
+        permissions: &[Permission::Watch],
         after_revision: last.or(from),
         previous: query.flag("prev")?.unwrap_or(false),
         deletes,
-        // A connection on which nothing goes for too long is ended.
+        // Notifications must come often enough to keep the idle timeout from closing the connection.
         progress: progress.min(idle_timeout / 2),
     })
 }
@@ -192,8 +192,8 @@ fn last_event_id(value: &HeaderValue) -> Result<Revision, Invalid> {
 }
 
 impl From<WatchStatus> for WatchMessage {
-    fn from(sign: WatchStatus) -> Self {
-        match sign {
+    fn from(status: WatchStatus) -> Self {
+        match status {
             WatchStatus::Progress { revision, leader } => {
                 Self::Progress { revision: revision.get(), leader, at_unix_ms: clock::wall().get() }
             }
@@ -218,17 +218,17 @@ impl MessageSource for WatchStream {
         if std::mem::take(&mut self.is_first) && self.form == Form::Events {
             out.extend_from_slice(format!("retry: {RECONNECT_MS}\n").as_bytes());
         }
-        let sign = match self.watcher.next().await.map_err(|error| error.to_string())? {
+        let status = match self.watcher.next().await.map_err(|error| error.to_string())? {
             // Boxed, so that an idle watch stays small.
-            WatchUpdate::Changes(found) => {
-                match Box::pin(self.encode(found)).await.map_err(|error| error.to_string())? {
+            WatchUpdate::Changes(batch) => {
+                match Box::pin(self.encode(batch)).await.map_err(|error| error.to_string())? {
                     Ok(messages) => return Ok((messages, false)),
                     Err(end) => end,
                 }
             }
-            WatchUpdate::Status(sign) => sign,
+            WatchUpdate::Status(status) => status,
         };
-        let is_last = self.form.write(&sign.into(), &mut out)?;
+        let is_last = self.form.write(&status.into(), &mut out)?;
         Ok((out.into(), is_last))
     }
 }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_goes_on_behind_the_last_event_and_begins_now_without_any() {
+    fn a_watch_resumes_after_last_event_id_and_starts_now_by_default() {
         let after_revision = |raw, last| watch(raw, last).unwrap().after_revision;
         assert_eq!(after_revision("key=a", None), None);
         assert_eq!(after_revision("from_revision=7", None), Some(Revision::new(6)));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_for_those_who_name_them() {
+    fn ndjson_is_sent_only_if_the_client_prefers_it_by_name() {
         for (accept, form) in [
             (None, Form::Events),
             (Some("*/*"), Form::Events),

@@ -1,7 +1,8 @@
 //! The path of a call through the front end, for gRPC and the gateway alike: admission, its messages and its handler.
 //!
-//! Every call gets a status and is counted, even if its handler panics. A call that can stay open holds no place among
-//! the requests in flight. It ends when the node stops, at the client's deadline, and on request without a leader.
+//! Every call gets a status and is counted, even if its handler panics. A call that can stay open does not count
+//! against the in-flight limit. It ends when the node stops, at the client's deadline, and, if the client requires a
+//! leader, when there is none.
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -58,9 +59,9 @@ pub(crate) struct Settings {
 
 /// etcd's API as the listener sees it. Cloning it is cheap.
 #[derive(Clone)]
-pub(crate) struct FrontEnd(pub(super) Arc<Shared>);
+pub(crate) struct FrontEnd(pub(super) Arc<FrontEndState>);
 
-pub(super) struct Shared {
+pub(super) struct FrontEndState {
     pub(super) service: Arc<Service>,
     pub(super) settings: Settings,
     pub(super) metrics: Metrics,
@@ -89,10 +90,11 @@ struct CallOptions {
 
 impl FrontEnd {
     pub(crate) fn new(service: Arc<Service>, settings: Settings, metrics: Metrics) -> Self {
-        Self(Arc::new(Shared { service, settings, metrics, log_throttle: EventThrottle::default() }))
+        Self(Arc::new(FrontEndState { service, settings, metrics, log_throttle: EventThrottle::default() }))
     }
 
-    /// Whether a request is a gRPC call. A request from a web page is none, so the HTTP front end rejects it.
+    /// Whether a request is a gRPC call. A request from a web page does not count as one, so the HTTP front end rejects
+    /// it.
     pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
         let headers = request.headers();
         let suffix = || headers.get(CONTENT_TYPE)?.as_bytes().strip_prefix(grpc::CONTENT.as_bytes());
@@ -107,7 +109,7 @@ impl FrontEnd {
         gateway::accepts(request.uri().path())
     }
 
-    /// Whether a request is a call through the gateway that can be silent for any time.
+    /// Whether a request is a call through the gateway that can be idle indefinitely.
     pub(crate) fn is_long_gateway_call<B>(request: &http::Request<B>) -> bool {
         gateway::find_method(request.uri().path()).is_some_and(Method::can_stay_open)
     }
@@ -119,7 +121,7 @@ impl FrontEnd {
         gateway::is_probe(path) || method.is_some_and(|method| !method.kind.is_limited() && !method.can_stay_open())
     }
 
-    /// Whether a request is a call that anybody may make, without credentials.
+    /// Whether the method at this path can be called without credentials.
     pub(crate) fn needs_no_credentials(path: &str) -> bool {
         let method = Method::find(path).or_else(|| gateway::find_method(path));
         method.is_some_and(|method| matches!(method.kind, RequestKind::Probe | RequestKind::SignIn))
@@ -246,7 +248,7 @@ impl FrontEnd {
         now: Instant,
     ) -> Result<(CallOptions, MessageReader), Error> {
         let (head, body) = request.into_parts();
-        let Shared { service, settings, .. } = &*self.0;
+        let FrontEndState { service, settings, .. } = &*self.0;
         let options = CallOptions {
             credentials: metadata::token(&head, protocol).unwrap_or_else(|| (settings.http_credentials)(&head)),
             deadline: metadata::timeout(&head)?.map(|timeout| now + timeout),
@@ -259,16 +261,17 @@ impl FrontEnd {
         &self,
         record: &mut CallRecord,
         mut caller: Caller,
-        CallOptions { credentials, deadline: asked, requires_leader }: CallOptions,
+        CallOptions { credentials, deadline: client_deadline, requires_leader }: CallOptions,
         (protocol, mut reader): (Protocol, MessageReader),
     ) -> Result<HandlerReply, Error> {
-        let (Shared { service, settings, .. }, method) = (&*self.0, record.method);
+        let (FrontEndState { service, settings, .. }, method) = (&*self.0, record.method);
         if method.kind == RequestKind::SignIn {
             // Otherwise one unauthenticated connection could fill the in-flight limit with requests that never arrive.
             Box::pin(reader.read_ahead()).await?;
         }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
-        let deadline = service.deadline(asked.map(|asked| asked.saturating_duration_since(record.started)));
+        let deadline = service
+            .deadline(client_deadline.map(|client_deadline| client_deadline.saturating_duration_since(record.started)));
         let permit = service.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
         if requires_leader && !service.has_leader() {
             return Err(Error::NO_LEADER);
@@ -283,7 +286,7 @@ impl FrontEnd {
             Handler::Unary(handler) => handler,
             Handler::Stream(handler) => {
                 drop((permit, in_flight));
-                let mut interruption = self.interruption(method, asked, requires_leader);
+                let mut interruption = self.interruption(method, client_deadline, requires_leader);
                 let messages = tokio::select! {
                     biased;
                     messages = handler(call(deadline), requests(method, protocol, reader)) => messages?,
@@ -299,8 +302,8 @@ impl FrontEnd {
         }
         record.note_request(&request);
         // The default timeout does not include the time that the request took to arrive, or waited for memory.
-        let deadline = || if asked.is_some() { deadline } else { service.deadline(None) };
-        if asked.is_some_and(|asked| asked <= clock::now()) {
+        let deadline = || if client_deadline.is_some() { deadline } else { service.deadline(None) };
+        if client_deadline.is_some_and(|client_deadline| client_deadline <= clock::now()) {
             return Err(Error::DEADLINE_EXCEEDED);
         }
         if method.is_waiting {
@@ -309,12 +312,12 @@ impl FrontEnd {
             return tokio::select! {
                 biased;
                 response = handler(call(deadline()), request) => response.map(HandlerReply::Unary),
-                // Not for lack of a leader: that error would say that nothing was written.
-                error = self.interruption(method, asked, false) => Err(error),
+                // Losing the leader does not interrupt the call: that error would claim that nothing was written.
+                error = self.interruption(method, client_deadline, false) => Err(error),
             };
         }
         // etcd would serve the call at once, so one without a deadline waits for memory as long as any request may.
-        let wait_until = if asked.is_some() { deadline() } else { record.started + TIMEOUT_MAX };
+        let wait_until = if client_deadline.is_some() { deadline() } else { record.started + TIMEOUT_MAX };
         loop {
             let listing = match method.path {
                 LEASE_LIST => Some(Box::pin(service.admission().listing(deadline())).await?),
@@ -336,7 +339,7 @@ impl FrontEnd {
         needs_leader: bool,
     ) -> BoxFuture<'static, Error> {
         let shared = Arc::clone(&self.0);
-        // A download has an end, so it gets the drain timeout as other requests do.
+        // A snapshot download is finite, so it gets the drain timeout as other requests do.
         let ends_at_shutdown = method.kind != RequestKind::Snapshot;
         Box::pin(async move {
             let overdue = async {

@@ -52,7 +52,7 @@ async fn campaign(call: Arc<Call>, request: CampaignRequest) -> Result<CampaignR
 /// Runs an operation on a candidate's key, if that is still the one that the campaign created.
 async fn if_candidate(call: &Call, leader: LeaderKey, operation: impl FnOnce(Key) -> TxnOp) -> Result<TxnReply, Error> {
     let key = claim_key(leader.key)?;
-    // No key has a revision as large as a negative one becomes.
+    // A negative revision wraps to a number so large that it matches no key.
     let target = CompareTarget::CreateRevision(Revision::new(leader.rev.cast_unsigned()));
     let compares = vec![Compare { key: key.clone(), target, operator: CompareOperator::Equal }];
     call.write_txn(Txn { compares, success: vec![operation(key)], failure: Vec::new() }).await.map_err(without_code)

@@ -31,7 +31,7 @@ const HEALTH_PATH: &str = "/health";
 /// JSON is written in parts of this size. Other tasks run between two parts.
 const PART_BYTES: usize = 32 * 1024;
 
-/// What a part may have beyond that.
+/// How far a part may exceed [`PART_BYTES`].
 const PART_EXCESS_BYTES: usize = 8 * 1024;
 
 const LINE_START: &[u8] = b"{\"result\":";
@@ -103,7 +103,8 @@ fn parts(mut writer: JsonWriter) -> Result<Body, Error> {
     Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
 }
 
-/// A message of a stream as a line. A large one is converted twice: to learn its size, and into the memory reserved for it.
+/// A message of a stream as a line. A large one is converted twice: to learn its size, and into the memory reserved for
+/// it.
 async fn line(front_end: &FrontEnd, mut writer: JsonWriter) -> Result<Bytes, Error> {
     let mut line = LINE_START.to_vec();
     writer.write(&mut line, PART_BYTES)?;

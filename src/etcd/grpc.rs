@@ -37,7 +37,7 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// What `grpc-message` escapes, beside all that is not ASCII.
+/// The ASCII characters that `grpc-message` escapes. All non-ASCII bytes are escaped too.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) -> Response {
@@ -139,7 +139,8 @@ impl ResponseBody {
             batch.extend_from_slice(&(message.len() as u32).to_be_bytes());
             batch.extend_from_slice(&message[..copied]);
             if !fits {
-                // With the start of the message the frame is large, so the listener notices if the client does not read it.
+                // With the start of the message the frame is large, so the listener notices if the client does not read
+                // it.
                 self.payload = (copied < message.len()).then(|| message.slice(copied..));
                 break;
             }

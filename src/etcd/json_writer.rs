@@ -1,7 +1,7 @@
 //! Converts an encoded response to JSON in parts, without decoding it into a message.
 //!
-//! The JSON is that of `json`. The input must be as prost writes it: without default values, and with the items of a list
-//! next to each other.
+//! The JSON follows the conventions in the module `json`. The input must be as prost writes it: without default values,
+//! and with the items of a list next to each other.
 
 use std::io::Write;
 use std::sync::LazyLock;
@@ -37,7 +37,7 @@ static LAYOUTS: LazyLock<Vec<Layout>> = LazyLock::new(|| {
 /// Builds [`POOL`] and [`LAYOUTS`] on another thread the first time. That takes long, and most nodes never need them.
 pub(super) async fn load_descriptors() {
     static LOADED: OnceCell<()> = OnceCell::const_new();
-    // After a failure, their first user builds them.
+    // If this task fails, they are built on first use.
     LOADED.get_or_init(async || drop(host::blocking(|| LazyLock::force(&LAYOUTS).len()).await)).await;
 }
 

@@ -35,8 +35,9 @@ pub(super) fn methods() -> Vec<Method> {
 }
 
 impl Call {
-    /// Makes a store at revision 0 take revision 1, where an empty etcd starts. A handler calls it before it writes or reports
-    /// a revision. It changes nothing unless the caller is authenticated and has one of the permissions on the keys.
+    /// Advances a store at revision 0 to revision 1, where an empty etcd starts. A handler calls it before it writes or
+    /// reports a revision. It changes nothing unless the caller is authenticated and has one of the permissions on the
+    /// keys.
     pub(super) async fn ensure_ready(&self, wanted: Option<(&[Permission], KeySpan<'_>)>) -> Result<(), Error> {
         self.ensure_ready_for(wanted.map_or(Access::Any, |(permissions, keys)| Access::Keys(permissions, keys))).await
     }
@@ -53,7 +54,7 @@ impl Call {
         self.ensure_ready_for(Access::Txn(&txn)).await?;
         self.service.reserve_reply(self.request(&txn), &self.budget).await?;
         let bytes = txn.size().bytes;
-        let write = Write { txn, bytes, offsite: false, name: None, keeps_level: false };
+        let write = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
         Ok(self.service.write(self.request(write)).await?)
     }
 

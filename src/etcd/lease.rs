@@ -1,6 +1,7 @@
 //! etcd's Lease service: translates its messages to operations of the service.
 //!
-//! The leases are those of the HTTP API. An id that the server picks is below 2^53; a client may choose any other than 0.
+//! The leases are those of the HTTP API. An id that the server picks is below 2^53; a client may choose any other than
+//! 0.
 
 use std::sync::Arc;
 
@@ -65,7 +66,7 @@ fn if_found<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, Error> {
     }
 }
 
-/// A TTL in whole seconds. HTTP allows fractions, and a client takes 0 for a lease that has ended.
+/// A TTL in whole seconds, rounded up. HTTP allows fractions, and etcd's clients treat 0 as an expired lease.
 fn seconds(ttl_ms: u64) -> i64 {
     ttl_ms.div_ceil(1_000).cast_signed()
 }
@@ -119,7 +120,7 @@ async fn renew(call: Arc<Call>, mut ids: Vec<i64>, invalid: Option<Error>) -> Re
 /// Renews up to `limit` leases, and removes them from `ids`. The TTL in a response is 0 if the lease does not exist.
 async fn renew_first(call: &Call, ids: &mut Vec<i64>, limit: usize) -> Result<Messages<Bytes>, Error> {
     call.ensure_ready(None).await?;
-    // First: a client may conclude that the lease was alive at this revision.
+    // Read before the renewal, because a client may conclude that the lease was alive at this revision.
     let header = call.header(call.service.applied_revision());
     let leases = ids.iter().take(limit).copied().map(LeaseId::from_signed).collect();
     let renewals = call.service.keep_leases(call.stream_request(leases)).await?;

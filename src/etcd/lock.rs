@@ -29,8 +29,8 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-/// etcd serves locks and elections with a client of its own, and so loses the codes of its errors. Codes that make a client
-/// retry or authenticate again are kept here.
+/// etcd serves locks and elections with a client of its own, and so loses the codes of its errors. Codes that make a
+/// client retry or authenticate again are kept here.
 pub(super) fn without_code(mut error: Error) -> Error {
     let is_final = matches!(error.code, Code::NotFound | Code::InvalidArgument | Code::PermissionDenied);
     if is_final && error.message.starts_with("etcdserver: ") {
@@ -51,7 +51,7 @@ impl From<LockError> for Error {
     }
 }
 
-/// The key of a claim, as a client gives it back.
+/// Validates the key of a claim that a client has sent.
 pub(super) fn claim_key(key: Bytes) -> Result<Key, Error> {
     if key.is_empty() {
         return Err(Error::fixed(Code::Unknown, "etcdserver: key is not provided"));

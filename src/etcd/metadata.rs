@@ -16,7 +16,8 @@ use crate::service::{Credentials, TraceParent};
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// gRPC allows 11,000 years. A longer timeout than this counts as this one, so that adding it to a time cannot overflow.
+/// gRPC allows 11,000 years. A longer timeout than this counts as this one, so that adding it to a time cannot
+/// overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 /// Looks up one item of metadata by its name in gRPC.
@@ -46,7 +47,7 @@ pub(super) fn requires_leader(head: &Parts, protocol: Protocol) -> bool {
     item!(head, protocol, "hasleader").is_some_and(|value| value == "true")
 }
 
-/// How long the client waits, if it says so.
+/// The timeout in `grpc-timeout`, if any.
 pub(super) fn timeout(head: &Parts) -> Result<Option<Duration>, Error> {
     let Some(value) = head.headers.get(TIMEOUT) else { return Ok(None) };
     parse_timeout(value.as_bytes()).map(Some).ok_or_else(|| {

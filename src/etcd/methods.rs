@@ -24,9 +24,9 @@ const INLINE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A stream of requests or responses. An error ends it.
 pub(super) type Messages<M> = BoxStream<'static, Result<M, Error>>;
 
-type Answer<T> = BoxFuture<'static, Result<T, Error>>;
-type UnaryHandler = dyn Fn(Arc<Call>, Bytes) -> Answer<Bytes> + Send + Sync;
-type StreamHandler = dyn Fn(Arc<Call>, Messages<Bytes>) -> Answer<Messages<Bytes>> + Send + Sync;
+type HandlerFuture<T> = BoxFuture<'static, Result<T, Error>>;
+type UnaryHandler = dyn Fn(Arc<Call>, Bytes) -> HandlerFuture<Bytes> + Send + Sync;
+type StreamHandler = dyn Fn(Arc<Call>, Messages<Bytes>) -> HandlerFuture<Messages<Bytes>> + Send + Sync;
 
 pub(super) enum Handler {
     Unary(Box<UnaryHandler>),
@@ -93,7 +93,7 @@ impl Method {
         Self { is_waiting: true, ..self }
     }
 
-    /// Whether a call can be silent for any time.
+    /// Whether a call can be idle indefinitely.
     pub(super) const fn can_stay_open(&self) -> bool {
         self.is_waiting || matches!(self.handler, Handler::Stream(_))
     }

@@ -1,6 +1,7 @@
 //! etcd's v3 API as a front end of the service. `docs/start/etcd.md` lists where it differs from etcd.
 //!
-//! Each of etcd's services has a file with its handlers. Handlers translate messages, and know nothing of the transport.
+//! Each of etcd's services has a file with its handlers. Handlers translate messages, and know nothing of the
+//! transport.
 
 mod auth;
 mod call;

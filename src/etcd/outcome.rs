@@ -15,7 +15,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use http::StatusCode;
 use tonic::Code;
 
-use super::dispatch::{FrontEnd, Shared};
+use super::dispatch::{FrontEnd, FrontEndState};
 use super::error::Error;
 use super::json;
 use super::methods::{Messages, Method};
@@ -40,7 +40,7 @@ pub(super) struct CallRecord {
     pub(super) method: &'static Method,
     pub(super) started: Instant,
     client: IpAddr,
-    /// Whom the caller claims to be. Without the password, if there is one.
+    /// The caller's unverified credentials, without any password.
     claimed: Credentials,
     audit_event: Option<AuditEvent>,
     /// The request, if it goes into the audit record.
@@ -79,7 +79,7 @@ impl CallRecord {
         }
     }
 
-    /// The service has one denial for every caller that it does not know. etcd's error depends on what the caller sent.
+    /// The service has one denial for all unauthenticated callers. etcd's error depends on the kind of credentials.
     pub(super) fn adjust(&self, error: Error) -> Error {
         let status = match self.claimed {
             _ if error != Error::INVALID_TOKEN => return error,
@@ -122,7 +122,7 @@ impl CallRecord {
             request_id: None,
             code: error.map(|error| code_name(error.code).to_owned()),
             revision: service.revision().get(),
-            order: request.and_then(|request| json::without_secrets(method.path, request)),
+            admin_body: request.and_then(|request| json::without_secrets(method.path, request)),
             jwt_rejection: match error.and_then(|error| error.cause.as_deref()) {
                 Some(ServiceError::Jwt(rejection)) => Some(rejection.clone()),
                 _ => None,
@@ -139,7 +139,7 @@ impl Drop for CallRecord {
     }
 }
 
-impl Shared {
+impl FrontEndState {
     /// Counts and logs a completed call.
     pub(super) fn report(&self, method: Option<&Method>, error: Option<&Error>, took: Option<Duration>) {
         self.metrics.count(method, error.map_or(Code::Ok, |error| error.code), took);

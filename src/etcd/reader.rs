@@ -22,8 +22,8 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The limit for a message in JSON, which base64 and field names make larger.
 const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
-/// The limit for a message that needs no credentials, as over HTTP. Such messages are bounded by the connection slots, and
-/// do not use the memory for requests, so that an unauthenticated client cannot take it from the users.
+/// The limit for a message that needs no credentials, as over HTTP. Such messages are bounded by the connection slots,
+/// and do not use the memory for requests, so that an unauthenticated client cannot take it from the users.
 const UNAUTHENTICATED_BYTES_MAX: usize = 4 * 1024;
 
 const INTERRUPTED: Error = Error::fixed(Code::Cancelled, "quorate: the request body was interrupted");

@@ -1,7 +1,7 @@
 //! etcd's Watch service: translates its messages to operations of the service.
 //!
-//! One task writes all responses of a stream, so `created` precedes a watch's events, and progress follows them. Nothing is
-//! read ahead for a client that has stopped reading.
+//! One task writes all responses of a stream, so `created` precedes a watch's events, and progress follows them.
+//! Nothing is read ahead for a client that has stopped reading.
 
 mod events;
 mod queue;
@@ -37,8 +37,9 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// The memory of a queued request beside its keys, by estimate.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
-/// What a request uses of Tokio's budget of 128 for one turn of a task. Many streams may each create hundreds of watches
-/// at the same time. `yield_now` would not end the turn, because the stream is polled again after each response.
+/// What a request uses of Tokio's budget of 128 for one turn of a task. Many streams may each create hundreds of
+/// watches at the same time. `yield_now` would not end the turn, because the stream is polled again after each
+/// response.
 const REQUEST_BUDGET: usize = 16;
 
 /// Changes up to this size are sent without any wait.
@@ -60,7 +61,8 @@ async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Mess
     Ok(responses.boxed())
 }
 
-/// etcd's clients give up their watches unless a stream ends with this code. With it, they authenticate again and resume.
+/// Turns `UNAUTHENTICATED` into `UNAVAILABLE`. With that code, etcd's clients authenticate again and resume the stream;
+/// otherwise they abandon their watches.
 pub(super) fn resumable(mut error: Error) -> Error {
     if error.code == Code::Unauthenticated {
         error.code = Code::Unavailable;
@@ -70,7 +72,7 @@ pub(super) fn resumable(mut error: Error) -> Error {
 
 /// Why a watch is not created.
 enum Refusal {
-    /// The stream goes on.
+    /// Only this watch is rejected. The stream stays open.
     Reason(String),
     EndsStream(Error),
 }
@@ -97,7 +99,7 @@ fn selector(key: Bytes, end: Bytes) -> Result<Selector, Refusal> {
     selector.map_err(|why| Refusal::Reason(format!("quorate: {why}")))
 }
 
-/// A request that was read and waits for its turn.
+/// A request that was read and is queued.
 enum Request {
     Create { watch: NewWatch, may_fragment: bool },
     Cancel(i64),
@@ -126,7 +128,7 @@ impl Request {
 /// An open Watch stream.
 struct Session {
     call: Arc<Call>,
-    /// `None` once the client has closed its side. Its watches go on.
+    /// `None` once the client has closed its side. Its watches continue.
     requests: Option<Messages<WatchRequest>>,
     /// Each request with its share of the memory for reading ahead.
     queue: RequestQueue<(Request, Option<Permit>)>,
@@ -255,8 +257,8 @@ impl Session {
             };
             let is_small = batches.iter().map(ChangeBatch::memory).sum::<usize>() <= SMALL_BYTES_MAX;
             if !is_small && !std::mem::replace(&mut has_yielded, true) {
-                // Other tasks run, and earlier responses are sent. If the client does not read those, this stream stops here,
-                // before it holds memory or a place in the queue for memory.
+                // Lets other tasks run, and earlier responses be sent. If the client does not read those, this stream
+                // stops here, before it holds memory or queues for it.
                 self.watches.put_back(batches);
                 tokio::task::yield_now().await;
             } else {
@@ -278,7 +280,7 @@ impl Session {
         }
     }
 
-    /// Always with `compact_revision` or a reason: etcd's client takes a bare `canceled` for a future revision.
+    /// Always sends `compact_revision` or a reason: etcd's client interprets a bare `canceled` as a future revision.
     fn report_end(&mut self, id: i64, reason: &EndReason) {
         self.fragmented.remove(&id);
         let reason = match reason {

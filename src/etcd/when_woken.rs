@@ -1,7 +1,7 @@
-//! [`WhenWoken`]: polls a future or a stream only after it has asked for that.
+//! [`WhenWoken`]: polls a future or a stream only after its own waker was called.
 //!
-//! The task of a watch stream wakes for every event. Each time it would also poll its request stream, its timers and the
-//! shutdown signal. With 1,000 watchers that took about a tenth of the node's CPU time.
+//! The task of a watch stream wakes for every event. Each time it would also poll its request stream, its timers and
+//! the shutdown signal. With 1,000 watchers that took about a tenth of the node's CPU time.
 
 use std::pin::Pin;
 use std::sync::Arc;

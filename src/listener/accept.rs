@@ -36,14 +36,14 @@ use crate::etcd;
 use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};
 use crate::tls::{NodeTls, Stream};
 
-/// The longest that one request on a spare seat may take, in coming and in being answered.
-const SPARE_TIME: Duration = Duration::from_secs(5);
+/// The time limit for receiving and answering the one request on a spare slot.
+const SPARE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// On shutdown an idle connection stays open for so long: what is on its way already is answered, as the last of that connection.
-/// To hang up at once would leave a client without an answer to a write.
+/// On shutdown, an idle connection stays open this long, so that a request that was already sent gets its response.
+/// Closing at once would leave the client without the outcome of a write.
 pub(super) const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
 
-/// The loop itself, for any handler.
+/// Accepts and serves connections until `shutdown`, then drains them.
 pub(super) async fn run<H, F>(
     (listener, tls): (TcpListener, Option<NodeTls>),
     handler: H,
@@ -59,18 +59,18 @@ pub(super) async fn run<H, F>(
     let connections = slots.tasks.clone();
     let refusal = too_many_connections();
     let sweeper = Sweeper::new(config.header_timeout, config.idle_timeout);
-    let rests = Limiter::new(config.in_flight_max, ());
+    let discard_limiter = Limiter::new(config.in_flight_max, ());
     let body_memory = SharedMemory::new(config.in_flight_bytes_max / 2);
-    let service = Arc::new(Shared {
+    let service = Arc::new(ListenerState {
         handler,
         tls,
         slots,
-        rests,
+        discard_limiter,
         body_memory,
         config: config.clone(),
         shutdown: shutdown.clone(),
     });
-    // Outlives `shutdown`: connections that drain are still looked after.
+    // Outlives `shutdown`, so that timeouts still apply to draining connections.
     let ended = CancellationToken::new();
     #[expect(clippy::disallowed_methods, reason = "awaited below, after the connections that it monitors")]
     let sweeping = tokio::spawn({
@@ -88,13 +88,14 @@ pub(super) async fn run<H, F>(
             tracing::debug!(%peer, ?full, "a client connection is over the limit");
         }
         let Some(taken) = taken else {
-            // One try, no waiting: the answer is small, and the socket's buffer empty. Where it had to be encrypted it is not understood.
+            // One non-blocking write is enough: the response is small and the socket's buffer is empty. A TLS client
+            // could not read it, so it is sent only if plaintext is allowed.
             if service.tls.as_ref().is_none_or(NodeTls::allows_plaintext) {
                 let _ = stream.try_write(&refusal);
             }
             continue;
         };
-        // Without it small answers would wait for the client's acknowledgements; without success they just do.
+        // Nagle's algorithm would delay small responses. A failure here costs only latency.
         let _ = stream.set_nodelay(true);
         net::limit_unsent(&stream);
         let guards = (taken, GaugeGuard::new(metrics.connections.clone()));
@@ -119,28 +120,29 @@ pub(super) async fn run<H, F>(
 
 /// How a connection ended.
 enum CloseReason {
-    /// By itself, by the client, by an error of the protocol, or to free the memory of a stalled response.
+    /// Closed normally, by the client, after a protocol error, or to free the memory of a stalled response.
     Closed,
-    /// A limit of time was passed.
+    /// A timeout of the connection expired.
     Overdue,
-    /// The drain timeout was passed.
-    CutOff,
+    /// The drain timeout expired.
+    DrainTimeout,
 }
 
-/// What all connections of a listener are served with.
-struct Shared<H> {
+/// The handler, limits and settings that all connections of a listener share.
+struct ListenerState<H> {
     handler: H,
     tls: Option<NodeTls>,
     slots: SlotPool,
-    /// How many rests of bodies are dropped at a time.
-    rests: Limiter,
+    /// Limits how many unread request bodies are discarded at a time.
+    discard_limiter: Limiter,
     body_memory: Arc<SharedMemory>,
     config: ApiConfig,
     shutdown: CancellationToken,
 }
 
-impl<H> Shared<H> {
-    /// Takes a connection as it begins, encrypted or not, with the seat that is left to it and the user in its certificate.
+impl<H> ListenerState<H> {
+    /// Runs the TLS handshake, if any. Returns the stream, its slot kind (`Plaintext` if it lacks required TLS), and
+    /// the user in the client certificate.
     async fn handshake(
         &self,
         stream: TcpStream,
@@ -148,12 +150,12 @@ impl<H> Shared<H> {
     ) -> io::Result<(Stream, SlotKind, Option<CertificateUser>)> {
         let Some(tls) = &self.tls else { return Ok((stream.into(), slot, None)) };
         let (stream, user) = tls.accept_client(stream).await?;
-        let is_welcome = stream.is_encrypted() || tls.allows_plaintext();
-        Ok((stream, if is_welcome { slot } else { SlotKind::Plaintext }, user.map(CertificateUser)))
+        let is_allowed = stream.is_encrypted() || tls.allows_plaintext();
+        Ok((stream, if is_allowed { slot } else { SlotKind::Plaintext }, user.map(CertificateUser)))
     }
 
-    /// Waits until nobody is waited for any more who asks nothing.
-    async fn hangs_up(&self) {
+    /// Returns once idle connections must close: [`LAST_REQUEST_TIME`] after shutdown begins.
+    async fn shutdown_grace_elapsed(&self) {
         self.shutdown.cancelled().await;
         tokio::time::sleep(LAST_REQUEST_TIME).await;
     }
@@ -177,7 +179,7 @@ async fn connection<H, F>(
     ip: IpAddr,
     slot: SlotKind,
     tracked: TrackedConnection,
-    service: Arc<Shared<H>>,
+    service: Arc<ListenerState<H>>,
     ended: CancellationToken,
 ) -> CloseReason
 where
@@ -195,8 +197,8 @@ where
         let (stream, (slot, user), first, is_http2) = tokio::select! {
             biased;
             opening = opening => opening?,
-            // Nothing was asked for yet.
-            () = service.hangs_up() => return Ok(()),
+            // The client has not sent a request yet.
+            () = service.shutdown_grace_elapsed() => return Ok(()),
         };
         let is_tls = stream.is_encrypted();
         let io = MonitoredStream::new(stream, Arc::clone(activity), first, is_http2);
@@ -205,7 +207,7 @@ where
         match is_http2 {
             true => {
                 uses_http2.store(true, Ordering::Relaxed);
-                let Shared { slots, body_memory, shutdown, config, .. } = &*service;
+                let ListenerState { slots, body_memory, shutdown, config, .. } = &*service;
                 let settings = http2::Settings { slots, body_memory, idle_timeout: config.idle_timeout, shutdown };
                 Box::pin(http2::serve(io, (ip, slot), activity, settings, &handler)).await?;
             }
@@ -216,7 +218,7 @@ where
     let out_of_time = async {
         match slot {
             SlotKind::Regular => std::future::pending().await,
-            SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_TIME).await,
+            SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_SLOT_TIMEOUT).await,
         }
     };
     let overdue = async {
@@ -228,7 +230,7 @@ where
     };
     tokio::select! {
         biased;
-        // What the client did wrong is told by hyper's own answer; what the network did is nobody's fault.
+        // hyper has already responded to a client error, and network errors are routine, so neither is a warning.
         result = serving => {
             if let Err(error) = result {
                 tracing::debug!(%error, "client connection failed");
@@ -238,16 +240,16 @@ where
         () = overdue => CloseReason::Overdue,
         () = activity.stalled.cancelled() => CloseReason::Closed,
         () = out_of_time => CloseReason::Overdue,
-        () = ended.cancelled() => CloseReason::CutOff,
+        () = ended.cancelled() => CloseReason::DrainTimeout,
     }
 }
 
-/// Serves HTTP/1.1 to the end of the connection; on shutdown until the request at work is answered.
+/// Serves HTTP/1.1 until the connection ends. On shutdown, the request in flight is completed first.
 async fn http1<S, H, F>(
     io: MonitoredStream,
     slot: SlotKind,
     activity: &Arc<Activity>,
-    service: &Shared<S>,
+    service: &ListenerState<S>,
     handler: &H,
 ) -> hyper::Result<()>
 where
@@ -256,24 +258,25 @@ where
 {
     let unread = UnreadBody::default();
     let answering = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let work = ActiveRequest::begin(activity);
+        let active = ActiveRequest::begin(activity);
         let is_long_call = etcd::FrontEnd::is_long_gateway_call(&request);
         activity.set_long_call(is_long_call);
-        let waits = request.headers().contains_key(header::EXPECT);
+        let expects_continue = request.headers().contains_key(header::EXPECT);
         let answer = handler(request.map(|body| unread.lend(body)), slot);
         let unread = &unread;
         async move {
             let mut response = answer.await;
-            // Nobody knows whether the body will come now, so what comes next on this connection can't be read.
-            if (waits && unread.is_left()) || service.shutdown.is_cancelled() {
+            // After `Expect: 100-continue` the client may or may not send the body, so the start of its next request
+            // can't be found.
+            if (expects_continue && unread.is_left()) || service.shutdown.is_cancelled() {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            drop(work);
+            drop(active);
             Ok::<_, Infallible>(response.map(|body| TrackedBody::http1(body, Arc::clone(activity), is_long_call)))
         }
     });
     let http = http1::Builder::new()
-        // The sweep does what this timer does, without one per request.
+        // The sweeper enforces this timeout, without a timer for each request.
         .header_read_timeout(None)
         .keep_alive(slot == SlotKind::Regular)
         .max_headers(HEADERS_MAX * PARSER_FACTOR)
@@ -282,15 +285,15 @@ where
         // A client that has sent all it wants to send may close its side and still read the answer.
         .half_close(true)
         .serve_connection(io, answering);
-    let discarding = unread.discard(activity, service.config.body_timeout, &service.rests);
-    let hanging_up = service.hangs_up();
-    tokio::pin!(http, discarding, hanging_up);
+    let discarding = unread.discard(activity, service.config.body_timeout, &service.discard_limiter);
+    let grace_elapsed = service.shutdown_grace_elapsed();
+    tokio::pin!(http, discarding, grace_elapsed);
     let mut draining = false;
     loop {
         tokio::select! {
             biased;
             result = http.as_mut() => return result,
-            () = hanging_up.as_mut(), if !draining => {
+            () = grace_elapsed.as_mut(), if !draining => {
                 draining = true;
                 http.as_mut().graceful_shutdown();
             }

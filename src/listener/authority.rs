@@ -3,9 +3,9 @@
 //! Version 3.4 sends `http://host:port` in Maintenance calls such as `etcdctl endpoint status`. Version 3.5.0 sends
 //! `#initially=[…]` in every call. `h2` resets such a stream before a handler sees it, and has no option to allow it.
 //!
-//! This filter changes one byte of the header block, which renames the field to `user-agent`. Both names have ten bytes,
-//! so the HPACK tables of client and server evict the same entries. A valid authority is never changed. If the first
-//! request of a connection has one, the filter stops looking at that connection.
+//! This filter changes one byte of the header block, which renames the field to `user-agent`. Both names have ten
+//! bytes, so the HPACK tables of client and server evict the same entries. A valid authority is never changed. If the
+//! first request of a connection has one, the filter stops looking at that connection.
 
 use std::io;
 use std::pin::Pin;
@@ -23,7 +23,8 @@ const PADDED_OR_PRIORITY: u8 = 0x08 | 0x20;
 const PAYLOAD_BYTES_MAX: usize = 16 * 1024;
 const READ_BYTES: usize = 8 * 1024;
 
-/// The first byte of a literal field that is added to the HPACK table, with a name from the static table (RFC 7541 §6.2.1).
+/// The first byte of a literal field that is added to the HPACK table, with a name from the static table (RFC 7541
+/// §6.2.1).
 const AUTHORITY_FIELD: u8 = 0x40 | 1;
 const USER_AGENT_FIELD: u8 = 0x40 | 58;
 

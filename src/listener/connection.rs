@@ -22,28 +22,28 @@ use crate::api;
 use crate::net::Activity;
 use crate::tls::Stream;
 
-/// What HTTP/2 sends to keep a connection going, such as the answer to a ping, has at most this many bytes. It is no progress:
-/// a client that pings, but does not take its answers, would be kept for ever.
+/// The most bytes of an HTTP/2 control frame, such as the response to a ping. Such a write does not count as progress:
+/// otherwise a client that pings but reads no responses would never time out.
 const CONTROL_BYTES_MAX: usize = 64;
 
 /// TCP probes a silent connection with a long call after this time, to find a client whose machine is gone.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 
-/// An answer in place of another one.
+/// A problem document that is sent instead of hyper's bare error response.
 struct Replacement {
     bytes: Vec<u8>,
     sent: usize,
-    /// Size of the answer that is not sent: what the writer must believe was taken.
-    claimed: usize,
+    /// The size of the original response, which is reported to hyper as written.
+    original_len: usize,
 }
 
-/// A stream that notes its progress.
+/// A stream that records its progress.
 pub(super) struct MonitoredStream {
     io: TokioIo<Stream>,
     activity: Arc<Activity>,
-    /// What was read ahead: to find out the protocol, or whether the client has closed the connection.
+    /// Bytes that were read ahead, to detect the protocol or a closed connection.
     first: Bytes,
-    /// On HTTP/2 there is no telling a head from other frames as they come, so it has the time of an idle connection.
+    /// On HTTP/2, incoming headers can't be distinguished from other frames here, so the idle timeout applies to them.
     is_http2: bool,
     replacement: Option<Replacement>,
     /// Whether TCP keepalive is enabled.
@@ -58,15 +58,16 @@ impl MonitoredStream {
         Self { io: TokioIo::new(stream), activity, first, is_http2, replacement: None, is_probed: false }
     }
 
-    /// Takes note if these bytes are an answer that another one stands in for.
-    fn consider(&mut self, bytes: &[u8]) {
+    /// Prepares a replacement if these bytes are one of hyper's bare error responses.
+    fn prepare_replacement(&mut self, bytes: &[u8]) {
         if self.replacement.is_none() && !self.is_http2 && !self.activity.is_busy() {
-            let claimed = bytes.len();
-            self.replacement = api::replace_bare_response(bytes).map(|bytes| Replacement { bytes, sent: 0, claimed });
+            let original_len = bytes.len();
+            self.replacement =
+                api::replace_bare_response(bytes).map(|bytes| Replacement { bytes, sent: 0, original_len });
         }
     }
 
-    /// Sends what stands in for another answer; ready once all of it is sent.
+    /// Sends the replacement, if there is one. Ready once all of it is sent.
     fn poll_replacement(&mut self, cx: &mut Context<'_>) -> Option<Poll<std::io::Result<usize>>> {
         let replacement = self.replacement.as_mut()?;
         while replacement.sent < replacement.bytes.len() {
@@ -76,9 +77,9 @@ impl MonitoredStream {
                 other => return Some(other),
             }
         }
-        let claimed = replacement.claimed;
+        let original_len = replacement.original_len;
         self.replacement = None;
-        Some(Poll::Ready(Ok(claimed)))
+        Some(Poll::Ready(Ok(original_len)))
     }
 
     /// Fails once the client has closed the connection. hyper does not read while it waits for a response.
@@ -98,9 +99,9 @@ impl MonitoredStream {
         Poll::Ready(Ok(()))
     }
 
-    fn wrote(&self, result: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
+    fn record_write(&self, result: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
         let least = if self.is_http2 { CONTROL_BYTES_MAX + 1 } else { 1 };
-        if matches!(result, Poll::Ready(Ok(went)) if went >= least) {
+        if matches!(result, Poll::Ready(Ok(written)) if written >= least) {
             self.activity.bytes_sent();
         }
         result
@@ -128,9 +129,9 @@ impl hyper::rt::Read for MonitoredStream {
 
 impl hyper::rt::Write for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
-        self.consider(bytes);
+        self.prepare_replacement(bytes);
         let result = self.poll_replacement(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write(cx, bytes));
-        self.wrote(result)
+        self.record_write(result)
     }
 
     fn poll_write_vectored(
@@ -139,11 +140,11 @@ impl hyper::rt::Write for MonitoredStream {
         slices: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
         if let Some(first) = slices.first() {
-            self.consider(first);
+            self.prepare_replacement(first);
         }
         let result =
             self.poll_replacement(cx).unwrap_or_else(|| Pin::new(&mut self.io).poll_write_vectored(cx, slices));
-        self.wrote(result)
+        self.record_write(result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -3,8 +3,8 @@
 //! The limits are those of HTTP/1.1. Each request holds a connection slot until its response is sent. A connection that
 //! neither sends requests nor reads responses is closed, even if it sends other frames.
 //!
-//! gRPC differs: its calls share slots, and its streams can be silent for hours. A connection that has carried a call is
-//! kept for as long as the client answers pings.
+//! gRPC differs: its calls share slots, and its streams can be silent for hours. A connection that has carried a call
+//! is kept for as long as the client answers pings.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -33,14 +33,14 @@ use crate::etcd;
 use crate::net::{ActiveRequest, Activity};
 use crate::tls::Stream;
 
-/// What every client begins with that speaks HTTP/2.
+/// The connection preface that every HTTP/2 client sends first.
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The most requests of one connection at a time. Kubernetes' API server has up to 600 requests in flight by default.
 const STREAMS_MAX: u32 = 4_096;
 
-/// The most bytes that a request may have on their way. Every message of etcd's API fits, and so takes one round trip.
-/// `read_ahead` takes the data as it arrives, so the windows bound no memory.
+/// The flow-control window of a request. Every message of etcd's API fits, and so takes one round trip. `read_ahead`
+/// takes the data as it arrives, so the windows bound no memory.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// The same for a connection. `h2` allows one unread small frame for every 512 bytes of it: here 131,072, which is more
@@ -58,18 +58,18 @@ tokio::task_local! {
 /// Reads enough of a connection to detect HTTP/2. Returns the bytes read, and whether it is HTTP/2.
 pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> std::io::Result<(Bytes, bool)> {
     let mut first = [0; PREFACE.len()];
-    let mut came = 0;
-    while came < first.len() && first[..came] == PREFACE[..came] {
-        match stream.read(&mut first[came..]).await? {
+    let mut received = 0;
+    while received < first.len() && first[..received] == PREFACE[..received] {
+        match stream.read(&mut first[received..]).await? {
             0 => break,
-            more => came += more,
+            more => received += more,
         }
         activity.bytes_received();
     }
-    Ok((Bytes::copy_from_slice(&first[..came]), first == PREFACE))
+    Ok((Bytes::copy_from_slice(&first[..received]), first == PREFACE))
 }
 
-/// What the HTTP/2 connections of a listener are served with.
+/// The limits and settings that the HTTP/2 connections of a listener share.
 pub(super) struct Settings<'a> {
     pub(super) slots: &'a SlotPool,
     pub(super) body_memory: &'a Arc<SharedMemory>,
@@ -87,7 +87,7 @@ pub(super) struct OpenRequest {
 /// Serves a connection to its end. On shutdown, or once it is overdue, the client is asked to send no more requests.
 pub(super) async fn serve<H, F>(
     io: MonitoredStream,
-    (ip, of_connection): (IpAddr, SlotKind),
+    (ip, connection_slot): (IpAddr, SlotKind),
     activity: &Arc<Activity>,
     Settings { slots, body_memory, idle_timeout, shutdown }: Settings<'_>,
     handler: &H,
@@ -99,20 +99,20 @@ where
     let (shared_slots, kept_alive, open) = (SharedSlots::default(), OnceLock::new(), Arc::new(()));
     let bodies = ReadAhead::new(Arc::clone(body_memory));
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
-        let (work, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
+        let (active, activity) = (ActiveRequest::begin(activity), Arc::clone(activity));
         let is_call = etcd::FrontEnd::is_grpc(&request) || etcd::FrontEnd::is_long_gateway_call(&request);
-        let (taken, slot) = if is_call && of_connection == SlotKind::Regular {
+        let (taken, slot) = if is_call && connection_slot == SlotKind::Regular {
             kept_alive.get_or_init(|| ActiveRequest::begin(&activity));
             shared_slots.take(slots, ip)
         } else {
             let (taken, slot, _) = slots.take(ip);
-            (RequestSlot::Own(taken), if of_connection == SlotKind::Plaintext { of_connection } else { slot })
+            (RequestSlot::Own(taken), if connection_slot == SlotKind::Plaintext { connection_slot } else { slot })
         };
         let taken = OpenRequest { _slot: taken, _counted: Arc::clone(&open) };
         let (head, body) = request.into_parts();
         let body = bodies.body(body, || etcd::FrontEnd::needs_no_credentials(head.uri.path()));
         handler(Request::from_parts(head, body), slot).map(move |response| {
-            drop(work);
+            drop(active);
             let reset = RESET.try_with(CancellationToken::clone).ok();
             Ok::<_, Infallible>(response.map(|body| TrackedBody::http2(body, activity, reset, taken)))
         })
@@ -140,7 +140,7 @@ where
         () = activity.overdue.cancelled() => {}
     }
     http.as_mut().graceful_shutdown();
-    // A client need not read an idle connection, so its confirmation is not waited for.
+    // A client may not be reading an idle connection, so the server does not wait for it to acknowledge the GOAWAY.
     let unused = async {
         loop {
             tokio::time::sleep(LAST_REQUEST_TIME).await;
@@ -156,7 +156,7 @@ where
     }
 }
 
-/// Runs the requests of one connection beside each other, and none of them longer than the connection.
+/// Runs the requests of one connection concurrently, and cancels them when the connection ends.
 #[derive(Clone)]
 struct Streams {
     tasks: TaskTracker,

@@ -84,7 +84,8 @@ fn dispatch(
     }
     let is_grpc = etcd::FrontEnd::is_grpc(&request);
     let (request, is_etcd) = match is_grpc {
-        // The HTTP front end rejects and audits a request to the gateway that fails its checks, such as that of `Origin`.
+        // The HTTP front end rejects and audits a request to the gateway that fails its checks, such as that of
+        // `Origin`.
         false if etcd::FrontEnd::is_gateway(&request) => http.check_head(request),
         _ => (request, is_grpc),
     };

@@ -1,12 +1,12 @@
 //! Moves the request bodies of an HTTP/2 connection out of `h2` as they arrive, into memory that is counted.
 //!
 //! `h2` keeps unread data outside our limits, and closes a connection that has too many small unread frames. So the
-//! connection's task takes all data after each poll, and joins small frames. Flow control then never holds a client back:
-//! the windows can be large, and a request that is not read blocks no other. A request that runs too far ahead of its
-//! handler fails alone.
+//! connection's task takes all data after each poll, and joins small frames. Flow control then never holds a client
+//! back: the windows can be large, and a request that is not read blocks no other. A request that runs too far ahead of
+//! its handler fails alone.
 //!
-//! Each connection has some memory of its own, and all share [`SharedMemory`]. When that is full, the request whose handler
-//! has not read for the longest time fails, so unread requests cannot shut out those that are read.
+//! Each connection has some memory of its own, and all share [`SharedMemory`]. When that is full, the request whose
+//! handler has not read for the longest time fails, so unread requests cannot shut out those that are read.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -41,20 +41,22 @@ const CHUNK_BYTES: usize = 16 * 1024;
 /// So many bytes of a request always fit, whatever the other requests of its connection hold.
 const FIRST_BYTES: usize = 4 * 1024;
 
-/// The memory for unread data that the connections of a listener share. Request bodies that handlers have read are counted apart.
+/// The memory for unread data that the connections of a listener share. Request bodies that handlers have read are
+/// counted apart.
 pub(super) struct SharedMemory {
     bytes: Limiter,
     /// The buffers that use it, by when they were last read.
     users: Mutex<BTreeMap<u64, Weak<Mutex<Buffer>>>>,
-    next_place: AtomicU64,
+    next_position: AtomicU64,
 }
 
 impl SharedMemory {
     pub(super) fn new(bytes: usize) -> Arc<Self> {
-        Arc::new(Self { bytes: Limiter::new(bytes, ()), users: Mutex::default(), next_place: AtomicU64::new(0) })
+        Arc::new(Self { bytes: Limiter::new(bytes, ()), users: Mutex::default(), next_position: AtomicU64::new(0) })
     }
 
-    /// Fails the request that has been unread for longest, if there is one. The caller must not hold the lock of a buffer.
+    /// Fails the request that has been unread for longest, if there is one. The caller must not hold the lock of a
+    /// buffer.
     fn fail_oldest(&self) -> bool {
         let Some((_, oldest)) = self.users.lock().pop_first() else { return false };
         if let Some(oldest) = oldest.upgrade() {
@@ -148,7 +150,7 @@ struct Buffer {
     own: Limiter,
     shared: Option<Arc<SharedMemory>>,
     /// Its key in [`SharedMemory::users`].
-    place: Option<u64>,
+    position: Option<u64>,
     this: Weak<Mutex<Self>>,
 }
 
@@ -156,11 +158,11 @@ impl Buffer {
     fn new(own: Limiter, shared: Option<Arc<SharedMemory>>) -> Arc<Mutex<Self>> {
         Arc::new_cyclic(|this| {
             let (chunks, this) = (VecDeque::new(), Weak::clone(this));
-            Mutex::new(Self { chunks, bytes: 0, end: None, reader: None, own, shared, place: None, this })
+            Mutex::new(Self { chunks, bytes: 0, end: None, reader: None, own, shared, position: None, this })
         })
     }
 
-    /// Takes the data. An error has the shared memory, if freeing some of that would help.
+    /// Appends the data. The error carries the shared memory, if freeing some of it would help.
     fn append(&mut self, data: &mut &[u8]) -> Result<(), Option<Arc<SharedMemory>>> {
         if let Some((last, _)) = self.chunks.back_mut() {
             let (fitting, rest) = data.split_at(data.len().min(last.capacity() - last.len()));
@@ -179,7 +181,7 @@ impl Buffer {
             Err(()) => {
                 let Some(shared) = &self.shared else { return Err(None) };
                 let permit = shared.bytes.enter(capacity).map_err(|()| Some(Arc::clone(shared)))?;
-                if self.place.is_none() {
+                if self.position.is_none() {
                     self.move_to_back(true);
                 }
                 permit
@@ -192,17 +194,17 @@ impl Buffer {
         Ok(())
     }
 
-    /// Leaves its place among the users of the shared memory, and takes the last one if it `stays`.
+    /// Removes this buffer from the eviction order of the shared memory. If it `stays`, adds it again as the newest.
     fn move_to_back(&mut self, stays: bool) {
-        let Some(shared) = self.shared.as_ref().filter(|_| stays || self.place.is_some()) else { return };
+        let Some(shared) = self.shared.as_ref().filter(|_| stays || self.position.is_some()) else { return };
         let mut users = shared.users.lock();
-        if let Some(place) = self.place.take() {
-            users.remove(&place);
+        if let Some(position) = self.position.take() {
+            users.remove(&position);
         }
         if stays {
-            let place = shared.next_place.fetch_add(1, Ordering::Relaxed);
-            users.insert(place, Weak::clone(&self.this));
-            self.place = Some(place);
+            let position = shared.next_position.fetch_add(1, Ordering::Relaxed);
+            users.insert(position, Weak::clone(&self.this));
+            self.position = Some(position);
         }
     }
 
@@ -248,7 +250,7 @@ impl http_body::Body for BufferedBody {
         let mut buffer = this.buffer.lock();
         if let Some((chunk, permit)) = buffer.chunks.pop_front() {
             buffer.bytes -= permit.size();
-            let stays = buffer.place.is_some() && !buffer.chunks.is_empty();
+            let stays = buffer.position.is_some() && !buffer.chunks.is_empty();
             buffer.move_to_back(stays);
             this.left = this.left.map(|left| left.saturating_sub(chunk.len() as u64));
             return Poll::Ready(Some(Ok(Frame::data(chunk.into()))));

@@ -16,30 +16,30 @@ use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit
 /// The gRPC calls that share one slot. The first ones of a connection use the slot of the connection.
 const CALLS_PER_SLOT: usize = 16;
 
-/// What may be asked for.
+/// Which requests a connection may send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotKind {
     Regular,
-    /// One request, and only about the node.
+    /// One health check or admin request.
     Spare,
-    /// Nothing: the listener is full.
+    /// No request is served, because the listener is full.
     None,
-    /// Nothing: it came in the clear, and all must be encrypted.
+    /// No request is served, because the connection is plaintext and TLS is required.
     Plaintext,
 }
 
-/// What a seat takes up; given back on drop.
+/// Holds a slot, and releases it on drop.
 pub(super) enum SlotGuard {
     Regular(#[expect(dead_code, reason = "held for its drop")] ConnectionSlot),
     Spare(#[expect(dead_code, reason = "held for its drop")] (Permit, Connection)),
 }
 
-/// Where all connections of a listener find room, and their requests.
+/// The slots for all connections of a listener, and for their HTTP/2 requests.
 #[derive(Clone)]
 pub(super) struct SlotPool {
     regular: Arc<ConnectionSlots>,
     spare: Limiter,
-    /// What is waited for at the end.
+    /// The tasks that shutdown waits for.
     pub(super) tasks: TaskTracker,
 }
 
@@ -56,14 +56,14 @@ impl SlotPool {
         }
     }
 
-    /// A seat for whoever comes from this address, and the limit that it is over if it is no regular one.
+    /// Takes a slot for a client at this address. If no regular slot is free, also returns the limit that was exceeded.
     pub(super) fn take(&self, ip: IpAddr) -> (Option<SlotGuard>, SlotKind, Option<ExceededLimit>) {
         let full = match self.regular.take(ip) {
-            Ok(place) => return (Some(SlotGuard::Regular(place)), SlotKind::Regular, None),
+            Ok(slot) => return (Some(SlotGuard::Regular(slot)), SlotKind::Regular, None),
             Err(full) => full,
         };
-        let pass = self.spare.enter(1).ok();
-        match pass.and_then(|pass| Some((pass, Connection::admit(ConnectionKind::Spare)?))) {
+        let permit = self.spare.enter(1).ok();
+        match permit.and_then(|permit| Some((permit, Connection::admit(ConnectionKind::Spare)?))) {
             Some(spare) => (Some(SlotGuard::Spare(spare)), SlotKind::Spare, Some(full)),
             None => (None, SlotKind::None, Some(full)),
         }

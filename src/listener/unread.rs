@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::net::{ActiveRequest, Activity, Limiter};
 
-/// The most bytes of one body that are read on and dropped; the connection is closed on more.
+/// The most bytes of one body that are discarded. Beyond that, the connection is closed.
 const DISCARD_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The rest of a connection's last body, if its handler left any.
@@ -28,26 +28,26 @@ const DISCARD_BYTES_MAX: u64 = 64 * 1024 * 1024;
 pub(super) struct UnreadBody(Arc<Mutex<Option<Incoming>>>);
 
 impl UnreadBody {
-    /// A body for a handler. What it leaves comes back here.
+    /// Wraps a body for a handler. If the handler drops it early, the unread rest is stored here.
     pub(super) fn lend(&self, body: Incoming) -> Body {
         if body.is_end_stream() {
             return Body::empty();
         }
-        Body::new(HandlerBody { body: Some(body), home: Arc::clone(&self.0) })
+        Body::new(HandlerBody { body: Some(body), unread: Arc::clone(&self.0) })
     }
 
-    /// Whether something was left.
+    /// Whether the handler left a part of the body unread.
     pub(super) fn is_left(&self) -> bool {
         self.0.lock().is_some()
     }
 
-    /// Drops what is left of each body, for at most `time` and among as many as `limiter` lets in. Must be polled by the task
-    /// that serves the connection, behind the connection itself: nothing else wakes it.
+    /// Discards the unread rest of each body, for at most `time` and within the concurrency of `limiter`. Registers no
+    /// waker while idle, so the connection's task must poll it after each poll of the connection.
     pub(super) async fn discard(&self, activity: &Arc<Activity>, time: Duration, limiter: &Limiter) -> Infallible {
         loop {
             let mut body = poll_fn(|_| self.0.lock().take().map_or(Poll::Pending, Poll::Ready)).await;
             let Ok(_permit) = limiter.enter(1) else { continue };
-            let _work = ActiveRequest::begin(activity);
+            let _active = ActiveRequest::begin(activity);
             let reading = async {
                 let mut dropped = 0;
                 while let Some(Ok(frame)) = body.frame().await {
@@ -57,7 +57,7 @@ impl UnreadBody {
                     }
                 }
             };
-            // Dropping a body before its end closes the connection. Its answer is gone by now; that is all that can be done.
+            // After a timeout, dropping the unfinished body closes the connection. The response has been sent by then.
             let _ = tokio::time::timeout(time, reading).await;
         }
     }
@@ -65,9 +65,9 @@ impl UnreadBody {
 
 /// The request body as the handler sees it.
 struct HandlerBody {
-    /// `None` once it has come to its end.
+    /// `None` once the body has ended.
     body: Option<Incoming>,
-    home: Arc<Mutex<Option<Incoming>>>,
+    unread: Arc<Mutex<Option<Incoming>>>,
 }
 
 impl http_body::Body for HandlerBody {
@@ -95,7 +95,7 @@ impl http_body::Body for HandlerBody {
 impl Drop for HandlerBody {
     fn drop(&mut self) {
         if let Some(body) = self.body.take().filter(|body| !body.is_end_stream()) {
-            *self.home.lock() = Some(body);
+            *self.unread.lock() = Some(body);
         }
     }
 }

@@ -34,16 +34,16 @@ use crate::state::{Credential, Denial, KeySpan, Permission, Principal, Token, Us
 use crate::types::{UserName, WallTime};
 
 /// The prefix of this cluster's tokens. It lets secret scanners find them.
-pub(super) const TOKEN_START: &str = "quorate_";
+pub(super) const TOKEN_PREFIX: &str = "quorate_";
 
 /// Every JWT begins with this: `{"` and a letter, in base64.
-const JWT_START: &str = "eyJ";
+const JWT_PREFIX: &str = "eyJ";
 
 /// How long a JWT of an unknown user waits for this node to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 /// How many passwords are hashed at a time: each takes 19 MiB and some tens of milliseconds.
-const HASHED_AT_ONCE: usize = 2;
+const CONCURRENT_HASHES_MAX: usize = 2;
 
 /// How many more may wait, so that a flood of passwords does not delay other requests.
 const WAITING_MAX: usize = 16;
@@ -54,9 +54,9 @@ const FREE_FAILURES: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The burst of wrong passwords that one address may send, for all users together.
-const WRONG_FROM_ADDRESS: u32 = if cfg!(test) { 4 } else { 30 };
+const ADDRESS_FAILURE_BURST: u32 = if cfg!(test) { 4 } else { 30 };
 /// After the burst, an address may send one wrong password in this time.
-const WRONG_EVERY: Duration = Duration::from_secs(2);
+const ADDRESS_FAILURE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The most users whose failed attempts are tracked.
 const FAILURES_MAX: usize = 10_000;
@@ -141,15 +141,15 @@ pub(super) struct Passwords {
     queue: Limiter<OverloadReason>,
     verified: Mutex<HashMap<[u8; 32], Instant>>,
     failures: Mutex<HashMap<String, (u32, Instant)>>,
-    wrong: KeyedRateLimiter<IpAddr>,
+    address_failures: KeyedRateLimiter<IpAddr>,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
-        let hashers = Arc::new(Semaphore::new(HASHED_AT_ONCE));
-        let queue = Limiter::new(HASHED_AT_ONCE + WAITING_MAX, OverloadReason::SignIns);
-        let wrong = KeyedRateLimiter::new(WRONG_EVERY, WRONG_FROM_ADDRESS);
-        Self { hashers, queue, verified: Mutex::default(), failures: Mutex::default(), wrong }
+        let hashers = Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX));
+        let queue = Limiter::new(CONCURRENT_HASHES_MAX + WAITING_MAX, OverloadReason::SignIns);
+        let address_failures = KeyedRateLimiter::new(ADDRESS_FAILURE_INTERVAL, ADDRESS_FAILURE_BURST);
+        Self { hashers, queue, verified: Mutex::default(), failures: Mutex::default(), address_failures }
     }
 }
 
@@ -178,12 +178,12 @@ impl NewToken {
         let expires = ttl.map(|ttl| WallTime::new(clock::wall().get().saturating_add(ttl.as_millis() as u64)));
         let expires = expires.into_iter().chain(until).min();
         let token = Token { user: user.to_owned(), digest: Sha256::digest(&secret).into(), expires, note };
-        Ok(Self { text: format!("{TOKEN_START}{id}_{secret}"), id, token })
+        Ok(Self { text: format!("{TOKEN_PREFIX}{id}_{secret}"), id, token })
     }
 
     /// A token without expiry that the client generated; `None` if it is malformed.
     pub(crate) fn given(user: &str, text: String, note: String) -> Option<Self> {
-        let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
+        let (id, secret) = text.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
         let is_well_formed =
             id.len() == 16 && hex::decode(id).is_ok() && URL_SAFE_NO_PAD.decode(secret).ok()?.len() == 32;
         let token = Token { user: user.to_owned(), digest: Sha256::digest(secret).into(), expires: None, note };
@@ -194,11 +194,11 @@ impl NewToken {
 
 /// The user of a token, if the token is valid.
 pub(super) fn by_token(users: &Users, text: &str) -> Option<Principal> {
-    let (id, secret) = text.strip_prefix(TOKEN_START)?.split_once('_')?;
+    let (id, secret) = text.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
     let token = users.token(id)?;
-    let is_right = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
+    let is_correct = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
     let principal = || Principal::authenticated(token.user.clone(), Credential::Token { id: id.to_owned() });
-    (is_right && token.is_valid_at(clock::wall())).then(principal)
+    (is_correct && token.is_valid_at(clock::wall())).then(principal)
 }
 
 /// The hash of a password, in its stored form.
@@ -223,7 +223,7 @@ pub(super) fn cache_key(user: &str, password: &str, stored: Option<&str>) -> [u8
     [user, password, stored.unwrap_or_default()].into_iter().fold(Sha256::new(), add).finalize().into()
 }
 
-fn is_right(password: &str, hash: &str) -> bool {
+fn password_matches(password: &str, hash: &str) -> bool {
     if is_supported_bcrypt(hash) {
         return bcrypt::verify(password, hash).unwrap_or(false);
     }
@@ -265,38 +265,38 @@ impl Passwords {
         }
         let client = client.map(client_network);
         let must_wait = self.failures.lock().get(user).is_some_and(|(_, until)| now < *until);
-        if must_wait || client.is_some_and(|client| !self.wrong.allows(&client)) {
+        if must_wait || client.is_some_and(|client| !self.address_failures.allows(&client)) {
             return Err(OverloadReason::SignIns.into());
         }
-        let has_one = stored.is_some();
+        let has_password = stored.is_some();
         let hash = stored.unwrap_or_else(|| DUMMY_HASH.clone());
-        let is_right = self.run(move || is_right(&password, &hash)).await? && has_one;
-        if is_right {
+        let is_correct = self.run(move || password_matches(&password, &hash)).await? && has_password;
+        if is_correct {
             self.failures.lock().remove(user);
             insert_bounded(&mut self.verified.lock(), CACHE_ENTRIES_MAX, digest, now + CACHE_TTL, |until| *until > now);
         } else {
             let mut failures = self.failures.lock();
-            let so_far = failures.get(user).map_or(0, |(so_far, _)| *so_far) + 1;
-            let pause = Duration::from_secs(1 << so_far.saturating_sub(FREE_FAILURES).min(5)).min(PAUSE_MAX);
-            let until = if so_far < FREE_FAILURES { now } else { now + pause };
-            insert_bounded(&mut failures, FAILURES_MAX, user.to_owned(), (so_far, until), |(_, until)| *until > now);
-            client.map(|client| self.wrong.take(client));
+            let count = failures.get(user).map_or(0, |(count, _)| *count) + 1;
+            let pause = Duration::from_secs(1 << count.saturating_sub(FREE_FAILURES).min(5)).min(PAUSE_MAX);
+            let until = if count < FREE_FAILURES { now } else { now + pause };
+            insert_bounded(&mut failures, FAILURES_MAX, user.to_owned(), (count, until), |(_, until)| *until > now);
+            client.map(|client| self.address_failures.take(client));
         }
-        Ok(is_right)
+        Ok(is_correct)
     }
 }
 
-/// Inserts into a map of at most `most` entries. Evicts expired entries first, then an arbitrary one.
+/// Inserts into a map of at most `entries_max` entries. Evicts expired entries first, then an arbitrary one.
 pub(super) fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
     all: &mut HashMap<K, V>,
-    most: usize,
+    entries_max: usize,
     key: K,
     value: V,
     is_live: impl Fn(&V) -> bool,
 ) {
-    if all.len() >= most && !all.contains_key(&key) {
+    if all.len() >= entries_max && !all.contains_key(&key) {
         all.retain(|_, value| is_live(value));
-        let one = all.keys().next().filter(|_| all.len() >= most).cloned();
+        let one = all.keys().next().filter(|_| all.len() >= entries_max).cloned();
         one.map(|one| all.remove(&one));
     }
     all.insert(key, value);
@@ -338,11 +338,11 @@ impl Service {
                 Box::pin(self.node.read(Freshness::default().options(deadline))).await?;
                 Ok(by_token(&self.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }
-            // A name that is no user is refused when it is authorized.
+            // An unknown user name is rejected later, during authorization.
             Credentials::Certificate(user) => Ok(Principal::authenticated(user, Credential::Certificate)),
             Credentials::Password { user, password } => {
-                let is_right = Box::pin(self.passwords.check(client, &users, &user, password)).await?;
-                let stored = users.user(&user).and_then(|user| user.password.as_deref()).filter(|_| is_right);
+                let is_correct = Box::pin(self.passwords.check(client, &users, &user, password)).await?;
+                let stored = users.user(&user).and_then(|user| user.password.as_deref()).filter(|_| is_correct);
                 let credential = Credential::password(stored.ok_or(Denial::NotSignedIn)?);
                 Ok(Principal::authenticated(user, credential))
             }
@@ -350,7 +350,7 @@ impl Service {
     }
 
     fn is_jwt(&self, token: &str) -> bool {
-        !token.starts_with(TOKEN_START) && (self.jwts.get().is_some() || token.starts_with(JWT_START))
+        !token.starts_with(TOKEN_PREFIX) && (self.jwts.get().is_some() || token.starts_with(JWT_PREFIX))
     }
 
     async fn authenticate_jwt(&self, token: &str, users: &Users, deadline: Instant) -> Result<Principal, JwtRejection> {
@@ -379,13 +379,18 @@ impl Service {
     }
 
     /// Refuses unless the caller has one of these permissions on all of these keys, in the state applied here now.
-    pub(crate) fn check(&self, caller: &Caller, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), ServiceError> {
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        permissions: &[Permission],
+        keys: KeySpan<'_>,
+    ) -> Result<(), ServiceError> {
         if let Some(trail) = &caller.trail {
-            trail.note(rights, keys);
+            trail.note(permissions, keys);
         }
         let users = self.node.applied_users()?;
         caller.check(&users)?;
-        Ok(users.check_any(&caller.principal, rights, keys)?)
+        Ok(users.check_any(&caller.principal, permissions, keys)?)
     }
 
     /// Refuses unless the caller's credential is valid now, or authentication is disabled.
@@ -393,7 +398,8 @@ impl Service {
         Ok(caller.check(&self.node.applied_users()?)?)
     }
 
-    /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it still is.
+    /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it
+    /// still is.
     pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ServiceError> {
         if let Some(trail) = &caller.trail {
             trail.note(&[Permission::Admin], KeySpan::ALL);
@@ -407,7 +413,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn after_wrong_passwords_the_next_must_wait_and_a_right_one_ends_that() {
+    async fn repeated_wrong_passwords_block_only_that_user_for_a_while() {
         let (passwords, users) = (Passwords::default(), Users::default());
         for _ in 0..FREE_FAILURES {
             assert!(!passwords.check(None, &users, "ada", "wrong".into()).await.unwrap());
@@ -420,41 +426,45 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_tries_one_password_on_many_users_must_wait_and_others_need_not() {
+    async fn password_spraying_is_throttled_per_address() {
         let (passwords, users) = (Passwords::default(), Users::default());
         let tried = async |client: [u8; 4], user: u32| {
             let (client, user) = (Some(client.into()), format!("user-{user}"));
             let tried = passwords.check(client, &users, &user, "12345678".into()).await;
             tried.map_err(|error| matches!(error, ServiceError::Busy(OverloadReason::SignIns)))
         };
-        for user in 0..WRONG_FROM_ADDRESS {
+        for user in 0..ADDRESS_FAILURE_BURST {
             assert_eq!(tried([10, 0, 0, 1], user).await, Ok(false));
         }
         assert_eq!((tried([10, 0, 0, 1], 99).await, tried([10, 0, 0, 2], 99).await), (Err(true), Ok(false)));
-        tokio::time::advance(WRONG_EVERY).await;
+        tokio::time::advance(ADDRESS_FAILURE_INTERVAL).await;
         assert_eq!((tried([10, 0, 0, 1], 99).await, tried([10, 0, 0, 1], 99).await), (Ok(false), Err(true)));
     }
 
     #[test]
-    fn a_password_is_kept_as_argon2id_and_known_again() {
+    fn a_password_is_stored_as_salted_argon2id_and_verifies() {
         let stored = hash("correct horse").unwrap();
         assert!(stored.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{stored}");
-        assert!(is_right("correct horse", &stored) && !is_right("correct horsf", &stored) && !is_right("", ""));
+        assert!(
+            password_matches("correct horse", &stored)
+                && !password_matches("correct horsf", &stored)
+                && !password_matches("", "")
+        );
         assert_ne!(hash("correct horse").unwrap(), stored, "each has a salt of its own");
     }
 
     #[test]
     fn a_bcrypt_hash_is_verified_unless_its_cost_is_too_high() {
         let stored = bcrypt::hash_with_result("short", 4).unwrap().format_for_version(bcrypt::Version::TwoA);
-        assert!(is_right("short", &stored) && !is_right("shore", &stored));
+        assert!(password_matches("short", &stored) && !password_matches("shore", &stored));
         // Verifying this one would take days.
         let costly = stored.replacen("$04$", "$31$", 1);
-        assert!(!is_supported_bcrypt(&costly) && !is_right("short", &costly));
+        assert!(!is_supported_bcrypt(&costly) && !password_matches("short", &costly));
         assert!(!is_supported_bcrypt("$2a$10$short") && !is_supported_bcrypt(&"ü".repeat(30)));
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn insert_bounded_evicts_entries_at_the_limit() {
         let mut all = HashMap::new();
         for number in 0..100 {
             insert_bounded(&mut all, 10, number, number, |value| value % 2 == 0);

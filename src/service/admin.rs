@@ -1,7 +1,8 @@
-//! Admin operations on the cluster: members, leadership, format level, compaction, quotas, backup targets, snapshot and audit log.
+//! Admin operations on the cluster: members, leadership, format level, compaction, quotas, backup targets, snapshot and
+//! audit log.
 //!
-//! Each operation authorizes its caller when it is called, which is after the whole request was read. A change is authorized on
-//! state that includes every acknowledged change of permissions, and its command carries the caller.
+//! Each operation authorizes its caller when it is called, which is after the whole request was read. A change is
+//! authorized on state that includes every acknowledged change of permissions, and its command carries the caller.
 
 use std::io;
 
@@ -33,7 +34,7 @@ pub(crate) struct AuditReader {
     caller: Caller,
     log: AuditLog,
     next: ReadPosition,
-    _pass: Permit,
+    _permit: Permit,
 }
 
 impl AuditReader {
@@ -183,7 +184,8 @@ impl Service {
         Ok(self.authorize_change(&caller, deadline).await?.change_backups(change, options, deadline).await?)
     }
 
-    /// Starts a full backup to the named target. Returns the member that sends it. Proposes nothing, so it needs no quorum.
+    /// Starts a full backup to the named target. Returns the member that sends it. Proposes nothing, so it needs no
+    /// quorum.
     pub(crate) async fn run_backup(&self, request: Request<&str>) -> Result<NodeId, ServiceError> {
         let Request { caller, deadline, operation: name } = request;
         self.authorize_export(&caller, deadline).await?;
@@ -192,22 +194,22 @@ impl Service {
 
     /// A snapshot file of this moment, and the permit to hold while it is sent.
     pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Permit), ServiceError> {
-        let pass = self.admission.streams.enter(1)?;
+        let permit = self.admission.streams.enter(1)?;
         self.authorize_export(&request.caller, request.deadline).await?;
         let snapshot = self.node.snapshot(request.deadline).await?;
         // The file may hold writes from after the first check.
         self.authorize_export(&request.caller, request.deadline).await?;
-        Ok((snapshot, pass))
+        Ok((snapshot, permit))
     }
 
     /// Opens this node's audit log after the record with this sequence number.
     pub(crate) async fn read_audit_log(&self, request: Request<u64>) -> Result<AuditReader, ServiceError> {
         let Request { caller, deadline, operation: after } = request;
         self.authorize_export(&caller, deadline).await?;
-        let pass = self.admission.streams.enter(1)?;
+        let permit = self.admission.streams.enter(1)?;
         let log = self.audit_log().ok_or_else(|| ReadError::NotReady("it keeps no audit log".to_owned()))?.clone();
         let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
         let next = log.position_after(after).await.map_err(unreadable)?;
-        Ok(AuditReader { node: self.node.clone(), caller, log, next, _pass: pass })
+        Ok(AuditReader { node: self.node.clone(), caller, log, next, _permit: permit })
     }
 }

@@ -1,7 +1,7 @@
 //! Admission control: limits on the requests and bytes in flight.
 //!
-//! A request over a limit is rejected at once. Only large writes (`write_limit`) and large responses (`response_memory`)
-//! are queued. Dropping a permit releases it, also when the request is cancelled.
+//! A request over a limit is rejected at once. Only large writes (`write_limit`) and large responses
+//! (`response_memory`) are queued. Dropping a permit releases it, also when the request is cancelled.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::limits::{Limits, WATCHES_MAX};
 use super::overload::Limiter;
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
-use super::write_limit::{WORK_BYTES, WriteLimiter};
+use super::write_limit::{WRITE_OVERHEAD_BYTES, WriteLimiter};
 use crate::clock::Instant;
 
 tokio::task_local! {
@@ -24,7 +24,7 @@ tokio::task_local! {
 
 /// Polls a stream that will not be polled again until its client reads, which may be never.
 ///
-/// Meanwhile the stream joins no queue for memory or for a scan. Its place there would block all that come later.
+/// During the poll, the stream must not queue for memory or for a scan: it would block every later waiter.
 pub(crate) fn polling_ahead<T>(poll: impl FnOnce() -> T) -> T {
     POLLING_AHEAD.sync_scope((), poll)
 }
@@ -40,18 +40,18 @@ pub(crate) struct Admission {
     /// Requests in flight, and those that wait for memory.
     requests: Limiter,
     in_flight_max: usize,
-    /// Bytes of bodies.
+    /// Bytes of request bodies.
     pub(crate) bytes: Limiter,
     responses: Arc<ResponseMemory>,
-    /// Answers that are streamed.
+    /// Streamed responses.
     pub(crate) streams: Limiter,
     /// Watches that are open.
     pub(crate) watches: Limiter,
     /// Bytes of the requests that watch streams have read ahead.
     pub(crate) watch_requests: Limiter,
-    /// Those who wait for a lock.
+    /// Clients that wait for a lock.
     pub(crate) waits: Limiter,
-    /// Writes on their way through the log.
+    /// Writes in flight.
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
     /// Transactions with several ranges at past revisions. They leave half of the scans to other requests.
@@ -64,7 +64,8 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(limits: &Limits) -> Self {
-        let writes_max = limits.in_flight_bytes_max.saturating_add(limits.in_flight_max.saturating_mul(WORK_BYTES));
+        let writes_max =
+            limits.in_flight_bytes_max.saturating_add(limits.in_flight_max.saturating_mul(WRITE_OVERHEAD_BYTES));
         Self {
             requests: Limiter::new(2 * limits.in_flight_max, OverloadReason::Requests),
             in_flight_max: limits.in_flight_max,
@@ -89,7 +90,7 @@ impl Admission {
         if in_flight <= self.in_flight_max { Ok(permit) } else { Err(OverloadReason::Requests) }
     }
 
-    /// Waits for a place among those that read ranges; requests at work are bounded, so this queue is too.
+    /// Waits for a permit to scan a range. The limit on requests in flight bounds this queue.
     pub(crate) async fn scan(&self) -> Result<OwnedSemaphorePermit, OverloadReason> {
         not_polled_ahead().await;
         Arc::clone(&self.scans).acquire_owned().await.map_err(|_| OverloadReason::Streams)
@@ -100,12 +101,14 @@ impl Admission {
         tokio::time::timeout_at(deadline, Arc::clone(&self.history_scans).acquire_owned()).await.ok()?.ok()
     }
 
-    /// Waits for a place among the listings of leases and locks. They collect entries in several steps, before their size is known.
+    /// Waits for a permit to list leases or locks. These listings collect entries in several steps, before their size
+    /// is known.
     pub(crate) async fn listing(&self, deadline: Instant) -> Result<Permit, OverloadReason> {
         tokio::time::timeout_at(deadline, self.listings.wait(1)).await.map_err(|_| OverloadReason::Requests)
     }
 
-    /// The budget for the response of one request. Records and their encoding take at most `encoding_factor` times the records.
+    /// The budget for the response of one request. Records and their encoding take at most `encoding_factor` times the
+    /// records.
     pub(crate) fn response_budget(&self, encoding_factor: usize) -> ResponseBudget {
         ResponseBudget::new(Arc::clone(&self.responses), encoding_factor)
     }
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_is_polled_ahead_takes_nothing() {
+    async fn a_stream_that_is_polled_ahead_takes_no_permit() {
         let admission = admission();
         let (mut part, mut scan) = (pin!(admission.reserve_stream_part(40_000)), pin!(admission.scan()));
         assert!(polling_ahead(|| (&mut part).now_or_never().is_none() && (&mut scan).now_or_never().is_none()));

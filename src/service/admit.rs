@@ -1,7 +1,9 @@
-//! Admission of a request by its head: in-flight limit, authentication, setup secret, admin check and rate limit, in this order.
+//! Admission of a request by its head: in-flight limit, authentication, setup secret, admin check and rate limit, in
+//! this order.
 //!
-//! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes its caller
-//! again. While the node does not know whether authentication is enabled, only probes and monitoring requests are admitted.
+//! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes
+//! its caller again. While the node does not know whether authentication is enabled, only probes and monitoring
+//! requests are admitted.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -75,25 +77,26 @@ impl Service {
         let _ = self.rates.set(KeyedRateLimiter::new(Duration::from_secs(1) / per_second.max(1), per_second));
     }
 
-    /// Admits a request and authenticates `caller`. Returns the permit to hold while the request is in flight, if its kind is limited.
+    /// Admits a request and authenticates `caller`. Returns the permit to hold while the request is in flight, if its
+    /// kind is limited.
     pub(crate) async fn admit(
         &self,
         kind: RequestKind,
         caller: &mut Caller,
-        shown: Credentials,
+        credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let pass = kind.is_limited().then(|| self.admission.request()).transpose()?;
+        let permit = kind.is_limited().then(|| self.admission.request()).transpose()?;
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
             RequestKind::Monitoring if self.node.is_starting_or_removed() => {}
-            _ => self.identify(kind, caller, shown, deadline).await?,
+            _ => self.identify(kind, caller, credentials, deadline).await?,
         }
         if kind.is_limited() {
-            self.count(caller)?;
+            self.check_rate_limit(caller)?;
         }
-        Ok(pass)
+        Ok(permit)
     }
 
     /// As [`Self::admit`], for a client of etcd's API. That API requires format level 9. Its clients do not retry a
@@ -102,10 +105,10 @@ impl Service {
         &self,
         kind: RequestKind,
         caller: &mut Caller,
-        shown: Credentials,
+        credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let permit = self.admit(kind, caller, shown, deadline).await?;
+        let permit = self.admit(kind, caller, credentials, deadline).await?;
         caller.queues_writes = true;
         if kind != RequestKind::Probe && self.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
@@ -113,15 +116,15 @@ impl Service {
         Ok(permit)
     }
 
-    /// Fails unless the cluster is at this level. A new cluster is about to raise its level, which is waited for.
+    /// Fails unless the cluster is at this format level. Waits if the cluster is new, and about to raise its level.
     async fn await_level(&self, needed: Level, deadline: Instant) -> Result<(), ServiceError> {
         // The error must reach the client before its own deadline.
-        let give_up = deadline - deadline.saturating_duration_since(clock::now()) / 4;
+        let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         loop {
             // This node may lag.
             self.node.read(Freshness::default().options(deadline)).await?;
             let result = self.node.require_level(needed);
-            if result.is_ok() || !self.node.is_new_cluster() || clock::now() >= give_up {
+            if result.is_ok() || !self.node.is_new_cluster() || clock::now() >= wait_until {
                 // The level may have been raised between the two checks.
                 return Ok(result.or_else(|_| self.node.require_level(needed))?);
             }
@@ -133,19 +136,20 @@ impl Service {
         &self,
         kind: RequestKind,
         caller: &mut Caller,
-        shown: Credentials,
+        credentials: Credentials,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         if kind.requires_admin() && kind.is_audited() {
-            // A lagging node may not know yet that authentication is enabled, or that the caller has become an administrator.
+            // A lagging node may not know yet that authentication is enabled, or that the caller has become an
+            // administrator.
             Box::pin(self.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
         }
         if self.node.auth_enabled(deadline).await? {
-            self.authenticate(caller, shown, deadline).await?;
+            self.authenticate(caller, credentials, deadline).await?;
             return if kind.requires_admin() { self.check_admin(caller) } else { self.check_known(caller) };
         }
         if kind.requires_setup_secret() {
-            if self.is_setup_secret(&shown) {
+            if self.is_setup_secret(&credentials) {
                 caller.principal = Principal::setup();
             }
             self.check_setup_secret(caller)?;
@@ -154,7 +158,7 @@ impl Service {
     }
 
     /// Counts a request against the rate limit of its client.
-    fn count(&self, caller: &Caller) -> Result<(), OverloadReason> {
+    fn check_rate_limit(&self, caller: &Caller) -> Result<(), OverloadReason> {
         let Some(rates) = self.rates.get() else { return Ok(()) };
         let address = || caller.client().map(|client| Client::Address(client_network(client)));
         let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);

@@ -88,16 +88,16 @@ pub(crate) struct RequestOutcome {
     pub(crate) code: Option<String>,
     pub(crate) revision: u64,
     /// The body of an admin request, without secrets.
-    pub(crate) order: Option<serde_json::Value>,
+    pub(crate) admin_body: Option<serde_json::Value>,
     /// Why the request's JWT was rejected, if it was.
     pub(crate) jwt_rejection: Option<JwtRejection>,
 }
 
 impl AuditTrail {
     /// Notes an access that needs one of these permissions, if a rule covers it.
-    pub(super) fn note(&self, rights: &[Permission], keys: KeySpan<'_>) {
+    pub(super) fn note(&self, permissions: &[Permission], keys: KeySpan<'_>) {
         let is_recorded = |right: &&Permission| self.rules.iter().any(|rule| rule.meets(**right, keys));
-        let Some(right) = rights.iter().find(is_recorded) else { return };
+        let Some(right) = permissions.iter().find(is_recorded) else { return };
         let access = |keys: KeySpan<'_>| match (keys.single(), keys.bounds()) {
             (Some(key), _) => KeyAccess::key(right.name(), key),
             (None, (start, end)) => KeyAccess::range(right.name(), start, end),
@@ -201,9 +201,9 @@ impl Service {
     }
 
     /// Notes the authenticated user.
-    pub(super) fn note_user(&self, known: &Caller) {
-        if let (Some(trail), Some(user)) = (&known.trail, known.user()) {
-            let token = known.token().map(str::to_owned);
+    pub(super) fn note_user(&self, caller: &Caller) {
+        if let (Some(trail), Some(user)) = (&caller.trail, caller.user()) {
+            let token = caller.token().map(str::to_owned);
             trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
         }
     }
@@ -252,9 +252,9 @@ impl Service {
             }
         };
         let left_out = admitted?;
-        let RequestOutcome { request, request_id, code, revision, order, jwt_rejection } = ended();
+        let RequestOutcome { request, request_id, code, revision, admin_body, jwt_rejection } = ended();
         let (status, revision) = (Some(status), Some(revision));
-        let mut order = order.filter(|_| is_admin_request);
+        let mut order = admin_body.filter(|_| is_admin_request);
         if let Some(JwtRejection { check, detail, user }) = jwt_rejection {
             order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));
             record.user = user;
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_order_whose_client_went_away_is_recorded_without_an_outcome() {
+    async fn an_admin_request_whose_client_disconnected_is_recorded_without_an_outcome() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let auditor = Arc::new(Auditor { log: log.clone(), rules: [].into(), refusals: EventThrottle::default() });
@@ -284,12 +284,15 @@ mod tests {
         drop(begin("GET /v1/kv/a", false));
         log.close().await;
         let (page, _) = log.page(log.position_after(1).await.unwrap()).await.unwrap();
-        let told = String::from_utf8(page.into()).unwrap();
-        assert!(told.lines().count() == 2 && told.contains("PUT /v1/quotas") && !told.contains("status"), "{told}");
+        let records = String::from_utf8(page.into()).unwrap();
+        assert!(
+            records.lines().count() == 2 && records.contains("PUT /v1/quotas") && !records.contains("status"),
+            "{records}"
+        );
     }
 
     #[test]
-    fn of_keys_only_what_a_rule_names_is_noted_and_never_too_much() {
+    fn only_key_accesses_that_match_a_rule_are_recorded_up_to_a_limit() {
         let rule = Grant { right: Permission::Write, prefix: Bytes::from_static(b"a/") };
         let trail = AuditTrail { rules: [rule].into(), seen: Mutex::default() };
         trail.note(&[Permission::Read], KeySpan::one(b"a/1"));

@@ -21,7 +21,7 @@ pub(crate) struct EventThrottle(Mutex<ThrottleWindow>);
 struct ThrottleWindow {
     since: Option<Instant>,
     count: u32,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl EventThrottle {
@@ -32,7 +32,7 @@ impl EventThrottle {
 
     /// The number of suppressed events that have not been reported yet.
     pub(crate) fn suppressed(&self) -> u64 {
-        std::mem::take(&mut self.0.lock().left_out)
+        std::mem::take(&mut self.0.lock().suppressed)
     }
 }
 
@@ -42,11 +42,11 @@ impl ThrottleWindow {
             (self.since, self.count) = (Some(now), 0);
         }
         if self.count >= PER_SECOND {
-            self.left_out += 1;
+            self.suppressed += 1;
             return None;
         }
         self.count += 1;
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -55,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_told_in_part_and_counted() {
-        let (mut told, start) = (ThrottleWindow::default(), clock::now());
+    fn events_over_the_limit_are_suppressed_and_counted() {
+        let (mut window, start) = (ThrottleWindow::default(), clock::now());
         let at = |ms| start + Duration::from_millis(ms);
         for _ in 0..PER_SECOND {
-            assert_eq!(told.admit(at(0)), Some(0));
+            assert_eq!(window.admit(at(0)), Some(0));
         }
-        assert_eq!((told.admit(at(10)), told.admit(at(999))), (None, None));
-        assert_eq!((told.admit(at(1_000)), told.admit(at(1_001))), (Some(2), Some(0)));
+        assert_eq!((window.admit(at(10)), window.admit(at(999))), (None, None));
+        assert_eq!((window.admit(at(1_000)), window.admit(at(1_001))), (Some(2), Some(0)));
     }
 }

@@ -55,14 +55,14 @@ pub struct JwtSettings {
 
 /// The issuer's public keys and the required claims. Cheap to clone.
 #[derive(Clone)]
-pub struct JwtKeys(Arc<Shared>);
+pub struct JwtKeys(Arc<KeyStore>);
 
-struct Shared {
+struct KeyStore {
     settings: JwtSettings,
-    loaded: ArcSwap<Loaded>,
+    loaded: ArcSwap<LoadedKeys>,
 }
 
-struct Loaded {
+struct LoadedKeys {
     text: String,
     keys: Vec<Key>,
     /// What is wrong with each key that is malformed.
@@ -134,13 +134,14 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Java's `BigInteger` writes a zero byte before a number whose highest bit is set. RFC 7518 §6.3.1.1 warns of such keys.
+/// Java's `BigInteger` writes a zero byte before a number whose highest bit is set. RFC 7518 §6.3.1.1 warns of such
+/// keys.
 fn without_leading_zeros(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-/// A coordinate that was written as a plain number, with the leading zeros that its curve requires. One that is much shorter
-/// belongs to another curve, and stays too short.
+/// A coordinate that was written as a plain number, with the leading zeros that its curve requires. One that is much
+/// shorter belongs to another curve, and stays too short.
 fn with_size(bytes: &[u8], size: usize) -> Vec<u8> {
     let number = without_leading_zeros(bytes);
     let padding = if bytes.len() + 2 >= size { size.saturating_sub(number.len()) } else { 0 };
@@ -207,7 +208,7 @@ impl Key {
     }
 }
 
-impl Loaded {
+impl LoadedKeys {
     fn read(path: &Path) -> Result<Self, InvalidValue> {
         let wrong = |why: &dyn std::fmt::Display| InvalidValue::new(format!("{}: {why}", path.display()));
         let bytes = std::fs::metadata(path).map_err(|error| wrong(&error))?.len();
@@ -254,7 +255,7 @@ impl JwtSettings {
         UserName::of_caller(name).is_ok().then(|| name.to_owned())
     }
 
-    /// Checks what the library leaves open: the user name, and the expiry without its leeway.
+    /// Checks what the library does not: the user name, and the expiry without leeway.
     fn accept(&self, claims: Value) -> Result<VerifiedJwt, JwtRejection> {
         let expires = WallTime::new((claims["exp"].as_f64().unwrap_or_default() * 1_000.0) as u64);
         if expires <= clock::wall() {
@@ -305,7 +306,7 @@ impl JwtKeys {
     pub fn open(settings: JwtSettings) -> Result<Self, InvalidValue> {
         // If the embedding program has installed a provider, that one verifies the signatures.
         let _ = PROVIDER.install_default();
-        let mut loaded = Loaded::read(&settings.keys)?;
+        let mut loaded = LoadedKeys::read(&settings.keys)?;
         if !loaded.errors.is_empty() {
             return Err(loaded.errors.remove(0));
         }
@@ -314,12 +315,12 @@ impl JwtKeys {
                 (settings.keys.display(), "it has no public key for signatures by RSA, P-256, P-384 or Ed25519");
             return Err(InvalidValue::new(format!("{path}: {why}")));
         }
-        Ok(Self(Arc::new(Shared { settings, loaded: ArcSwap::from_pointee(loaded) })))
+        Ok(Self(Arc::new(KeyStore { settings, loaded: ArcSwap::from_pointee(loaded) })))
     }
 
     /// Verifies a token's signature and its standard claims.
     pub(super) fn check(&self, token: &str) -> Result<VerifiedJwt, JwtRejection> {
-        let Shared { settings, loaded } = &*self.0;
+        let KeyStore { settings, loaded } = &*self.0;
         // The parser's error could quote the token.
         let header = decode_header(token).map_err(|_| header_rejection(token))?;
         let mut rules = Validation::new(header.alg);
@@ -348,7 +349,7 @@ impl JwtKeys {
         let (mut has_warned, mut timer) = (false, ReloadTimer::new(RELOAD_INTERVAL));
         while stop.run_until_cancelled(timer.wait()).await.is_some() {
             let path = self.0.settings.keys.clone();
-            let Ok(read) = host::blocking(move || Loaded::read(&path)).await else { continue };
+            let Ok(read) = host::blocking(move || LoadedKeys::read(&path)).await else { continue };
             timer.set_error(match &read {
                 Ok(new) => new.errors.first().map(ToString::to_string),
                 Err(error) => Some(error.to_string()),
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_only_if_all_of_it_is_right() {
+    fn a_token_is_accepted_only_with_a_valid_signature_and_valid_claims() {
         let (issuer, other) = (Issuer::new(), Issuer::new());
         let keys = open(&json!({"keys": [other.jwk("a"), {"kty": "new"}, issuer.jwk("b")]}).to_string()).unwrap();
         let now = clock::wall().get() / 1_000;
@@ -457,7 +458,7 @@ mod tests {
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let foreign = other.token(&header, &claims);
         let without = issuer.token(&json!({"alg": "none"}), &claims);
-        // The public key taken for a secret.
+        // Algorithm confusion: HS256 would use the public key as an HMAC secret.
         let confused = issuer.token(&json!({"alg": "HS256", "kid": "b"}), &claims);
         for wrong in
             [&format!("{signed}."), signed, &format!("{signed}x.{signature}"), &foreign, &without, &confused, ""]
@@ -499,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_key_is_named_and_one_for_something_else_is_passed_over() {
+    fn a_malformed_key_is_reported_and_an_unsupported_one_is_skipped() {
         let (issuer, bytes) = (Issuer::new(), |count: usize| BASE64.encode(vec![0xFF_u8; count]));
         for (changes, expected) in [
             (json!({"kty": null}), Err(r#""kty" is missing"#)),
@@ -528,12 +529,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn keys_come_and_go_with_the_file_and_stay_while_it_is_broken() {
+    async fn keys_are_reloaded_from_the_file_and_kept_while_it_is_malformed() {
         let (old, new, file) = (Issuer::new(), Issuer::new(), tempfile::NamedTempFile::new().unwrap());
         let keys = open_at(file.path(), &json!({"keys": [old.jwk("a")]}).to_string()).unwrap();
         tokio::spawn(keys.clone().follow_file(CancellationToken::new()));
         let claims = json!({"sub": "ada", "iss": "https://id.example", "aud": "quorate", "exp": u32::MAX});
-        let counts = |issuer: &Issuer| keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).is_ok();
+        let is_accepted = |issuer: &Issuer| keys.check(&issuer.token(&json!({"alg": "ES256"}), &claims)).is_ok();
         for (content, expected) in [
             (json!("broken"), (true, false)),
             (json!({"keys": [old.jwk("a"), new.jwk("b")]}), (true, true)),
@@ -542,12 +543,12 @@ mod tests {
         ] {
             std::fs::write(file.path(), content.to_string()).unwrap();
             tokio::time::sleep(RELOAD_INTERVAL * 3).await;
-            assert_eq!((counts(&old), counts(&new)), expected, "{content}");
+            assert_eq!((is_accepted(&old), is_accepted(&new)), expected, "{content}");
         }
     }
 
     #[test]
-    fn a_file_without_a_key_to_check_with_is_refused() {
+    fn a_file_without_a_public_signing_key_is_refused() {
         for (text, says) in [
             ("{", "not a JSON Web Key Set"),
             ("[]", "not a JSON Web Key Set"),

@@ -39,7 +39,8 @@ pub(crate) struct LeaseStatus {
 
 /// The result of renewing several leases.
 pub(crate) struct Renewals {
-    /// The TTL of each lease, in order; `None` if it does not exist. A leader of an earlier release renews only the first few.
+    /// The TTL of each lease, in order; `None` if it does not exist. A leader of an earlier release renews only the
+    /// first few.
     pub(crate) ttls: Vec<Option<Duration>>,
     /// Why the lease after those was not renewed.
     pub(crate) denial: Option<ServiceError>,
@@ -76,8 +77,8 @@ struct ReadableKeys {
     examined: (usize, usize),
 }
 
-/// Reads the keys of a lease until more than `limit` are readable. Keys that the caller may not read must neither fill a page
-/// nor count as more. Blocks on the disk.
+/// Reads the keys of a lease until more than `limit` are readable. Keys that the caller may not read must neither fill
+/// a page nor count as more. Blocks on the disk.
 fn readable_keys(
     view: &StateView,
     (id, lease): (LeaseId, &Lease),
@@ -150,8 +151,8 @@ impl Service {
         Ok(LeaseStatus { revision, lease, left, keys, more })
     }
 
-    /// The lease that a key is attached to, without its other keys. Permission to read the key is enough, so that a mirror can learn
-    /// when its keys expire.
+    /// The lease that a key is attached to, without its other keys. Permission to read the key is enough, so that a
+    /// mirror can learn when its keys expire.
     pub(crate) async fn lease_of_key(&self, request: Request<(LeaseId, Key)>) -> Result<LeaseStatus, ServiceError> {
         let Request { caller, deadline, operation: (id, key) } = request;
         let view = self.newest_view(&caller, deadline).await?;
@@ -164,7 +165,7 @@ impl Service {
         let lease = self.scan(Some(deadline), move || find().map_err(|error| ServiceError::Read(error.into()))).await?;
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
         let left = match self.node.lease_time(id, deadline).await {
-            // It has run out, and the key is about to be deleted.
+            // The lease has expired, and the key is about to be deleted.
             Err(WriteError::Rejected(Rejection::NoSuchLease { .. })) => Duration::ZERO,
             time => time?.left,
         };
@@ -209,7 +210,8 @@ impl Service {
     ) -> Result<(Revision, Option<(WallTime, TxnReply)>), ServiceError> {
         let Request { caller, deadline, operation: key } = request;
         let view = self.newest_view(&caller, deadline).await?;
-        // A line feed separates the key from the user in a stored name. No header holds one, so no request had this key.
+        // A line feed separates the idempotency key from the user when it is stored. A header cannot contain one, so no
+        // request had this key.
         if key.contains('\n') {
             return Ok((view.revision(), None));
         }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-/// The longest a caller may ask a request to be waited for.
+/// The longest timeout that a caller may set for a request.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The most watches of a node at a time. They take some memory each, and next to nothing while nothing changes.
+/// The most open watches on a node. Each takes some memory, and almost no CPU time while its keys do not change.
 pub(crate) const WATCHES_MAX: usize = 20_000;
 
-/// The limits of a service; `ApiConfig` tells what each is for.
+/// The limits of a service. `ApiConfig` documents each field.
 #[derive(Debug, Clone)]
 pub(crate) struct Limits {
     pub(crate) in_flight_max: usize,

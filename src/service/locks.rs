@@ -190,7 +190,7 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
 
 impl Service {
     async fn step(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
-        let operation = Write { txn, bytes: 0, offsite: false, name: None, keeps_level: false };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None, keeps_level: false };
         self.write(Request { caller: caller.clone(), deadline, operation }).await
     }
 

@@ -72,21 +72,21 @@ impl Service {
                 outcome => break outcome?,
             }
         };
-        // The change is made, also if this node was removed by it and knows no members any more.
+        // The change has succeeded, even if it removed this node, which then no longer knows the members.
         let mut members = self.local_members(&caller).unwrap_or(before);
         members.retain(|listed| change != Change::Remove(listed.id));
         Ok((outcome.id, members))
     }
 
-    /// Waits while a member that is being removed has this peer address. Such a member is no longer listed, so the client
-    /// expects its address to be free.
+    /// Waits while a member that is being removed has this peer address. Such a member is no longer listed, so the
+    /// client expects its address to be free.
     async fn await_removal_at(&self, address: &str, deadline: Instant) -> Result<(), ServiceError> {
         // The rest of the time is for the change, or for its error.
-        let give_up = deadline - deadline.saturating_duration_since(clock::now()) / 4;
+        let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         let is_leaving = |member: &Member| member.wish == DesiredRole::Leave && member.peer_addr == address;
         loop {
             let is_taken = self.node.roster()?.members.values().any(is_leaving);
-            if !is_taken || clock::now() >= give_up {
+            if !is_taken || clock::now() >= wait_until {
                 return Ok(());
             }
             tokio::time::sleep(BUSY_PAUSE).await;

@@ -75,7 +75,7 @@ use crate::rate_limit::KeyedRateLimiter;
 use crate::state::{Denial, KeySpan, Level, Permission, RequestId, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 
-/// Why the service did not give what was asked for.
+/// Why the service rejected a request, or failed to complete it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServiceError {
     #[error("{0}; nothing was changed, try again later")]
@@ -105,8 +105,8 @@ pub(crate) enum ServiceError {
 }
 
 impl From<OverloadReason> for ServiceError {
-    fn from(what: OverloadReason) -> Self {
-        Self::Busy(what)
+    fn from(reason: OverloadReason) -> Self {
+        Self::Busy(reason)
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct Service {
     setup: OnceLock<SetupSecret>,
     /// The node's settings, without secrets.
     settings: OnceLock<settings::SettingValues>,
-    /// How often each client may ask, if that is bounded.
+    /// The rate limiter, if a rate limit is set.
     rates: OnceLock<KeyedRateLimiter<Client>>,
 }
 
@@ -162,21 +162,22 @@ impl Service {
         &self.admission
     }
 
-    /// When a caller stops waiting, counted from now.
-    pub(crate) fn deadline(&self, asked: Option<Duration>) -> Instant {
-        clock::now() + asked.unwrap_or(self.limits.default_timeout).min(TIMEOUT_MAX)
+    /// The deadline of a request that starts now, with the caller's timeout or the default.
+    pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Instant {
+        clock::now() + timeout.unwrap_or(self.limits.default_timeout).min(TIMEOUT_MAX)
     }
 
-    /// Proposes a transaction, and waits until it is off-site where that was asked for or is the rule. One that only reads is
-    /// served as a linearizable read.
+    /// Proposes a transaction. Also waits until it is archived off-site, if the caller or an off-site rule requires
+    /// that. A read-only transaction is served as a linearizable read.
     pub(crate) async fn write(&self, request: Request<Write>) -> Result<TxnReply, ServiceError> {
         let Request { caller, deadline, operation } = request;
-        let Write { txn, bytes, offsite, name, keeps_level } = operation;
+        let Write { txn, bytes, offsite, idempotency_key, keeps_level } = operation;
         if let Some(trail) = &caller.trail {
             txn.for_each_access(&mut |right, keys| trail.note(&[right], keys));
         }
-        let name = name.map(|name| RequestId { key: self.scoped_idempotency_key(&caller, &name.key), ..name });
-        if keeps_level && (name.is_some() || txn.is_extended() || txn.uses_lease()) {
+        let idempotency_key =
+            idempotency_key.map(|id| RequestId { key: self.scoped_idempotency_key(&caller, &id.key), ..id });
+        if keeps_level && (idempotency_key.is_some() || txn.is_extended() || txn.uses_lease()) {
             self.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
         }
         if txn.grants_large_lease_id() {
@@ -187,27 +188,27 @@ impl Service {
         if offsite {
             self.node.can_be_offsite()?;
         }
-        let (txn, name, past_reads) = match self.reads_past_ranges_first(&txn, name.is_some()) {
-            true => Box::pin(self.read_past_ranges(&caller, txn, name, deadline)).await?,
-            false => (txn, name, None),
+        let (txn, idempotency_key, past_reads) = match self.reads_past_ranges_first(&txn, idempotency_key.is_some()) {
+            true => Box::pin(self.read_past_ranges(&caller, txn, idempotency_key, deadline)).await?,
+            false => (txn, idempotency_key, None),
         };
         if txn.repeats_history_reads() {
             Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;
         }
         // The response to a request with an idempotency key is stored, which is a write.
-        if name.is_none() && txn.is_read_only() {
+        if idempotency_key.is_none() && txn.is_read_only() {
             return Box::pin(self.read_txn(&caller, txn, deadline)).await;
         }
         stages::enter(Stage::Queue);
         let backlog = || self.node.apply_backlog_percent();
-        let work = match caller.queues_writes {
+        let write_permit = match caller.queues_writes {
             true => self.admission.writes.begin_by(bytes, backlog, deadline).await?,
             false => self.admission.writes.begin_queued(bytes, backlog, deadline).await?,
         };
-        let outcome = self.node.write(txn, caller.principal, name, deadline).await;
-        // How long it takes to find no leader says nothing about how much can be written.
+        let outcome = self.node.write(txn, caller.principal, idempotency_key, deadline).await;
+        // The latency of a write that found no leader says nothing about write capacity, so it is not sampled.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
-            work.end();
+            write_permit.end();
         }
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_))) {
             stages::enter(Stage::Respond);
@@ -220,16 +221,18 @@ impl Service {
         Ok(reply)
     }
 
-    /// An idempotency key qualified with the caller, so that the keys of two users never collide. No header can hold the result.
-    pub(crate) fn scoped_idempotency_key(&self, caller: &Caller, name: &str) -> String {
+    /// An idempotency key qualified with the user, so that the keys of two users never collide. A client cannot forge
+    /// it, because a header cannot contain a line feed.
+    pub(crate) fn scoped_idempotency_key(&self, caller: &Caller, idempotency_key: &str) -> String {
         match caller.user() {
-            Some(user) => format!("{name}\n{user}"),
-            None => name.to_owned(),
+            Some(user) => format!("{idempotency_key}\n{user}"),
+            None => idempotency_key.to_owned(),
         }
     }
 
-    /// A view as fresh as asked, for whoever may do one of these things with all of these keys; without keys, for everybody who is
-    /// known. Looked at behind the view: what was taken back before is known by then.
+    /// Returns a view at the requested consistency level. The caller needs one of the `wanted` permissions on all of
+    /// the keys; with `None`, a valid credential is enough. The caller is authorized after the view is taken, so every
+    /// revocation that the view includes is enforced.
     pub(crate) async fn read(
         &self,
         request: Request<Freshness>,
@@ -244,13 +247,13 @@ impl Service {
         }
         stages::enter(Stage::Read);
         match wanted {
-            Some((rights, keys)) => self.check(&request.caller, rights, keys)?,
+            Some((permissions, keys)) => self.check(&request.caller, permissions, keys)?,
             None => self.check_known(&request.caller)?,
         }
         Ok(read)
     }
 
-    /// Runs a read of the disk where it may block, in its turn and within the deadline.
+    /// Runs a disk read on a blocking thread, within the limit on scans and the deadline.
     pub(crate) async fn scan<T, E>(
         &self,
         deadline: Option<Instant>,
@@ -260,17 +263,18 @@ impl Service {
         T: Send + 'static,
         E: From<ServiceError> + Send + 'static,
     {
-        let turn = async {
+        let scanning = async {
             let permit = self.admission.scan().await.map_err(ServiceError::from)?;
-            // A request keeps its place until it has taken its result, so that results do not pile up. A stream may be paused.
+            // A request keeps its permit until it has taken the result, so that results do not pile up. A stream, which
+            // has no deadline, releases it at once, because its client may pause it.
             let reading = host::spawn_blocking(move || (read(), deadline.map(|_| permit)));
             reading.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
         };
         match deadline {
             Some(deadline) => {
-                tokio::time::timeout_at(deadline, turn).await.map_err(|_| ServiceError::DeadlinePassed)?
+                tokio::time::timeout_at(deadline, scanning).await.map_err(|_| ServiceError::DeadlinePassed)?
             }
-            None => turn.await,
+            None => scanning.await,
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Status, cluster, alarms and metrics, without what the caller is not authorized to read.
 //!
-//! Every user sees how the members are doing and the sizes of the whole node. The state hash is for administrators: the difference
-//! of two hashes confirms a guessed value. A quota is visible to callers that may read its prefix. Alarms that can quote keys,
-//! hashes or URLs have their details shown to administrators only.
+//! Every user sees the status of the members and the sizes of the whole node. The state hash is for administrators: the
+//! difference of two hashes confirms a guessed value. A quota is visible to callers that may read its prefix. Alarms
+//! that can quote keys, hashes or URLs have their details shown to administrators only.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId, Revision};
 
-/// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden by default.
+/// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden
+/// by default.
 const PUBLIC_ALARMS: [&str; 8] =
     ["audit_failing", "certificate_", "clock_", "disk_", "member_", "no_leader", "open_", "quorum_lost"];
 
@@ -131,8 +132,8 @@ impl Service {
         self.node.has_leader()
     }
 
-    /// Returns once this member has had no leader with a quorum for several election timeouts, so that its clients should
-    /// use another member. Cancel-safe.
+    /// Returns once this member has had no leader with a quorum for several election timeouts, so that its clients
+    /// should use another member. Cancel-safe.
     pub(crate) async fn cut_off(&self) {
         self.node.cut_off().await;
     }
@@ -147,7 +148,8 @@ impl Service {
         self.redact_status(caller, self.node.status())
     }
 
-    /// The status without sizes, for the details that a client can request with any response; `None` if the caller may not see it.
+    /// The status without sizes, for the details that a client can request with any response; `None` if the caller may
+    /// not see it.
     pub(crate) fn response_details(&self, caller: &Caller) -> Option<NodeStatus> {
         self.redact_status(caller, self.node.status_without_sizes()).ok()
     }
@@ -159,7 +161,7 @@ impl Service {
         Ok(cluster)
     }
 
-    /// The last hour of all members. It has only numbers about whole nodes, which every user may see.
+    /// The time series of all members for the last hour. They describe whole nodes only, so every user may see them.
     pub(crate) async fn cluster_series(&self, caller: &Caller) -> Result<Arc<ClusterSeries>, ServiceError> {
         let series = self.node.cluster_series().await.map_err(ReadError::NotReady)?;
         self.check_known(caller)?;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::net;
 
-/// What there is not enough of.
+/// The limit that a rejected request exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OverloadReason {
     Connections,
@@ -31,7 +31,7 @@ impl OverloadReason {
         Self::Rate,
     ];
 
-    /// The `reason` label of what is refused for it.
+    /// The `reason` label in the metric of rejected requests.
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Connections => "connections",
@@ -65,7 +65,7 @@ impl fmt::Display for OverloadReason {
 
 impl std::error::Error for OverloadReason {}
 
-/// A share of what is bounded, given back on drop.
+/// A share of a limited resource, released on drop.
 pub(crate) type Permit = net::Permit<OverloadReason>;
 
 pub(super) type Limiter = net::Limiter<OverloadReason>;

@@ -18,13 +18,13 @@ use crate::types::{Revision, Selector};
 /// The most memory for the result of one request. gRPC cannot carry a message of more than twice this size.
 const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// A scan looks at the clock after this many records.
+/// A scan checks its deadline after this many records.
 const KEYS_PER_DEADLINE_CHECK: usize = 1_024;
 
 /// The most memory for the response of a transaction in the log. Its limit counts less overhead for each record.
 const TXN_RESULT_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 
-/// To estimate the response of a transaction, at most this many rows are read. Beyond that, the most is reserved.
+/// To estimate the response of a transaction, at most this many rows are read. Beyond that, the maximum is reserved.
 const ESTIMATE_ROWS_MAX: usize = 20_000;
 
 impl Service {
@@ -148,8 +148,8 @@ impl Service {
         self.node.revision() > Revision::ZERO
     }
 
-    /// Makes a store at revision 0 take revision 1 without a change, and waits until this node has applied it. Does nothing
-    /// unless the caller is authenticated and has the access.
+    /// Advances a store at revision 0 to revision 1 without changing a key, and waits until this node has applied that.
+    /// Does nothing unless the caller is authenticated and authorized for the access.
     pub(crate) async fn take_first_revision(&self, request: Request<Access<'_>>) -> Result<(), ServiceError> {
         let Request { caller, deadline, operation: access } = request;
         self.node.catch_up_before_change(deadline).await?;
@@ -179,8 +179,8 @@ pub(crate) enum Access<'a> {
     Txn(&'a Txn),
 }
 
-/// Runs a query while its memory grows with its result. If there is not enough, drops the result and measures what the next
-/// attempt needs.
+/// Runs a query while its memory grows with its result. If there is not enough, drops the result and measures what the
+/// next attempt needs.
 fn within_budget<T>(
     memory: &ResponseBudget,
     deadline: Instant,

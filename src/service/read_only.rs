@@ -24,7 +24,7 @@ impl Service {
         let reader = self.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
         let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
-        let read = move || settle(reader.read_txn(&txn, &principal, now));
+        let read = move || flatten_outcome(reader.read_txn(&txn, &principal, now));
         if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
     }
 
@@ -85,7 +85,7 @@ impl Service {
         let reader = self.node.reader_for(txn, deadline).await?;
         stages::enter(Stage::Read);
         let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
-        self.scan(Some(deadline), move || settle(reader.check_history_reads(&txn, &principal, now))).await
+        self.scan(Some(deadline), move || flatten_outcome(reader.check_history_reads(&txn, &principal, now))).await
     }
 }
 
@@ -102,6 +102,6 @@ pub(super) fn with_past_reads(
 }
 
 /// A rejection is reported as if the transaction had gone through the log.
-fn settle<T>(outcome: Result<Result<T, Rejection>, impl Into<ReadError>>) -> Result<T, ServiceError> {
+fn flatten_outcome<T>(outcome: Result<Result<T, Rejection>, impl Into<ReadError>>) -> Result<T, ServiceError> {
     Ok(outcome.map_err(|error| ServiceError::Read(error.into()))?.map_err(WriteError::Rejected)?)
 }

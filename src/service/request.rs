@@ -6,18 +6,17 @@ use crate::node::{Consistency, ReadOptions};
 use crate::state::{RequestId, Txn};
 use crate::types::Revision;
 
-/// Who asks, until when, and for what. How consistent the answer must be is part of the operation: reads and writes have
-/// different choices.
+/// An operation with its caller and deadline. Consistency and durability are part of the operation, because reads and
+/// writes have different options.
 #[derive(Debug)]
 pub(crate) struct Request<O> {
-    /// On whose behalf.
     pub(crate) caller: Caller,
     /// When the caller stops waiting.
     pub(crate) deadline: Instant,
     pub(crate) operation: O,
 }
 
-/// A read: how fresh it must be. What is read is then up to the view.
+/// The consistency options of a read. They select a view, from which the caller then reads keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Freshness {
     pub(crate) consistency: Consistency,
@@ -25,7 +24,7 @@ pub(crate) struct Freshness {
     pub(crate) min_revision: Option<Revision>,
     /// Read the store as it was at this revision.
     pub(crate) at_revision: Option<Revision>,
-    /// Refuse rather than ask the leader.
+    /// Fail instead of contacting the leader.
     pub(crate) local_only: bool,
 }
 
@@ -41,16 +40,16 @@ impl Freshness {
     }
 }
 
-/// A write.
+/// A transaction to propose, with its options.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) txn: Txn,
-    /// How much it carries.
+    /// The size of the request, for the adaptive write limit.
     pub(crate) bytes: usize,
-    /// Whether it is answered only once it is off-site.
+    /// Whether the response waits until the write is archived off-site.
     pub(crate) offsite: bool,
-    /// How the client calls it, so that it is done once however often it comes.
-    pub(crate) name: Option<RequestId>,
-    /// Whether it is refused rather than done where that takes a higher format level.
+    /// A retry with the same key is not applied again.
+    pub(crate) idempotency_key: Option<RequestId>,
+    /// Whether to reject the write instead of raising the format level for it.
     pub(crate) keeps_level: bool,
 }

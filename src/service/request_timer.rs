@@ -1,7 +1,7 @@
 //! Times key, lease and transaction requests, for the slow-request log and the series of the last hour.
 //!
-//! A log line says how long the request spent in each [`Stage`]. It has the route or method, and never a key, a value or
-//! a credential. A request is also logged if the client stops waiting for it. Lines are throttled.
+//! A log line says how long the request spent in each [`Stage`]. It has the route or method, and never a key, a value
+//! or a credential. A request is also logged if the client stops waiting for it. Lines are throttled.
 
 use std::fmt::Display;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! The memory for responses, in one accounting for HTTP, gRPC and the gateway.
 //!
-//! Memory is reserved before a response is built, and stays counted until the socket has taken its last byte. It is split
-//! into [`Share`]s, so that slow clients of one kind cannot delay another kind. A small response is not counted.
+//! Memory is reserved before a response is built, and stays counted until the socket has taken its last byte. It is
+//! split into [`Share`]s, so that slow clients of one kind cannot delay another kind. A small response is not counted.
 //!
 //! A request that finds no memory drops what it has read, waits in arrival order, and runs again
 //! ([`ResponseBudget::wait_to_retry`]). Nothing waits for a share while it holds a part of the same share.
@@ -39,7 +39,8 @@ pub(super) enum Share {
     Oversized,
     /// Parts of watches and streamed listings.
     Streams,
-    /// Messages of a stream as JSON for the gateway. A message holds its part of [`Self::Streams`] while it waits for this.
+    /// Messages of a stream as JSON for the gateway. A message holds its part of [`Self::Streams`] while it waits for
+    /// this.
     GatewayLines,
     /// Only small parts, so that clients which read large parts slowly do not delay them.
     SmallParts,
@@ -104,7 +105,8 @@ impl ResponseMemory {
             (Share::Writes, is_write && fits(Share::Writes)),
             (Share::Large, fits(Share::Large)),
             (Share::Oversized, bytes > Share::Large.size(self.limit) / 4),
-            // Alone. Slow readers can hold the two before it, and must not make a write fail.
+            // The response then has this share to itself. Slow readers can fill `Large` and `Oversized`, and must not
+            // make a write fail.
             (Share::Writes, is_write && !fits(Share::Writes)),
         ]
         .into_iter()
@@ -157,8 +159,8 @@ impl ResponseReservation {
     }
 }
 
-/// Response bytes that are counted until the last reference is dropped. The HTTP library keeps them until the socket has
-/// taken them, long after it has dropped the body.
+/// Response bytes that are counted until the last reference is dropped. The HTTP library keeps them until the socket
+/// has taken them, long after it has dropped the body.
 struct CountedBytes {
     bytes: Bytes,
     _permit: Permit,
@@ -220,7 +222,7 @@ impl ResponseBudget {
                 permit.settle(bytes);
                 return true;
             }
-            // A response that is being built grows ahead of those that wait.
+            // A response that is being built may grow before waiting requests get their memory.
             let may_stay = memory.shares_for(bytes, is_write).any(|allowed| allowed == *share);
             if may_stay && permit.grow(bytes - permit.size()).is_ok() {
                 return true;
@@ -231,7 +233,8 @@ impl ResponseBudget {
         taken.map(|taken| state.held = Some(taken)).is_some()
     }
 
-    /// As [`Self::try_hold`], for a request that has changed nothing yet. After an error it can [run again](Self::wait_to_retry).
+    /// As [`Self::try_hold`], for a request that has changed nothing yet. After an error it can [run
+    /// again](Self::wait_to_retry).
     pub(crate) fn require(&self, bytes: usize) -> Result<(), OverloadReason> {
         if self.try_hold(bytes) { Ok(()) } else { Err(self.retry_with(bytes)) }
     }
@@ -242,14 +245,16 @@ impl ResponseBudget {
         OverloadReason::AnswerBytes
     }
 
-    /// Call it after a request has failed. If it lacked memory, waits for that memory and returns whether to run it again.
+    /// Call it after a request has failed. If it lacked memory, waits for that memory and returns whether to run it
+    /// again.
     pub(crate) async fn wait_to_retry(&self, deadline: Instant) -> bool {
         let Some(wanted) = self.0.state.lock().wanted.take() else { return false };
         // The next attempt reads a newer state.
         clock::now() < deadline && Box::pin(self.wait_for(wanted + wanted / 16, deadline)).await
     }
 
-    /// Holds the memory for the response of a request that cannot run again. It waits only if the reservation was too small.
+    /// Holds the memory for the response of a request that cannot run again. It waits only if the reservation was too
+    /// small.
     pub(crate) async fn hold_after_write(&self, bytes: usize, deadline: Instant) -> Result<(), WriteError> {
         if self.try_hold(bytes) || Box::pin(self.wait_for(bytes, deadline)).await {
             return Ok(());

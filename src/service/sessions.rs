@@ -4,8 +4,8 @@
 //! The token's secret is derived from the password and the token's id with argon2id. Only its digest is replicated, so
 //! a snapshot discloses no token, and is no help in guessing the password.
 //!
-//! A token is handed out while it has [`SIGN_IN_TTL`] left. After that a sign-in adds the next one, and the previous
-//! one stays valid until it expires.
+//! Sign-ins return the same token while it has at least [`SIGN_IN_TTL`] left. After that a sign-in adds the next one,
+//! and the previous one stays valid until it expires.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use super::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_START, by_token, cache_key, insert_bounded};
+use super::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, by_token, cache_key, insert_bounded};
 use super::users::SIGN_IN_TTL;
 use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
 use crate::clock::{self, Instant};
@@ -24,19 +24,19 @@ use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
 use crate::types::WallTime;
 
 /// The id and the secret that were last derived from one password. Its lock makes concurrent sign-ins share that work.
-type Derived = Arc<tokio::sync::Mutex<Option<(String, String)>>>;
+type DerivedSecret = Arc<tokio::sync::Mutex<Option<(String, String)>>>;
 
 /// The recently derived secrets, by the digest of user and password.
 #[derive(Default)]
-pub(super) struct Sessions(Mutex<HashMap<[u8; 32], (Instant, Derived)>>);
+pub(super) struct Sessions(Mutex<HashMap<[u8; 32], (Instant, DerivedSecret)>>);
 
 impl Sessions {
-    fn entry(&self, key: [u8; 32]) -> Derived {
+    fn entry(&self, key: [u8; 32]) -> DerivedSecret {
         let (mut all, now) = (self.0.lock(), clock::now());
         if let Some((_, derived)) = all.get(&key).filter(|(until, _)| now < *until) {
             return Arc::clone(derived);
         }
-        let derived = Derived::default();
+        let derived = DerivedSecret::default();
         let entry = (now + CACHE_TTL, Arc::clone(&derived));
         insert_bounded(&mut all, CACHE_ENTRIES_MAX, key, entry, |(until, _)| *until > now);
         derived
@@ -86,7 +86,7 @@ impl Service {
         let Some((id, _)) = users.newest_session(user).filter(|(_, token)| token.is_valid_at(wanted)) else {
             return Ok(None);
         };
-        let text = format!("{TOKEN_START}{id}_{}", self.session_secret(id, password, derived).await?);
+        let text = format!("{TOKEN_PREFIX}{id}_{}", self.session_secret(id, password, derived).await?);
         Ok(by_token(&users, &text).map(|_| text))
     }
 

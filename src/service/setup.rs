@@ -12,7 +12,7 @@ use crate::codec::secret;
 use crate::state::Credential;
 use crate::types::InvalidValue;
 
-/// How many characters it has: too many to be guessed, and few enough for a header.
+/// The allowed length of the secret: too long to guess, and short enough for a header.
 const CHARS: std::ops::RangeInclusive<usize> = 32..=256;
 
 /// The digests of the secret without and with its quotes. Clients of earlier versions send the quotes.
@@ -20,10 +20,10 @@ const CHARS: std::ops::RangeInclusive<usize> = 32..=256;
 pub struct SetupSecret([[u8; 32]; 2]);
 
 impl SetupSecret {
-    /// Reads it from a file.
+    /// Reads the secret from a file.
     ///
     /// # Errors
-    /// What is wrong with the file; nothing of what is in it.
+    /// [`InvalidValue`] if the file is unreadable or malformed. The error never quotes the file's content.
     pub fn read(path: &Path) -> Result<Self, InvalidValue> {
         let wrong = |why: String| InvalidValue::new(format!("--setup-secret-file {}: {why}", path.display()));
         let secret = secret::read_with_quotes(path).map_err(|error| wrong(error.to_string()))?;
@@ -51,8 +51,8 @@ impl Service {
     }
 
     /// Whether the credentials are the setup secret.
-    pub(super) fn is_setup_secret(&self, shown: &Credentials) -> bool {
-        self.setup.get().is_some_and(|secret| matches!(shown, Credentials::Token(text) if secret.matches(text)))
+    pub(super) fn is_setup_secret(&self, credentials: &Credentials) -> bool {
+        self.setup.get().is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
     }
 
     /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.

@@ -136,7 +136,8 @@ impl Service {
         Ok(SyncStatus { lost_leases, ..self.sync_status(name).unwrap_or(before) })
     }
 
-    /// Whether a mirror has not recorded its leases although the level allows it: the source was lost before the level rose.
+    /// Whether a mirror has not recorded its leases although the level allows it: the source was lost before the level
+    /// rose.
     fn lacks_leases(&self, status: &SyncStatus) -> bool {
         let has_copied = !status.mirror.is_feed() && status.mirror.progress.source.is_some();
         has_copied

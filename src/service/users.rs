@@ -167,8 +167,8 @@ impl Service {
             None => NewToken::new(&user, None, None, note)?,
         };
         let change = UserChange::TurnOn { id: new.id.clone(), token: new.token.clone() };
-        // The command needs no permission: it changes nothing once authentication is enabled. So a repeated request succeeds, and
-        // the loser of two concurrent ones gets a conflict.
+        // The command needs no permission: it changes nothing once authentication is enabled. So a repeated request
+        // succeeds, and the loser of two concurrent ones gets a conflict.
         self.node.catch_up_before_change(deadline).await?;
         self.check_setup_secret(&caller)?;
         self.check_level(&change)?;
@@ -247,7 +247,7 @@ impl Service {
         self.change_users(&request.caller, UserChange::Edit(request.operation), request.deadline).await.map(drop)
     }
 
-    /// Whether authentication is enabled, after every acknowledged change. Anyone can find that out by a request.
+    /// Whether authentication is enabled, by a linearizable read. Needs no permission, because any request reveals it.
     pub(crate) async fn is_auth_enabled(&self, deadline: Instant) -> Result<bool, ServiceError> {
         self.node.read(Freshness::default().options(deadline)).await?;
         Ok(self.node.auth_enabled(deadline).await?)
@@ -336,7 +336,8 @@ impl Service {
         Ok(visible.map(|(id, token)| (id.to_owned(), token.clone())).collect())
     }
 
-    /// Creates a token. Only an administrator creates one for another user, or one that outlives the caller's credential.
+    /// Creates a token. Only an administrator creates one for another user, or one that outlives the caller's
+    /// credential.
     pub(crate) async fn create_token(&self, request: Request<CreateToken>) -> Result<NewToken, ServiceError> {
         let Request { caller, deadline, operation: CreateToken { user, ttl_seconds, note } } = request;
         let user = user.or_else(|| caller.user().map(str::to_owned));
@@ -380,8 +381,8 @@ impl Service {
         Ok(before)
     }
 
-    /// The node raises the format level as far as authentication needs. A higher one would rule out a downgrade, so the operator
-    /// must raise it.
+    /// The node raises the format level as far as authentication needs. A higher one would rule out a downgrade, so the
+    /// operator must raise it.
     fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
         let needed = change.required_level();
         if needed > Level::USERS {
@@ -390,7 +391,8 @@ impl Service {
         Ok(())
     }
 
-    /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry the caller.
+    /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry
+    /// the caller.
     async fn authorize_token_change(&self, caller: &Caller, deadline: Instant) -> Result<Node, ServiceError> {
         self.node.catch_up_before_change(deadline).await?;
         self.check_known(caller)?;

@@ -22,62 +22,62 @@ use crate::types::{Revision, Selector};
 /// The reason with which a node that shuts down ends its watches.
 const STOPPING: &str = "this node stops";
 
-/// What is to be watched.
+/// The keys and options of a watch.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub(crate) selector: Selector,
-    /// One of these rights is enough for it.
-    pub(crate) rights: &'static [Permission],
-    /// Everything behind this revision; only what comes if it is not given.
+    /// The caller needs one of these permissions.
+    pub(crate) permissions: &'static [Permission],
+    /// Changes after this revision are delivered. `None` starts with the next change.
     pub(crate) after_revision: Option<Revision>,
-    /// Whether each change comes with what was there before.
+    /// Whether each change includes the previous value.
     pub(crate) previous: bool,
-    /// Only deletes, or only puts.
+    /// `Some(true)` delivers only deletes, and `Some(false)` only puts.
     pub(crate) deletes: Option<bool>,
-    /// A sign of life comes after so long without anything else.
+    /// A progress notification is sent after the watch has been idle for this long.
     pub(crate) progress: Duration,
 }
 
-/// What a watcher is given.
+/// A message of a watch.
 pub(crate) enum WatchUpdate {
     /// Whole revisions, in order.
     Changes(ChangeBatch),
     Status(WatchStatus),
 }
 
-/// What a watcher is given that is no change.
+/// A progress notification, or the last message of a watch.
 pub(crate) enum WatchStatus {
-    /// Everything up to this revision was given. Tells who leads, if anybody does: without a leader nothing new can come.
+    /// All changes up to this revision were delivered. Names the leader, if any: without one, no new change can arrive.
     Progress { revision: Revision, leader: Option<String> },
-    /// History up to this revision was given up before it was read. Nothing follows.
+    /// History up to this revision was compacted before it was read. The watch has ended.
     Compacted { oldest: Revision },
-    /// This node ends the watch; another one goes on behind this revision. Nothing follows.
+    /// This node has ended the watch. The client can resume after this revision on another node.
     End { revision: Revision, why: String },
 }
 
-/// A watch. What it is given must be sent before the next is asked for.
+/// An open watch. The front end must send each message before it asks for the next.
 pub(crate) struct Watcher {
     node: crate::node::Node,
     changes: crate::node::Watcher,
-    pause: Duration,
-    /// When the last sign of life was given.
-    last: Instant,
+    progress_interval: Duration,
+    last_message_at: Instant,
     is_first: bool,
     closing: CancellationToken,
     access: StreamAccess,
-    _pass: Permit,
+    _permit: Permit,
 }
 
 impl Service {
-    /// Begins to watch. It ends once `closing` is cancelled.
+    /// Opens a watch, which ends once `closing` is cancelled.
     pub(crate) async fn watch(
         &self,
         request: super::Request<Watch>,
         closing: CancellationToken,
     ) -> Result<Watcher, ServiceError> {
-        let Watch { selector, rights, after_revision, previous, deletes, progress } = request.operation;
-        let pass = self.admission.watches.enter(1)?;
-        // Whoever goes on may do so while there is no leader; but a revision that nobody has written is a mistake.
+        let Watch { selector, permissions, after_revision, previous, deletes, progress } = request.operation;
+        let permit = self.admission.watches.enter(1)?;
+        // Resuming from a revision that this node has applied needs no leader. Any other start takes a linearizable
+        // read, which rejects a revision that does not exist yet.
         let after_revision = match after_revision.filter(|after_revision| *after_revision <= self.node.revision()) {
             Some(after_revision) => after_revision,
             None => {
@@ -88,8 +88,8 @@ impl Service {
             }
         };
         self.node.confirm_permissions(request.deadline).await?;
-        self.check(&request.caller, rights, (&selector).into())?;
-        let access = StreamAccess::new(&self.node, request.caller, rights, selector.clone());
+        self.check(&request.caller, permissions, (&selector).into())?;
+        let access = StreamAccess::new(&self.node, request.caller, permissions, selector.clone());
         let changes = self
             .node
             .watch(WatchSpec { selector, behind: after_revision, previous, deletes })
@@ -97,12 +97,12 @@ impl Service {
         Ok(Watcher {
             node: self.node.clone(),
             changes,
-            pause: progress,
-            last: clock::now(),
+            progress_interval: progress,
+            last_message_at: clock::now(),
             is_first: true,
             closing,
             access,
-            _pass: pass,
+            _permit: permit,
         })
     }
 }
@@ -118,7 +118,7 @@ impl Watcher {
             () = self.closing.cancelled() => return Ok(WatchUpdate::Status(self.end(STOPPING.to_owned()))),
             read = self.changes.next() => Some(read),
             error = self.access.revoked() => return Ok(WatchUpdate::Status(self.end(error.to_string()))),
-            () = tokio::time::sleep_until(self.last + self.pause) => None,
+            () = tokio::time::sleep_until(self.last_message_at + self.progress_interval) => None,
         };
         self.update(read)
     }
@@ -136,14 +136,14 @@ impl Watcher {
 
     /// The message for the result of a read; `None` means a pause without changes.
     fn update(&mut self, read: Option<Result<ChangeBatch, WatchError>>) -> Result<WatchUpdate, ReadError> {
-        self.last = clock::now();
+        self.last_message_at = clock::now();
         // After the read: a revocation that was committed before these changes is applied by now.
         if let Err(error) = self.access.check() {
             self.changes.put_back(read.into_iter().flatten().collect());
             return Ok(WatchUpdate::Status(self.end(error.to_string())));
         }
         match read {
-            Some(Ok(found)) => Ok(WatchUpdate::Changes(found)),
+            Some(Ok(batch)) => Ok(WatchUpdate::Changes(batch)),
             Some(Err(WatchError::Compacted { oldest })) => Ok(WatchUpdate::Status(WatchStatus::Compacted { oldest })),
             Some(Err(WatchError::Failed(error))) => Err(error),
             None => Ok(WatchUpdate::Status(match self.node.unavailable_reason() {
@@ -164,7 +164,7 @@ impl Watcher {
     }
 
     fn progress(&mut self) -> WatchStatus {
-        self.last = clock::now();
+        self.last_message_at = clock::now();
         let leader = self.node.leader().map(|(_, member)| member.name);
         WatchStatus::Progress { revision: self.changes.delivered(), leader }
     }

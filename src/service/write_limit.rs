@@ -24,75 +24,76 @@ use super::admission::OverloadReason;
 use crate::clock::{self, Instant};
 use crate::net::Limiter;
 
-/// What a piece of work counts for beside its bytes, in bytes: what a small write costs compared with a large one.
-pub(crate) const WORK_BYTES: usize = 2 * 1024;
+/// The fixed cost of a write, expressed in bytes and added to its size.
+pub(crate) const WRITE_OVERHEAD_BYTES: usize = 2 * 1024;
 
-/// Where the limit begins, and where it comes back to when nothing is slow, in bytes: some hundred small writes or a few large ones.
-const FIRST_LIMIT: usize = 2 * 1024 * 1024;
+/// The initial limit in bytes, to which it also recovers once writes are fast: hundreds of small writes, or a few large
+/// ones.
+const INITIAL_LIMIT: usize = 2 * 1024 * 1024;
 
-/// The limit does not shrink below this, in bytes: with so few small writes under way, fewer would not be faster.
-const LEAST_LIMIT: usize = 32 * WORK_BYTES;
+/// The lowest limit, in bytes. Fewer small writes in flight would not lower the latency.
+const LIMIT_MIN: usize = 32 * WRITE_OVERHEAD_BYTES;
 
-/// From so many bytes on work waits for its turn.
+/// A write of at least this size is queued instead of rejected.
 const LARGE_BYTES: usize = 64 * 1024;
 
-/// A queue of up to so many bytes is short.
+/// A queue with fewer bytes than this counts as short.
 const SHORT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// In a short one work waits up to so many times the target.
+/// In a short queue, a write waits up to this multiple of the latency target.
 const SHORT_QUEUE_TARGETS: u32 = 5;
 
-/// How often what waits looks whether the disk has caught up.
-const BACKLOG_LOOK: Duration = Duration::from_millis(20);
+/// How often a queued write checks whether the disk has caught up.
+const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long the limit stays before it is judged again, at least ...
+/// The shortest time between two adjustments of the limit.
 const WINDOW: Duration = Duration::from_millis(100);
 
-/// ... if so many pieces of work have ended under it; or else ...
+/// The completed writes that an adjustment needs before [`WINDOW_MAX`].
 const SAMPLES_MIN: usize = 16;
 
-/// ... this long.
+/// After this time, the limit is adjusted however few writes have completed.
 const WINDOW_MAX: Duration = Duration::from_secs(1);
 
-/// One of this many may take longer than the target.
+/// The limit shrinks if more than one write in this many exceeds the target.
 const LATE_SHARE: usize = 100;
 
-/// One of this many may take longer than half the target for the limit to grow on.
+/// The limit grows only if at most one write in this many exceeds half the target.
 const SLOW_SHARE: usize = 20;
 
-/// From this much of the memory for what waits for the disk on the limit shrinks, in percent ...
-const BACKLOG_NOTED: usize = 50;
+/// The apply backlog at which the limit starts to shrink, in percent of the memory for values that wait for the disk.
+const BACKLOG_HIGH: usize = 50;
 
-/// ... and from this much on it is at its least, and large work is not even taken alone. The rest is for what other nodes
-/// have taken meanwhile: each looks at its own memory, but a write waits for the leader's.
+/// The backlog at which the limit reaches its minimum, and not even a single large write is admitted. The remainder is
+/// headroom for writes that other nodes admit: each node checks its own backlog, but a write waits for the leader's.
 const BACKLOG_FULL: usize = 72;
 
-/// The limit and what is under way.
+/// The adaptive limit, and the bytes in flight.
 #[derive(Debug)]
 pub(crate) struct WriteLimiter {
     taken: AtomicUsize,
     limit: AtomicUsize,
-    most: usize,
+    limit_max: usize,
     target: Duration,
     epoch: Instant,
-    /// When the limit was last judged, in microseconds since the epoch.
-    judged: AtomicU64,
+    /// When the limit was last adjusted, in microseconds since `epoch`.
+    adjusted_at: AtomicU64,
     window: Window,
-    /// Held by the first of the large work that waits.
-    turn: Mutex<()>,
-    /// The bytes of all that waits.
+    /// Held by the write at the front of the queue.
+    queue_front: Mutex<()>,
+    /// The bytes of all queued writes.
     queue: Limiter,
-    given_back: Notify,
+    released: Notify,
 }
 
-/// What has happened since the limit was judged. Only work that began since then counts: older work met another limit.
-/// Two threads at the end of a window may each lose a count; nothing depends on a single one.
+/// Statistics since the last adjustment. Writes that began earlier ran under another limit, and are not counted. A race
+/// at the end of a window can lose a count, which is harmless.
 #[derive(Debug, Default)]
 struct Window {
     samples: AtomicUsize,
     slow: AtomicUsize,
     late: AtomicUsize,
-    /// The most that was asked for at a time.
+    /// The highest demand, in bytes in flight.
     peak: AtomicUsize,
 }
 
@@ -106,30 +107,30 @@ pub(crate) struct WritePermit<'a> {
 }
 
 impl WriteLimiter {
-    /// A limit of at most `most` bytes that keeps the time of work below `target`.
-    pub(crate) fn new(most: usize, target: Duration) -> Self {
+    /// A limit of at most `limit_max` bytes that keeps the write latency below `target`.
+    pub(crate) fn new(limit_max: usize, target: Duration) -> Self {
         Self {
             taken: AtomicUsize::new(0),
-            limit: AtomicUsize::new(FIRST_LIMIT.min(most)),
-            most,
+            limit: AtomicUsize::new(INITIAL_LIMIT.min(limit_max)),
+            limit_max,
             target,
             epoch: clock::now(),
-            judged: AtomicU64::new(0),
+            adjusted_at: AtomicU64::new(0),
             window: Window::default(),
-            turn: Mutex::default(),
+            queue_front: Mutex::default(),
             queue: Limiter::new(usize::MAX, ()),
-            given_back: Notify::new(),
+            released: Notify::new(),
         }
     }
 
-    /// Begins work on this many bytes, or says that it would take too long. `backlog` is how far the disk is behind, in
-    /// percent of what stops all work.
+    /// Admits a write of this size, or rejects it at once. `backlog` is the lag of the disk, in percent of the lag that
+    /// stops all writes.
     pub(crate) fn begin(&self, bytes: usize, backlog: usize) -> Result<WritePermit<'_>, OverloadReason> {
-        let bytes = bytes.saturating_add(WORK_BYTES);
+        let bytes = bytes.saturating_add(WRITE_OVERHEAD_BYTES);
         let limit = self.limit.load(Relaxed);
-        let span = BACKLOG_FULL - BACKLOG_NOTED;
-        let left = BACKLOG_FULL.saturating_sub(backlog.max(BACKLOG_NOTED));
-        let allowed = (limit - limit / span * (span - left)).clamp(LEAST_LIMIT.min(limit), limit);
+        let span = BACKLOG_FULL - BACKLOG_HIGH;
+        let left = BACKLOG_FULL.saturating_sub(backlog.max(BACKLOG_HIGH));
+        let allowed = (limit - limit / span * (span - left)).clamp(LIMIT_MIN.min(limit), limit);
         let fits = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= allowed || taken == 0 && left > 0);
         match self.taken.fetch_update(Relaxed, Relaxed, fits) {
             Ok(others) => {
@@ -140,8 +141,8 @@ impl WriteLimiter {
         }
     }
 
-    /// As [`Self::begin`], but a large write waits for capacity in arrival order. It waits for the latency target, or several
-    /// times that if the queue is short and half of its time would remain, and never beyond `deadline`.
+    /// As [`Self::begin`], but a large write waits for capacity in arrival order. It waits for the latency target, or
+    /// several times that if the queue is short and half of its time would remain, and never beyond `deadline`.
     pub(crate) async fn begin_queued(
         &self,
         bytes: usize,
@@ -152,27 +153,27 @@ impl WriteLimiter {
             return self.begin(bytes, backlog());
         }
         let (now, is_short) = (clock::now(), self.queue.taken() < SHORT_QUEUE_BYTES);
-        let most = if is_short { self.target * SHORT_QUEUE_TARGETS } else { self.target };
-        let patience = (deadline.saturating_duration_since(now) / 2).clamp(self.target, most);
-        self.wait_for_turn(bytes, backlog, deadline.min(now + patience)).await
+        let wait_max = if is_short { self.target * SHORT_QUEUE_TARGETS } else { self.target };
+        let wait = (deadline.saturating_duration_since(now) / 2).clamp(self.target, wait_max);
+        self.wait_in_queue(bytes, backlog, deadline.min(now + wait)).await
     }
 
-    /// As [`Self::begin`], but every write waits for capacity in arrival order. It gives up with a tenth of its time left,
-    /// so that the client learns that nothing was changed.
+    /// As [`Self::begin`], but every write waits for capacity in arrival order. The wait ends with a tenth of the time
+    /// left, so that the client learns that nothing was changed.
     pub(crate) async fn begin_by(
         &self,
         bytes: usize,
         backlog: impl Fn() -> usize,
         deadline: Instant,
     ) -> Result<WritePermit<'_>, OverloadReason> {
-        if let Some(work) = self.turn.try_lock().ok().and_then(|_turn| self.begin(bytes, backlog()).ok()) {
-            return Ok(work);
+        if let Some(permit) = self.queue_front.try_lock().ok().and_then(|_front| self.begin(bytes, backlog()).ok()) {
+            return Ok(permit);
         }
         let until = deadline - deadline.saturating_duration_since(clock::now()) / 10;
-        Box::pin(self.wait_for_turn(bytes, backlog, until)).await
+        Box::pin(self.wait_in_queue(bytes, backlog, until)).await
     }
 
-    async fn wait_for_turn(
+    async fn wait_in_queue(
         &self,
         bytes: usize,
         backlog: impl Fn() -> usize,
@@ -180,38 +181,39 @@ impl WriteLimiter {
     ) -> Result<WritePermit<'_>, OverloadReason> {
         let _queued = self.queue.enter(bytes);
         let waiting = async {
-            let _turn = self.turn.lock().await;
+            let _front = self.queue_front.lock().await;
             loop {
-                if let Ok(work) = self.begin(bytes, backlog()) {
-                    return work;
+                if let Ok(permit) = self.begin(bytes, backlog()) {
+                    return permit;
                 }
-                // Remembers what was given back since the last look.
-                let _ = timeout(BACKLOG_LOOK, self.given_back.notified()).await;
+                // `Notify` stores a wakeup, so a release since the last attempt is not missed.
+                let _ = timeout(BACKLOG_CHECK_INTERVAL, self.released.notified()).await;
             }
         };
         timeout_at(until, waiting).await.map_err(|_| OverloadReason::WriteTime)
     }
 
-    /// Whether work on this many bytes could begin soon. Nothing is set aside for it.
+    /// Checks that a write of this size could be admitted soon. Reserves nothing.
     pub(crate) fn check_capacity(&self, bytes: usize) -> Result<(), OverloadReason> {
         let (taken, limit) = (self.taken.load(Relaxed), self.limit.load(Relaxed));
-        let fits =
-            taken == 0 || bytes >= LARGE_BYTES || taken.saturating_add(bytes).saturating_add(WORK_BYTES) <= limit;
+        let fits = taken == 0
+            || bytes >= LARGE_BYTES
+            || taken.saturating_add(bytes).saturating_add(WRITE_OVERHEAD_BYTES) <= limit;
         if fits { Ok(()) } else { Err(self.refuse(limit)) }
     }
 
-    /// Bytes under way.
+    /// The bytes in flight.
     pub(crate) fn taken(&self) -> usize {
         self.taken.load(Relaxed)
     }
 
-    /// Bytes that may be under way.
+    /// The current limit, in bytes.
     pub(crate) fn limit(&self) -> usize {
         self.limit.load(Relaxed)
     }
 
     fn refuse(&self, limit: usize) -> OverloadReason {
-        // Who is refused would have used what there is, and more.
+        // A rejection means that the demand has reached the limit.
         self.window.peak.fetch_max(limit, Relaxed);
         OverloadReason::WriteTime
     }
@@ -220,10 +222,10 @@ impl WriteLimiter {
         u64::try_from(at.saturating_duration_since(self.epoch).as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn ended(&self, began: Instant, now: Instant) {
-        let judged = self.judged.load(Relaxed);
+    fn record_latency(&self, began: Instant, now: Instant) {
+        let adjusted_at = self.adjusted_at.load(Relaxed);
         let (began, now) = (self.micros(began), self.micros(now));
-        if began < judged {
+        if began < adjusted_at {
             return;
         }
         let took = Duration::from_micros(now.saturating_sub(began));
@@ -235,43 +237,43 @@ impl WriteLimiter {
         if took > self.target / 2 {
             window.slow.fetch_add(1, Relaxed);
         }
-        let open = Duration::from_micros(now.saturating_sub(judged));
+        let open = Duration::from_micros(now.saturating_sub(adjusted_at));
         let full = open >= WINDOW && samples >= SAMPLES_MIN || open >= WINDOW_MAX;
-        if full && self.judged.compare_exchange(judged, now, Relaxed, Relaxed).is_ok() {
-            self.judge();
+        if full && self.adjusted_at.compare_exchange(adjusted_at, now, Relaxed, Relaxed).is_ok() {
+            self.adjust_limit();
         }
     }
 
-    /// Moves the limit by what the window has shown, and begins a new one.
-    fn judge(&self) {
+    /// Adjusts the limit by the statistics of the window, and starts a new window.
+    fn adjust_limit(&self) {
         let window = &self.window;
         let [samples, slow, late, peak] =
             [&window.samples, &window.slow, &window.late, &window.peak].map(|count| count.swap(0, Relaxed));
         window.peak.store(self.taken(), Relaxed);
         let limit = self.limit.load(Relaxed);
         let next = if late * LATE_SHARE > samples {
-            // What nobody used says nothing; the way down begins at what was really under way.
-            limit.min(peak.saturating_mul(2).max(FIRST_LIMIT)) / 3 * 2
-        } else if slow * SLOW_SHARE <= samples && (peak > limit / 2 || limit < FIRST_LIMIT) {
+            // Shrink from near the actual peak: cutting an unused part of the limit would have no effect.
+            limit.min(peak.saturating_mul(2).max(INITIAL_LIMIT)) / 3 * 2
+        } else if slow * SLOW_SHARE <= samples && (peak > limit / 2 || limit < INITIAL_LIMIT) {
             limit + limit / 2
         } else {
             return;
         };
-        self.limit.store(next.clamp(LEAST_LIMIT.min(self.most), self.most), Relaxed);
+        self.limit.store(next.clamp(LIMIT_MIN.min(self.limit_max), self.limit_max), Relaxed);
     }
 }
 
 impl WritePermit<'_> {
-    /// The work has ended, well or not, in the time that it took this node.
+    /// Records the latency of the write, whether or not it succeeded, and releases the permit.
     pub(crate) fn end(self) {
-        self.limiter.ended(self.began, clock::now());
+        self.limiter.record_latency(self.began, clock::now());
     }
 }
 
 impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         self.limiter.taken.fetch_sub(self.bytes, Relaxed);
-        self.limiter.given_back.notify_one();
+        self.limiter.released.notify_one();
     }
 }
 
@@ -282,98 +284,99 @@ mod tests {
     const MIB: usize = 1024 * 1024;
     const TARGET: Duration = Duration::from_millis(500);
 
-    /// A server that works through `bytes_per_second`, one piece behind the other, and clients that always want more. Gives
-    /// the limits over `seconds`, and the times of all work begun in the second half of them.
+    /// Simulates a server that processes writes one at a time at `bytes_per_second`, and clients that saturate it.
+    /// Returns the limits over `seconds`, and the latencies of the writes that began in the second half.
     fn saturate(
         limiter: &WriteLimiter,
         bytes_per_second: usize,
-        piece: usize,
+        write_bytes: usize,
         seconds: u64,
     ) -> (Vec<usize>, Vec<Duration>) {
         let (mut now, mut limits, mut times) = (limiter.epoch, Vec::new(), Vec::new());
         let mut queue = std::collections::VecDeque::new();
         let settled = now + Duration::from_secs(seconds) / 2;
         while now < limiter.epoch + Duration::from_secs(seconds) {
-            while let Ok(mut work) = limiter.begin(piece, 0) {
-                work.began = now;
-                queue.push_back(work);
+            while let Ok(mut permit) = limiter.begin(write_bytes, 0) {
+                permit.began = now;
+                queue.push_back(permit);
             }
-            now += Duration::from_secs_f64((piece + WORK_BYTES) as f64 / bytes_per_second as f64);
-            let work = queue.pop_front().expect("one is always taken");
-            if work.began >= settled {
-                times.push(now - work.began);
+            now += Duration::from_secs_f64((write_bytes + WRITE_OVERHEAD_BYTES) as f64 / bytes_per_second as f64);
+            let permit = queue.pop_front().expect("one write is always admitted");
+            if permit.began >= settled {
+                times.push(now - permit.began);
             }
-            limiter.ended(work.began, now);
-            drop(work);
+            limiter.record_latency(permit.began, now);
+            drop(permit);
             limits.push(limiter.limit());
         }
         (limits, times)
     }
 
     #[test]
-    fn work_ends_in_time_whatever_the_rate_and_the_size() {
-        for (rate, piece) in [(100 * MIB, 256), (100 * MIB, MIB), (20 * MIB, MIB), (8 * MIB, 4 * MIB), (MIB, 256)] {
+    fn latency_stays_near_the_target_at_any_throughput_and_write_size() {
+        for (rate, write_bytes) in [(100 * MIB, 256), (100 * MIB, MIB), (20 * MIB, MIB), (8 * MIB, 4 * MIB), (MIB, 256)]
+        {
             let limiter = WriteLimiter::new(128 * MIB, TARGET);
-            let (limits, mut times) = saturate(&limiter, rate, piece, 40);
+            let (limits, mut times) = saturate(&limiter, rate, write_bytes, 40);
             times.sort();
             let p99 = times[times.len() * 99 / 100];
-            assert!(p99 < 2 * TARGET, "{rate} bytes/s in pieces of {piece}: p99 {p99:?}, {:?}", limits.last());
-            // Less than a tenth of a second under way would leave the disk idle between two of them.
+            assert!(p99 < 2 * TARGET, "{rate} bytes/s in writes of {write_bytes}: p99 {p99:?}, {:?}", limits.last());
+            // With too few bytes in flight, the disk would be idle between writes.
             let last = *limits.last().unwrap();
-            assert!(last + piece >= rate / 20, "{rate} bytes/s in pieces of {piece}: {last}");
+            assert!(last + write_bytes >= rate / 20, "{rate} bytes/s in writes of {write_bytes}: {last}");
         }
     }
 
     #[test]
-    fn what_is_not_used_does_not_grow_and_what_is_quick_recovers() {
+    fn an_unused_limit_does_not_grow_and_a_shrunk_one_recovers() {
         let limiter = WriteLimiter::new(128 * MIB, TARGET);
-        let work = |at: Instant, took: Duration| limiter.ended(at, at + took);
+        let record = |at: Instant, took: Duration| limiter.record_latency(at, at + took);
         let mut now = limiter.epoch;
         let mut run = |times: usize, took: Duration| {
             for _ in 0..times {
                 now += Duration::from_millis(10);
-                work(now, took);
+                record(now, took);
                 now += took;
             }
             limiter.limit()
         };
-        assert_eq!(run(1_000, Duration::from_millis(1)), FIRST_LIMIT, "nobody asked for more");
+        assert_eq!(run(1_000, Duration::from_millis(1)), INITIAL_LIMIT, "an unused limit does not grow");
         let shrunk = run(40, TARGET * 3);
-        assert_eq!(shrunk, LEAST_LIMIT);
-        assert!(run(1_000, Duration::from_millis(1)) >= FIRST_LIMIT, "quick again");
-        assert!(limiter.limit() < 2 * FIRST_LIMIT);
+        assert_eq!(shrunk, LIMIT_MIN);
+        assert!(run(1_000, Duration::from_millis(1)) >= INITIAL_LIMIT, "fast writes restore the limit");
+        assert!(limiter.limit() < 2 * INITIAL_LIMIT);
     }
 
     #[test]
-    fn the_further_the_disk_is_behind_the_less_is_taken() {
-        let most = |backlog| {
+    fn the_limit_shrinks_as_the_disk_backlog_grows() {
+        let admitted = |backlog| {
             let limiter = WriteLimiter::new(128 * MIB, TARGET);
-            let mut work = Vec::new();
+            let mut permits = Vec::new();
             while let Ok(more) = limiter.begin(0, backlog) {
-                work.push(more);
+                permits.push(more);
             }
-            work.len() * WORK_BYTES
+            permits.len() * WRITE_OVERHEAD_BYTES
         };
-        assert_eq!((most(0), most(BACKLOG_NOTED)), (FIRST_LIMIT, FIRST_LIMIT));
-        let half = most((BACKLOG_NOTED + BACKLOG_FULL) / 2);
-        assert!((FIRST_LIMIT * 4 / 10..=FIRST_LIMIT * 6 / 10).contains(&half), "{half}");
-        assert_eq!((most(BACKLOG_FULL), most(150)), (LEAST_LIMIT, LEAST_LIMIT), "small writes go on");
+        assert_eq!((admitted(0), admitted(BACKLOG_HIGH)), (INITIAL_LIMIT, INITIAL_LIMIT));
+        let half = admitted((BACKLOG_HIGH + BACKLOG_FULL) / 2);
+        assert!((INITIAL_LIMIT * 4 / 10..=INITIAL_LIMIT * 6 / 10).contains(&half), "{half}");
+        assert_eq!((admitted(BACKLOG_FULL), admitted(150)), (LIMIT_MIN, LIMIT_MIN), "small writes are still admitted");
         let limiter = WriteLimiter::new(128 * MIB, TARGET);
         assert!(limiter.begin(MIB, BACKLOG_FULL - 1).is_ok());
-        assert!(limiter.begin(MIB, BACKLOG_FULL).is_err(), "a large one would not end");
+        assert!(limiter.begin(MIB, BACKLOG_FULL).is_err(), "a large write would stall");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_few_clients_with_large_values_wait_for_their_turn_from_the_first_moment_on() {
+    async fn large_writes_of_a_few_clients_are_queued_and_never_rejected() {
         let (limiter, disk) = (WriteLimiter::new(128 * MIB, TARGET), Mutex::new(()));
         let client = async || {
             for _ in 0..50 {
                 let deadline = clock::now() + Duration::from_secs(10);
-                let work = limiter.begin_queued(MIB, || 0, deadline).await.expect("it fits the disk");
+                let permit = limiter.begin_queued(MIB, || 0, deadline).await.expect("the disk keeps up");
                 let _busy = disk.lock().await;
                 // 40 MiB a second.
                 tokio::time::sleep(Duration::from_millis(25)).await;
-                work.end();
+                permit.end();
             }
         };
         futures::future::join_all((0..8).map(|_| client())).await;
@@ -381,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_work_waits_long_in_a_short_queue_briefly_in_a_long_one_and_small_work_not_at_all() {
+    async fn large_writes_wait_longer_in_a_short_queue_and_small_writes_never_wait() {
         let limiter = WriteLimiter::new(128 * MIB, TARGET);
         let stuck = limiter.begin(4 * MIB, 0).unwrap();
         let began = clock::now();
@@ -404,8 +407,8 @@ mod tests {
             tokio::time::sleep(TARGET / 2).await;
             behind.store(0, Relaxed);
         };
-        let (work, ()) = tokio::join!(limiter.begin_queued(MIB, || behind.load(Relaxed), deadline), catches_up);
-        assert!(work.is_ok());
+        let (permit, ()) = tokio::join!(limiter.begin_queued(MIB, || behind.load(Relaxed), deadline), catches_up);
+        assert!(permit.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
@@ -424,13 +427,13 @@ mod tests {
     }
 
     #[test]
-    fn one_piece_is_taken_however_large_and_no_second_one() {
+    fn a_write_larger_than_the_limit_is_admitted_alone() {
         let limiter = WriteLimiter::new(4 * MIB, TARGET);
         assert!(limiter.check_capacity(16 * MIB).is_ok());
         let large = limiter.begin(16 * MIB, 0).unwrap();
         assert!(limiter.check_capacity(1).is_err() && limiter.begin(1, 0).is_err());
-        assert!(limiter.check_capacity(LARGE_BYTES).is_ok(), "it may wait");
-        assert_eq!(limiter.taken(), 16 * MIB + WORK_BYTES);
+        assert!(limiter.check_capacity(LARGE_BYTES).is_ok(), "a large write can be queued");
+        assert_eq!(limiter.taken(), 16 * MIB + WRITE_OVERHEAD_BYTES);
         large.end();
         assert_eq!(limiter.taken(), 0);
         assert!(limiter.begin(1, 0).is_ok());

@@ -21,7 +21,7 @@ macro_rules! through_service {
 
 through_service!(TransferError, MemberError, BackupError);
 
-/// One failure of every kind, and when it comes up.
+/// One failure of every kind, with a description of its cause.
 fn every_failure() -> Vec<(&'static str, Failure)> {
     let bound = Duration::from_secs(2);
     let one = Revision::new(1);
@@ -34,10 +34,10 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a write found no leader", WriteError::NoLeader.into()),
         ("a write found no quorum", WriteError::NoQuorum.into()),
         ("a write reached a node that starts, stops or is no member", WriteError::NotReady("starting".into()).into()),
-        ("more writes wait than are taken", WriteError::Overloaded { retry_after: RETRY_AFTER }.into()),
-        ("a write was proposed, but its fate is not known", WriteError::OutcomeUnknown("timeout".into()).into()),
+        ("too many writes are queued", WriteError::Overloaded { retry_after: RETRY_AFTER }.into()),
+        ("a write was proposed, but its outcome is unknown", WriteError::OutcomeUnknown("timeout".into()).into()),
         (
-            "a write is to be off-site, and too few places for backups are known",
+            "a write is to be off-site, and too few backup targets are known",
             WriteError::NoOffsite { known: 0, wanted: 1 }.into(),
         ),
         (
@@ -45,7 +45,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
             WriteError::NotOffsite { revision: one, copies: 0, wanted: 1 }.into(),
         ),
         (
-            "the answer of a transaction is too large",
+            "the response of a transaction is too large",
             WriteError::Rejected(Rejection::ReplyTooLarge { limit_bytes: 1 }).into(),
         ),
         (
@@ -57,45 +57,36 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a read found no quorum", ReadError::NoQuorum.into()),
         ("a read reached a node that can't serve it", ReadError::NotReady("starting".into()).into()),
         ("a bounded read can't be proven here", ReadError::StaleBeyondBound { bound, proven: None }.into()),
-        ("history below a revision was given up", ReadError::Compacted { requested: one, oldest: one }.into()),
+        ("history below a revision was compacted", ReadError::Compacted { requested: one, oldest: one }.into()),
         ("the revision does not exist yet", ReadError::FutureRevision { requested: one, newest: one }.into()),
         ("the local disk failed", ReadError::Storage(storage::Error::Damaged("x".into())).into()),
+        ("a leadership transfer reached a node that starts or stops", TransferError::NotReady("x".into()).into()),
+        ("a leadership transfer found no leader", TransferError::NoLeader.into()),
+        ("a leadership transfer reached a node that led until just now", TransferError::NotLeader.into()),
+        ("a leadership transfer found no quorum", TransferError::NoQuorum.into()),
+        ("the transfer target is unknown", TransferError::UnknownMember { id, voters: some() }.into()),
+        ("the transfer target is a learner", TransferError::Learner { name: some(), voters: some() }.into()),
+        ("the transfer target is a member that is unreachable", TransferError::Unreachable { name: some() }.into()),
+        ("the transfer target is a member that lags", TransferError::Behind { name: some(), entries: 9 }.into()),
         (
-            "a transfer of the leadership reached a node that starts or stops",
-            TransferError::NotReady("x".into()).into(),
-        ),
-        ("a transfer of the leadership found no leader", TransferError::NoLeader.into()),
-        ("a transfer of the leadership reached a node that led until just now", TransferError::NotLeader.into()),
-        ("a transfer of the leadership found no quorum", TransferError::NoQuorum.into()),
-        ("the leadership is to go to nobody known", TransferError::UnknownMember { id, voters: some() }.into()),
-        ("the leadership is to go to a learner", TransferError::Learner { name: some(), voters: some() }.into()),
-        (
-            "the leadership is to go to a member that is out of reach",
-            TransferError::Unreachable { name: some() }.into(),
-        ),
-        ("the leadership is to go to a member that lags", TransferError::Behind { name: some(), entries: 9 }.into()),
-        (
-            "another member than the one meant was elected",
+            "a member other than the transfer target was elected",
             TransferError::Missed { wanted: some(), leader: some() }.into(),
         ),
-        ("another transfer of the leadership is under way", TransferError::Busy.into()),
-        ("nobody knows yet whether the leadership was moved", TransferError::Unknown("timeout".into()).into()),
-        ("a change of the members comes before the node is ready", MemberError::NotReady("why".into()).into()),
+        ("another leadership transfer is in progress", TransferError::Busy.into()),
+        ("the outcome of a leadership transfer is unknown", TransferError::Unknown("timeout".into()).into()),
+        ("a membership change comes before the node is ready", MemberError::NotReady("why".into()).into()),
         ("there is no leader to change the members", MemberError::NoLeader.into()),
-        ("the leader of a change of the members has no quorum", MemberError::NoQuorum.into()),
-        ("nobody has this id", MemberError::UnknownMember { id, members: some() }.into()),
-        ("the change does not go with how things stand", MemberError::Conflict("why".into()).into()),
-        ("a new member, or a new address, is out of reach", MemberError::Unreachable("why".into()).into()),
+        ("the leader of a membership change has no quorum", MemberError::NoQuorum.into()),
+        ("no member has this id", MemberError::UnknownMember { id, members: some() }.into()),
+        ("the change conflicts with the current membership", MemberError::Conflict("why".into()).into()),
+        ("a new member, or a new address, is unreachable", MemberError::Unreachable("why".into()).into()),
         ("too few voters would be reachable", MemberError::WouldLoseQuorum("why".into()).into()),
-        ("another change of the members is under way", MemberError::Busy.into()),
-        ("nobody knows yet whether the members were changed", MemberError::Unknown("timeout".into()).into()),
-        ("a question about backups comes before the node is ready", BackupError::NotReady("why".into()).into()),
-        ("no place for backups has this name", BackupError::Unknown { name: some(), known: some() }.into()),
-        ("nobody can archive there at present", BackupError::Nobody { name: some(), why: some() }.into()),
-        (
-            "a place for backups is declared twice",
-            WriteError::Rejected(Rejection::TargetExists { name: some() }).into(),
-        ),
+        ("another membership change is in progress", MemberError::Busy.into()),
+        ("the outcome of a membership change is unknown", MemberError::Unknown("timeout".into()).into()),
+        ("a backup request comes before the node is ready", BackupError::NotReady("why".into()).into()),
+        ("no backup target has this name", BackupError::Unknown { name: some(), known: some() }.into()),
+        ("no member can archive to the target now", BackupError::Nobody { name: some(), why: some() }.into()),
+        ("a backup target is declared twice", WriteError::Rejected(Rejection::TargetExists { name: some() }).into()),
         (
             "a write would take more than a quota allows",
             WriteError::Rejected(Rejection::QuotaExceeded {
@@ -119,47 +110,41 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
             "too many quotas are declared",
             WriteError::Rejected(Rejection::TooManyQuotas { limit: 1, limit_bytes: 1 }).into(),
         ),
-        ("no majority has room on its disks", WriteError::NoRoom { members: some() }.into()),
+        ("no majority has enough free disk space", WriteError::NoRoom { members: some() }.into()),
         (
-            "a place for backups was changed meanwhile",
+            "a backup target was changed meanwhile",
             WriteError::Rejected(Rejection::TargetChanged { name: some() }).into(),
         ),
-        ("a place for backups is not declared", WriteError::Rejected(Rejection::NoSuchTarget { name: some() }).into()),
+        ("a backup target is not declared", WriteError::Rejected(Rejection::NoSuchTarget { name: some() }).into()),
+        ("too many backup targets are declared", WriteError::Rejected(Rejection::TooManyTargets { limit: 1 }).into()),
         (
-            "too many places for backups are declared",
-            WriteError::Rejected(Rejection::TooManyTargets { limit: 1 }).into(),
-        ),
-        (
-            "a declaration of a place for backups is too large",
+            "a declaration of a backup target is too large",
             WriteError::Rejected(Rejection::TargetTooLarge { limit_bytes: 1 }).into(),
         ),
-        (
-            "a declaration of a place for backups is malformed, or holds a secret",
-            BackupError::Invalid("why".into()).into(),
-        ),
-        ("a place for backups does not go with the others", BackupError::Conflict("why".into()).into()),
-        ("the store of a place for backups can't be used", BackupError::Unusable("why".into()).into()),
+        ("a declaration of a backup target is malformed, or holds a secret", BackupError::Invalid("why".into()).into()),
+        ("a backup target conflicts with another", BackupError::Conflict("why".into()).into()),
+        ("the store of a backup target can't be used", BackupError::Unusable("why".into()).into()),
         ("the path is unknown", HttpError::UnknownEndpoint.into()),
         (
             "the path is known, the method is not",
             HttpError::MethodNotAllowed { method: Method::PUT, allowed: "GET" }.into(),
         ),
         ("too many headers, or too long ones", HttpError::HeadersTooLarge { headers: 1, bytes: 1 }.into()),
-        ("a web page asks", HttpError::FromBrowser { origin: "null".into() }.into()),
+        ("the request comes from a foreign web page", HttpError::FromBrowser { origin: "null".into() }.into()),
         ("a development cluster is called by a foreign name", HttpError::ForeignHost { host: "x".into() }.into()),
-        ("what comes is not HTTP/1.1", HttpError::NotHttp.into()),
+        ("the request is not HTTP/1.1", HttpError::NotHttp.into()),
         ("the setup secret is missing", ServiceError::SetupSecretRequired.into()),
-        ("nobody is signed in", ServiceError::from(Denial::NotSignedIn).into()),
-        ("http:// is asked where only https:// is served", HttpError::NotEncrypted.into()),
+        ("the caller is not authenticated", ServiceError::from(Denial::NotSignedIn).into()),
+        ("a plaintext request reaches a TLS port", HttpError::NotEncrypted.into()),
         ("the path and query are too long", HttpError::UriTooLong { bytes: 1 }.into()),
         ("the key is absent", HttpError::KeyNotFound.into()),
         ("a lock is not held", HttpError::LockNotHeld { by_lease: true }.into()),
-        ("somebody else holds a lock", LockError::Taken(bound).into()),
-        ("other keys stand where a lock has its own", LockError::Mixed { key: Key::new("k").unwrap() }.into()),
+        ("another client holds a lock", LockError::Taken(bound).into()),
+        ("an ordinary key is under the name of a lock", LockError::Mixed { key: Key::new("k").unwrap() }.into()),
         ("the name of a lock is too long", LockError::Name("x".into()).into()),
-        ("no request of this name was done", HttpError::OutcomeNotFound.into()),
+        ("no request with this idempotency key was applied", HttpError::OutcomeNotFound.into()),
         (
-            "a lease has ended, or never was",
+            "a lease has ended, or never existed",
             WriteError::Rejected(Rejection::NoSuchLease { lease: LeaseId::new(1) }).into(),
         ),
         ("the id of a lease is taken", WriteError::Rejected(Rejection::LeaseExists { lease: LeaseId::new(1) }).into()),
@@ -168,14 +153,14 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
             WriteError::Rejected(Rejection::LeaseOfKey { lease: LeaseId::new(1), key: Key::new("k").unwrap() }).into(),
         ),
         (
-            "an idempotency key stands for another request",
+            "an idempotency key was used for another request",
             WriteError::Rejected(Rejection::RequestReused { key: some() }).into(),
         ),
         (
-            "an answer is too large to be kept",
+            "a response is too large to be stored",
             WriteError::Rejected(Rejection::AnswerTooLarge { limit_bytes: 1 }).into(),
         ),
-        ("too many answers would be kept", WriteError::Rejected(Rejection::TooManyAnswers { limit: 1 }).into()),
+        ("too many responses would be stored", WriteError::Rejected(Rejection::TooManyAnswers { limit: 1 }).into()),
         (
             "`If-Match` or `If-None-Match` does not hold",
             HttpError::PreconditionFailed { current: Some(one), had_weak_tag: true }.into(),
@@ -183,10 +168,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
         ("a body is too large", HttpError::BodyTooLarge { limit: 1 }.into()),
         ("a body arrives too slowly", HttpError::BodyTooSlow { limit: bound }.into()),
         ("a body breaks off", HttpError::BodyBroken.into()),
-        (
-            "more requests, bytes or streams are in flight than are taken",
-            ServiceError::Busy(OverloadReason::Requests).into(),
-        ),
+        ("too many requests, bytes or streams are in flight", ServiceError::Busy(OverloadReason::Requests).into()),
         ("a listing takes longer than its deadline", ServiceError::DeadlinePassed.into()),
         ("this node failed in a read", HttpError::Internal("x".into()).into()),
         ("this node failed in a write", HttpError::InternalInWrite("x".into()).into()),
@@ -209,7 +191,7 @@ fn every_failure_has_a_message_in_house_style() {
 }
 
 #[test]
-fn every_code_is_told_by_some_failure_and_titled() {
+fn every_code_has_a_failure_and_texts_in_house_style() {
     for code in Code::ALL {
         assert!(every_failure().iter().any(|(_, failure)| failure.class().code == code), "{code}");
         for text in [code.title(), code.cause(), code.advice()] {
@@ -247,10 +229,10 @@ fn rejections_with_a_reason_keep_the_words_that_older_clients_match() {
 }
 
 #[test]
-fn waiting_is_asked_for_where_it_helps() {
+fn retry_after_is_set_only_for_transient_failures() {
     for (when, failure) in every_failure() {
         let class = failure.class();
-        // A disk may have room in a moment; what a quota counts goes only if somebody deletes it.
+        // Disk space may be freed at any moment, but the usage of a quota falls only when keys are deleted.
         let waits =
             [429, 503].contains(&class.status.as_u16()) || matches!(failure, Failure::Write(WriteError::NoRoom { .. }));
         assert_eq!(class.retry_after.is_some(), waits, "{when}");
@@ -279,6 +261,6 @@ fn rows() -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_page_has_what_the_code_says_of_errors() {
+fn the_error_table_in_the_manual_matches_the_code() {
     pages::check("reference/errors.md", &["status", "code", "meaning", "what to do", "`retryable`"], rows());
 }

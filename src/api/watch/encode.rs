@@ -47,7 +47,7 @@ impl ChangeFormat for JsonFormat {
 
 /// Changes, and how each revision of them is written.
 struct Messages<'a> {
-    found: &'a ChangeBatch,
+    batch: &'a ChangeBatch,
     layouts: Vec<Layout>,
     /// The positions of the changes whose previous value does not fit, in ascending order.
     omitted: Vec<usize>,
@@ -81,8 +81,8 @@ fn previous_len(previous: Option<&state::Record>, encoding: Encoding) -> usize {
 
 impl<'a> Messages<'a> {
     /// Measures the changes.
-    fn new(found: &'a ChangeBatch, keys_only: bool) -> Self {
-        let changes: Vec<_> = found.iter().collect();
+    fn new(batch: &'a ChangeBatch, keys_only: bool) -> Self {
+        let changes: Vec<_> = batch.iter().collect();
         let (mut layouts, mut omitted, mut bytes, mut first) = (Vec::new(), Vec::new(), 0, 0);
         for events in changes.chunk_by(|one, next| one.0.record.revision == next.0.record.revision) {
             let mut encoding = Encoding::Text;
@@ -105,12 +105,12 @@ impl<'a> Messages<'a> {
             bytes += len;
             first += events.len();
         }
-        Self { found, layouts, omitted, bytes, keys_only }
+        Self { batch, layouts, omitted, bytes, keys_only }
     }
 
     fn write(&self, form: Form) -> serde_json::Result<Vec<u8>> {
         let mut out = Vec::with_capacity(self.bytes);
-        let mut changes = self.found.iter().enumerate();
+        let mut changes = self.batch.iter().enumerate();
         for &Layout { revision, events, encoding } in &self.layouts {
             form.begin("changes", revision, &mut out);
             out.extend_from_slice(format!("{{\"event\":\"changes\",\"revision\":{revision},\"events\":[").as_bytes());
@@ -122,7 +122,7 @@ impl<'a> Messages<'a> {
                 serde_json::to_writer(&mut out, &Encoded(&event, encoding))?;
                 // The previous value goes before the closing brace.
                 out.pop();
-                if self.found.is_previous_missing(at) || self.omitted.binary_search(&at).is_ok() {
+                if self.batch.is_previous_missing(at) || self.omitted.binary_search(&at).is_ok() {
                     out.extend_from_slice(PREV_MISSING);
                 } else if let Some(previous) = previous {
                     out.extend_from_slice(b",\"prev\":");

@@ -113,7 +113,8 @@ impl BranchTotals {
     }
 }
 
-/// A nested transaction may have what the longest list of its parent leaves of `allowed`.
+/// Checks each operation and their number. The limit of a nested transaction is `allowed` minus the length of its
+/// parent's longest list.
 fn operations(txn: &TxnRequest, allowed: usize, value_bytes_max: usize) -> Result<(), Error> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let left = allowed.checked_sub(longest).ok_or(TOO_MANY_OPERATIONS)?;

@@ -53,14 +53,14 @@ fn selector(key: Bytes, range_end: Bytes) -> Result<Selector, Error> {
     KeyRange::new(start, end).map(Selector::Range).map_err(invalid)
 }
 
-/// A revision of zero or less names none.
+/// Zero or a negative number means that no revision is given.
 fn revision(revision: i64) -> Revision {
     Revision::new(u64::try_from(revision).unwrap_or(0))
 }
 
 fn span(min: i64, max: i64) -> Span {
     match max {
-        // No revision is at most a negative number.
+        // A negative maximum matches no revision, so the span is empty.
         ..0 => Span { min: Revision::new(2), max: Revision::new(1) },
         _ => Span { min: revision(min), max: revision(max) },
     }

@@ -15,7 +15,8 @@ use crate::service::ServiceError;
 use crate::state::{Change, Record, RecordMeta, VersionedRecord};
 use crate::types::Revision;
 
-/// The most bytes of a response with several revisions, and of a fragment with several events: etcd's limit for a request.
+/// The most bytes of a response with several revisions, and of a fragment with several events: etcd's limit for a
+/// request.
 const RESPONSE_BYTES_MAX: usize = 1_536 * 1024;
 
 /// The most bytes of a response beside its events.
@@ -94,7 +95,8 @@ impl ChangeFormat for Protobuf {
     }
 }
 
-/// Cuts events into parts that fit into a response: whole revisions, or fragments of one. Takes each event's end and revision.
+/// Cuts events into parts that fit into a response: whole revisions, or fragments of one. Takes each event's end and
+/// revision.
 fn parts(mut events: &[(usize, Revision)]) -> Vec<EncodedPart> {
     let mut parts: Vec<EncodedPart> = Vec::new();
     while let Some((_, first)) = events.first() {

@@ -1,11 +1,11 @@
 //! Keeps the requests of a Watch stream in order, and lets new watches share the round trip that they wait for.
 //!
-//! A watch without a start revision begins after every acknowledged write, so the node must first catch up with the leader.
-//! One round of that serves all requests that arrived before it began.
+//! A watch without a start revision begins after every acknowledged write, so the node must first catch up with the
+//! leader. One round of that serves all requests that arrived before it began.
 //!
-//! etcd's Go client sends a request only after the response to the last one. A *burst* of such requests shares the round of
-//! its first. The burst ends at a pause of half the round's duration, so a client that writes between two requests gets a
-//! new round.
+//! etcd's Go client sends a request only after the response to the last one. A *burst* of such requests shares the
+//! round of its first. The burst ends at a pause of half the round's duration, so a client that writes between two
+//! requests gets a new round.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,7 +33,7 @@ struct Burst {
     ends_at: Instant,
 }
 
-/// See the module.
+/// The requests of one Watch stream that are not handled yet.
 pub(super) struct RequestQueue<R> {
     waiting: VecDeque<Waiting<R>>,
     catch_up: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
@@ -53,7 +53,7 @@ impl<R> RequestQueue<R> {
         self.waiting.is_empty()
     }
 
-    /// Whether the first request waits for a round, and more can wait behind it.
+    /// Whether the first request waits for a round, and the queue has capacity for more.
     pub(super) fn wants_more(&self) -> bool {
         self.waiting.len() < WAITING_MAX && self.waiting.front().is_some_and(|first| !self.is_ready(first))
     }
@@ -123,7 +123,8 @@ mod tests {
         }
         for number in 0..5_000 {
             assert_eq!(queue.next().await, number);
-            // The first round began before the others arrived, so it may have missed a write that their client has seen.
+            // The first round began before the others arrived, so it may have missed a write that their client has
+            // seen.
             assert_eq!(began.elapsed(), if number < 2 { ROUND_TRIP } else { 2 * ROUND_TRIP });
         }
     }

@@ -17,7 +17,7 @@ mod http2;
 const BODY_MAX: usize = 100_000;
 
 /// Longer than anything here takes; a test that reaches it has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Server {
     address: std::net::SocketAddr,
@@ -26,7 +26,7 @@ struct Server {
     metrics: Arc<ApiMetrics>,
 }
 
-fn quick() -> ApiConfig {
+fn short_timeouts() -> ApiConfig {
     ApiConfig {
         header_timeout: Duration::from_millis(300),
         idle_timeout: Duration::from_millis(900),
@@ -94,14 +94,14 @@ impl Server {
     /// Sends bytes and reads until the server closes.
     async fn exchange(&self, bytes: &[u8]) -> String {
         let mut stream = self.connect().await;
-        // A server that refuses may close before everything is sent; what it answered is what counts.
+        // A server that rejects a request may close before all of it is sent. Only its response matters.
         let _ = stream.write_all(bytes).await;
         to_end(&mut stream).await
     }
 
     async fn stop(self) {
         self.shutdown.cancel();
-        tokio::time::timeout(PATIENCE, self.running).await.expect("the server ends").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, self.running).await.expect("the server ends").unwrap();
     }
 }
 
@@ -113,7 +113,7 @@ async fn to_end(stream: &mut TcpStream) -> String {
             answer.extend_from_slice(&piece[..read]);
         }
     };
-    tokio::time::timeout(PATIENCE, reading).await.expect("the server closes the connection");
+    tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the server closes the connection");
     String::from_utf8_lossy(&answer).into_owned()
 }
 
@@ -123,7 +123,7 @@ fn statuses(answer: &str) -> Vec<u16> {
 
 #[tokio::test]
 async fn a_request_is_answered_and_its_connection_kept() {
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let answer = server
         .exchange(
             b"PUT /a HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\n\r\nabc\
@@ -137,7 +137,7 @@ async fn a_request_is_answered_and_its_connection_kept() {
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let mut requests = String::new();
     for number in 0..100 {
         requests.push_str(&format!("GET /{number} HTTP/1.1\r\nhost: x\r\n\r\n"));
@@ -152,7 +152,7 @@ async fn pipelined_requests_are_answered_in_order() {
 
 #[tokio::test]
 async fn a_client_that_closed_its_side_still_gets_the_answer() {
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let mut stream = server.connect().await;
     stream.write_all(b"GET /half HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
@@ -161,31 +161,31 @@ async fn a_client_that_closed_its_side_still_gets_the_answer() {
 }
 
 #[tokio::test]
-async fn head_tells_the_length_without_the_body() {
-    let server = start(quick()).await;
+async fn head_returns_the_length_without_the_body() {
+    let server = start(short_timeouts()).await;
     let answer = server.exchange(b"HEAD /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
     assert!(answer.contains("content-length: 67108864\r\n") && answer.ends_with("\r\n\r\n"), "{answer}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn headers_that_dribble_in_are_cut_off() {
-    let server = start(quick()).await;
+async fn slowly_sent_headers_time_out() {
+    let server = start(short_timeouts()).await;
     let mut stream = server.connect().await;
     stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
     let began = clock::now();
     let (mut reader, mut writer) = stream.into_split();
     let dribble = tokio::spawn(async move {
-        // Each byte is progress, yet none of them gains the head more time.
+        // Each byte counts as progress, but must not extend the header timeout.
         let mut beat = tokio::time::interval(Duration::from_millis(20));
         while writer.write_all(b"x").await.is_ok() {
             beat.tick().await;
         }
     });
     let mut answer = Vec::new();
-    let closed = tokio::time::timeout(PATIENCE, reader.read_to_end(&mut answer)).await;
+    let closed = tokio::time::timeout(TEST_TIMEOUT, reader.read_to_end(&mut answer)).await;
     assert!(closed.is_ok(), "the connection is closed");
-    assert!(clock::now() - began < PATIENCE);
+    assert!(clock::now() - began < TEST_TIMEOUT);
     dribble.abort();
     assert_eq!(server.metrics.timed_out.get(), 1);
     server.stop().await;
@@ -193,7 +193,7 @@ async fn headers_that_dribble_in_are_cut_off() {
 
 #[tokio::test]
 async fn silent_connections_are_closed() {
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let mut fresh = server.connect().await;
     assert_eq!(to_end(&mut fresh).await, "");
     let mut used = server.connect().await;
@@ -204,8 +204,8 @@ async fn silent_connections_are_closed() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_take_its_answer_is_closed() {
-    let server = start(quick()).await;
+async fn a_client_that_does_not_read_its_response_is_disconnected() {
+    let server = start(short_timeouts()).await;
     let mut stream = server.connect().await;
     stream.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let closing = async {
@@ -213,13 +213,13 @@ async fn a_client_that_does_not_take_its_answer_is_closed() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, closing).await.expect("the connection is closed");
+    tokio::time::timeout(TEST_TIMEOUT, closing).await.expect("the connection is closed");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_body_that_dribbles_in_is_refused() {
-    let server = start(quick()).await;
+async fn a_slowly_sent_body_times_out() {
+    let server = start(short_timeouts()).await;
     let answer = server.exchange(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\nabc").await;
     assert_eq!(statuses(&answer), [StatusCode::REQUEST_TIMEOUT.as_u16()]);
     assert!(answer.contains("did not arrive within 0.3 s"), "{answer}");
@@ -229,7 +229,7 @@ async fn a_body_that_dribbles_in_is_refused() {
 #[tokio::test]
 async fn an_answer_arrives_though_the_body_is_not_read() {
     let handler = |request: Request| async move {
-        // Whoever leaves the body where it is drops it with the request.
+        // The handler drops the body without reading it.
         drop(request);
         Response::new(Body::from("early"))
     };
@@ -240,19 +240,19 @@ async fn an_answer_arrives_though_the_body_is_not_read() {
     // As most clients do it: first send all, then read.
     for _ in 0..2 {
         stream.write_all(head.as_bytes()).await.unwrap();
-        stream.write_all(&body).await.expect("all of the body is taken");
+        stream.write_all(&body).await.expect("the server reads the whole body");
     }
     stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
     assert_eq!(statuses(&to_end(&mut stream).await), [200; 3], "the connection is kept");
 
-    let server = start_with(quick(), handler).await;
+    let server = start_with(short_timeouts(), handler).await;
     let endless = server.exchange(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000000\r\n\r\nx").await;
-    assert!(endless.ends_with("early"), "a client that sends no more is waited for no longer than for a body");
+    assert!(endless.ends_with("early"), "discarding a stalled body ends at the body timeout");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn who_waits_for_leave_to_send_gets_none_with_an_early_answer() {
+async fn an_early_response_sends_no_100_continue_and_closes_the_connection() {
     let handler = |request: Request| async move {
         drop(request);
         Response::new(Body::from("early"))
@@ -262,21 +262,21 @@ async fn who_waits_for_leave_to_send_gets_none_with_an_early_answer() {
     let mut waiting = server.connect().await;
     waiting.write_all(head.as_bytes()).await.unwrap();
     let mut answer = vec![0; 1_000];
-    let came = waiting.read(&mut answer).await.unwrap();
-    let answer = String::from_utf8_lossy(&answer[..came]).into_owned();
+    let received = waiting.read(&mut answer).await.unwrap();
+    let answer = String::from_utf8_lossy(&answer[..received]).into_owned();
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close\r\n"), "{answer}");
     drop(waiting);
-    // Some ask for leave, and don't wait for it.
+    // Some clients send `Expect: 100-continue`, and then the body without waiting.
     let mut hasty = server.connect().await;
     hasty.write_all(head.as_bytes()).await.unwrap();
-    hasty.write_all(&vec![b'x'; 9_000_000]).await.expect("all of the body is taken");
+    hasty.write_all(&vec![b'x'; 9_000_000]).await.expect("the server reads the whole body");
     assert_eq!(statuses(&to_end(&mut hasty).await), [200]);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_is_refused() {
-    let server = start(quick()).await;
+async fn a_truncated_body_is_refused() {
+    let server = start(short_timeouts()).await;
     let mut stream = server.connect().await;
     stream.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\nabc").await.unwrap();
     stream.shutdown().await.unwrap();
@@ -286,7 +286,7 @@ async fn a_body_that_breaks_off_is_refused() {
 
 #[tokio::test]
 async fn a_body_over_the_limit_is_refused_whichever_way_it_is_sent() {
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let sent = vec![b'x'; 20 * BODY_MAX];
     let head = format!("PUT / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", sent.len());
     let answer = server.exchange(&[head.as_bytes(), &sent].concat()).await;
@@ -312,16 +312,16 @@ async fn a_body_over_the_limit_is_refused_whichever_way_it_is_sent() {
 }
 
 #[tokio::test]
-async fn bodies_over_the_byte_budget_are_refused_for_now() {
-    let server = start(ApiConfig { in_flight_bytes_max: 50, ..quick() }).await;
+async fn bodies_over_the_byte_budget_get_429() {
+    let server = start(ApiConfig { in_flight_bytes_max: 50, ..short_timeouts() }).await;
     let request = b"PUT / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 51\r\n\r\n";
     assert_eq!(statuses(&server.exchange(&[&request[..], &[b'x'; 51]].concat()).await), [429]);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_refused_and_closed() {
-    let server = start(quick()).await;
+async fn a_malformed_request_is_refused_and_its_connection_closed() {
+    let server = start(short_timeouts()).await;
     let many = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(HEADERS_MAX * PARSER_FACTOR + 1));
     let long = format!("GET / HTTP/1.1\r\na: {}\r\n\r\n", "x".repeat(HEAD_BYTES_HARD_MAX));
     let cases: [(&[u8], &[u16]); 8] = [
@@ -342,9 +342,13 @@ async fn what_is_no_request_is_refused_and_closed() {
 }
 
 #[tokio::test]
-async fn more_connections_than_allowed_are_told_so() {
-    for config in [ApiConfig { connections_max: 2, ..quick() }, ApiConfig { connections_per_ip_max: 2, ..quick() }] {
-        let config = ApiConfig { header_timeout: PATIENCE, idle_timeout: PATIENCE, spare_connections: 0, ..config };
+async fn connections_over_the_limit_get_503() {
+    for config in [
+        ApiConfig { connections_max: 2, ..short_timeouts() },
+        ApiConfig { connections_per_ip_max: 2, ..short_timeouts() },
+    ] {
+        let config =
+            ApiConfig { header_timeout: TEST_TIMEOUT, idle_timeout: TEST_TIMEOUT, spare_connections: 0, ..config };
         let server = start(config).await;
         let mut held = [server.connect().await, server.connect().await];
         for stream in &mut held {
@@ -358,7 +362,7 @@ async fn more_connections_than_allowed_are_told_so() {
         assert!(head.contains(&format!("content-length: {}", document.len())), "{head} {}", document.len());
         let problem: crate::wire::Problem = serde_json::from_str(document).unwrap();
         assert_eq!(problem.code, crate::wire::Code::TooManyRequests);
-        // A place that was left is taken again.
+        // A released slot can be used again.
         drop(held);
         let retried = async {
             loop {
@@ -368,13 +372,13 @@ async fn more_connections_than_allowed_are_told_so() {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, retried).await.expect("a place becomes free");
+        tokio::time::timeout(TEST_TIMEOUT, retried).await.expect("a slot becomes free");
         server.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_requests_at_work_and_cuts_off_what_hangs() {
+async fn shutdown_drains_requests_in_flight_and_aborts_those_that_hang() {
     let release = CancellationToken::new();
     let begun = Arc::new(tokio::sync::Semaphore::new(0));
     let handler = {
@@ -388,17 +392,17 @@ async fn a_stop_waits_for_requests_at_work_and_cuts_off_what_hangs() {
             }
         }
     };
-    let server = start_with(quick(), handler).await;
-    let mut at_work = server.connect().await;
-    at_work.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    let server = start_with(short_timeouts(), handler).await;
+    let mut in_flight = server.connect().await;
+    in_flight.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     begun.acquire().await.unwrap().forget();
     server.shutdown.cancel();
     release.cancel();
-    let answer = to_end(&mut at_work).await;
+    let answer = to_end(&mut in_flight).await;
     assert!(answer.ends_with("done"), "{answer}");
     server.stop().await;
 
-    let server = start(quick()).await;
+    let server = start(short_timeouts()).await;
     let mut hanging = server.connect().await;
     hanging.write_all(b"GET /hang HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     while server.metrics.connections.get() == 0 {

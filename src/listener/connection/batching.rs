@@ -1,8 +1,8 @@
 //! Sends all HTTP/2 frames that are ready with one system call.
 //!
 //! `h2` writes and flushes after every data frame of some size, which is one system call for each response. Here those
-//! writes fill a buffer, and [`BatchingStream::drive`] sends it once the connection has nothing more to add. No timer is
-//! involved.
+//! writes fill a buffer, and [`BatchingStream::drive`] sends it once the connection has nothing more to add. No timer
+//! is involved.
 
 use std::future::poll_fn;
 use std::io;
@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 /// The most bytes that wait for the socket. The writer waits when the buffer is full.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
-/// The most reads in one poll of the connection. Request bodies are taken from `h2` between two polls, and other tasks run.
-/// One read can start hundreds of calls, and the requests of other connections wait behind those.
+/// The most reads in one poll of the connection. Request bodies are taken from `h2` between two polls, and other tasks
+/// run. One read can start hundreds of calls, and the requests of other connections wait behind those.
 const READS_PER_POLL_MAX: usize = 2;
 
 /// A stream whose writes are sent by [`Self::drive`]. Clones share the stream; all of them are used by one task.

@@ -23,8 +23,8 @@ pub(in crate::listener) struct TrackedBody {
     activity: Arc<Activity>,
     /// On HTTP/2, resets the stream of this response.
     reset: Option<CancellationToken>,
-    /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task has ended
-    /// can't be reset.
+    /// On HTTP/2, completes once the last large frame is sent. Until then the body must not end: a stream whose task
+    /// has ended can't be reset.
     sending: Option<oneshot::Receiver<()>>,
     /// On HTTP/2, held until the last frame is sent.
     slot: Option<Arc<OpenRequest>>,

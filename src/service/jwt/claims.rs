@@ -1,8 +1,8 @@
 //! Finds the user name and the claim mappings in the claims of a verified JWT.
 //!
-//! A nested claim is named by the path to it, with dots in between: `realm_access.roles`. A part may contain dots itself,
-//! as in `kubernetes.io.namespace`. A value grants roles only through a mapping that an administrator created for exactly
-//! that claim and value.
+//! A nested claim is named by the path to it, with dots in between: `realm_access.roles`. A part may contain dots
+//! itself, as in `kubernetes.io.namespace`. A value grants roles only through a mapping that an administrator created
+//! for exactly that claim and value.
 
 use std::collections::BTreeSet;
 

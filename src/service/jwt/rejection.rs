@@ -1,7 +1,7 @@
 //! Why a JWT was rejected.
 //!
-//! The client gets the reason. The node's log and the audit log also get the detail, which may name the node's settings.
-//! Neither contains the token.
+//! The client gets the reason. The node's log and the audit log also get the detail, which may name the node's
+//! settings. Neither contains the token.
 
 use serde_json::Value;
 
@@ -69,7 +69,7 @@ pub(crate) struct JwtRejection {
     pub(crate) user: Option<String>,
 }
 
-/// A value from a token as JSON, which escapes line ends, cut short.
+/// Quotes a value from a token for a log line: as JSON, which escapes line breaks, and truncated.
 pub(super) fn quoted(value: &Value) -> String {
     if value.is_null() {
         return "missing".to_owned();

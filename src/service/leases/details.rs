@@ -31,7 +31,8 @@ pub(crate) struct ListedLease {
 }
 
 impl Service {
-    /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are more.
+    /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are
+    /// more.
     pub(crate) async fn lease_details(
         &self,
         request: Request<(LeaseId, usize)>,

@@ -1,7 +1,7 @@
 //! Revokes a lease, in several commands if it has more keys than one revision may delete.
 //!
-//! The first command is the caller's, and ends the lease. Further commands only help the leader delete the remaining keys.
-//! Each depends on one of those keys being unchanged, so none can reach a newer lease with the same id.
+//! The first command is the caller's, and ends the lease. Further commands only help the leader delete the remaining
+//! keys. Each depends on one of those keys being unchanged, so none can reach a newer lease with the same id.
 
 use crate::clock::Instant;
 use crate::node::{ReadError, WriteError};
@@ -39,26 +39,28 @@ fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
 }
 
 impl Service {
-    /// Ends a lease, and returns once all its keys are deleted. `name` and `keeps_level` are those of a [`Write`].
+    /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` and `keeps_level` are those of a
+    /// [`Write`].
     pub(crate) async fn revoke_lease(
         &self,
         request: Request<LeaseId>,
-        name: Option<RequestId>,
+        idempotency_key: Option<RequestId>,
         keeps_level: bool,
     ) -> Result<Revocation, ServiceError> {
         let Request { caller, deadline, operation: lease } = request;
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
-        let operation = Write { txn, bytes: 0, offsite: false, name: name.clone(), keeps_level };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone(), keeps_level };
         let mut reply = self.write(Request { caller: caller.clone(), deadline, operation }).await?;
         let (mut revocation, mut part) = (Revocation::default(), 0_u64);
         while revocation.add(&reply) {
             part += 1;
-            // Each part has a name of its own, which no header can hold, so that a retry reports the same count.
-            let name = name.as_ref().map(|name| RequestId {
-                key: self.scoped_idempotency_key(&caller, &format!("{}\n{part}", name.key)),
-                fingerprint: name.fingerprint,
+            // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
+            // distinct from any key that a client can send.
+            let idempotency_key = idempotency_key.as_ref().map(|id| RequestId {
+                key: self.scoped_idempotency_key(&caller, &format!("{}\n{part}", id.key)),
+                fingerprint: id.fingerprint,
             });
-            match Box::pin(self.revoke_part(&caller, lease, name, deadline)).await {
+            match Box::pin(self.revoke_part(&caller, lease, idempotency_key, deadline)).await {
                 Ok(Some(next)) => reply = next,
                 Ok(None) => break,
                 Err(_) => return Err(WriteError::OutcomeUnknown("a part of the keys is deleted".into()).into()),
@@ -72,16 +74,16 @@ impl Service {
         &self,
         caller: &Caller,
         lease: LeaseId,
-        mut name: Option<RequestId>,
+        mut idempotency_key: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Option<TxnReply>, ServiceError> {
         let view = self.node.read(Freshness::default().options(deadline)).await?.view;
         let mut is_replay = false;
-        if let Some(name) = &mut name
+        if let Some(id) = &mut idempotency_key
             && let Some(stored) =
-                view.stored_name(&self.node.applied_users()?, &caller.principal, name).map_err(ReadError::from)?
+                view.stored_name(&self.node.applied_users()?, &caller.principal, id).map_err(ReadError::from)?
         {
-            (name.key, is_replay) = (stored, true);
+            (id.key, is_replay) = (stored, true);
         }
         let txn = if is_replay {
             Some(Txn::default())
@@ -90,7 +92,7 @@ impl Service {
         };
         let Some(txn) = txn else { return Ok(None) };
         // The caller need not be authorized to read the key that the transaction compares.
-        let operation = Write { txn, bytes: 0, offsite: false, name, keeps_level: false };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key, keeps_level: false };
         self.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
     }
 }

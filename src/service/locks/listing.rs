@@ -1,8 +1,8 @@
 //! Lists the locks and elections under a prefix, with their holders and waiters.
 //!
-//! Locks are not registered anywhere: a lock exists while it has claims. The claims of a small range are found by reading
-//! its keys, and those of a large range through the leases, if these have few keys. Otherwise a page covers a part of the
-//! range. The work for a page is bounded in all three cases.
+//! Locks are not registered anywhere: a lock exists while it has claims. The claims of a small range are found by
+//! reading its keys, and those of a large range through the leases, if these have few keys. Otherwise a page covers a
+//! part of the range. The work for a page is bounded in all three cases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

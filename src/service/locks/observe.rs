@@ -1,6 +1,6 @@
-//! Follows an election: delivers each leader, and each value that a leader publishes, in order.
+//! Watches an election: delivers each leader, and each value that a leader publishes, in order.
 //!
-//! If the history is compacted before it was read, the observer goes on with the current leader.
+//! If the history is compacted before it was read, the observer continues with the current leader.
 
 use std::collections::VecDeque;
 
@@ -15,13 +15,13 @@ use crate::service::{
 use crate::state::Permission;
 use crate::types::{Revision, Selector};
 
-/// See the module.
+/// The state of one client's watch of an election.
 pub(crate) struct Observer {
     caller: Caller,
     name: Bytes,
     /// `None` until the current leader is read.
     watcher: Option<Watcher>,
-    /// The revisions that changed a claim, and were not looked at yet.
+    /// The revisions that changed a claim, and whose leader was not read yet.
     changed: VecDeque<Revision>,
     last: Option<HeldLock>,
 }
@@ -59,7 +59,7 @@ impl Service {
             let (leader, revision) = self.holder(caller, name, Freshness::default(), deadline).await?;
             let operation = Watch {
                 selector: Selector::Range(range_of(name)?),
-                rights: &[Permission::Read],
+                permissions: &[Permission::Read],
                 after_revision: Some(revision),
                 previous: false,
                 deletes: None,

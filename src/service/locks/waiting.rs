@@ -1,7 +1,7 @@
 //! Waits for a lock without a time limit, across failovers, as etcd's Lock and Campaign do.
 //!
-//! A caller that gives up leaves the queue. A claim that has reached the front is never withdrawn: another request with the
-//! same lease may have been granted the lock.
+//! A caller that cancels leaves the queue. A claim that has reached the front is never withdrawn: another request with
+//! the same lease may have been granted the lock.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::service::{Caller, Freshness, Service, ServiceError};
 use crate::state::{Denial, Rejection, Txn, TxnOp};
 use crate::types::Selector;
 
-/// The pause before a step is repeated that found no leader.
+/// The pause before retrying a step that found no leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How often a withdrawal is tried while the queue moves.
@@ -32,7 +32,7 @@ fn is_transient(error: &LockError) -> bool {
 }
 
 /// Why waiting ended, if the claim is gone.
-fn loss(error: &LockError) -> Option<&Rejection> {
+fn lost_claim_reason(error: &LockError) -> Option<&Rejection> {
     let LockError::Service(ServiceError::Write(WriteError::Rejected(rejection))) = error else { return None };
     matches!(rejection, Rejection::NoSuchLease { .. } | Rejection::Denied(Denial::Conflict(_))).then_some(rejection)
 }
@@ -40,7 +40,7 @@ fn loss(error: &LockError) -> Option<&Rejection> {
 impl Service {
     /// Acquires a lock with an existing lease, unless `abandoned` is cancelled first. The future must run to its end.
     /// Returns `None` if the claim was deleted, or its lease ended, while it waited.
-    /// `claim.wait` is only the time between two looks at the queue.
+    /// `claim.wait` is only the interval at which the queue is read again.
     pub(crate) async fn lock_unless(
         &self,
         claim: Claim,
@@ -77,7 +77,7 @@ impl Service {
                     () = self.cut_off() => return Err(error),
                     () = tokio::time::sleep(RETRY_PAUSE) => {}
                 },
-                error => match (loss(&error), &queued) {
+                error => match (lost_claim_reason(&error), &queued) {
                     // The claim was that of an earlier request, whose withdrawal came after this retry.
                     (Some(Rejection::Denied(_)), Some(own)) if own.token <= began => queued = None,
                     (Some(_), Some(_)) => return Ok(None),
@@ -92,7 +92,8 @@ impl Service {
         Err(error)
     }
 
-    /// Deletes a claim, provided that an earlier one still exists. Not as the caller, who may have lost the permission.
+    /// Deletes a claim, provided that an earlier one still exists. Runs as the system, because the caller may have lost
+    /// the permission.
     async fn withdraw(&self, claim: &Claim, own: &HeldLock) -> Result<(), LockError> {
         let deadline = clock::now() + STEP_TIMEOUT;
         for _ in 0..WITHDRAWALS_MAX {

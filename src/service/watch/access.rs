@@ -1,4 +1,4 @@
-//! Authorization of requests that last: watches, streamed listings, snapshot downloads and lock waiters.
+//! Authorization of long-lived requests: watches, streamed listings, snapshot downloads and lock waiters.
 //!
 //! A check uses the permissions of the newest applied state, so data that was read before the check and committed after
 //! a revocation is never released.
@@ -21,7 +21,7 @@ pub(in crate::service) struct StreamAccess {
     node: Node,
     caller: Caller,
     /// One of these is enough.
-    rights: &'static [Permission],
+    permissions: &'static [Permission],
     selector: Selector,
     users: Option<latest_value::Receiver<Users>>,
 }
@@ -29,28 +29,28 @@ pub(in crate::service) struct StreamAccess {
 pub(super) fn authorize(
     node: &Node,
     caller: &Caller,
-    rights: &[Permission],
+    permissions: &[Permission],
     keys: KeySpan<'_>,
 ) -> Result<(), ServiceError> {
     node.check_permissions_current()?;
     let users = node.users();
     caller.check(&users)?;
-    Ok(users.check_any(&caller.principal, rights, keys)?)
+    Ok(users.check_any(&caller.principal, permissions, keys)?)
 }
 
 impl StreamAccess {
     pub(in crate::service) fn new(
         node: &Node,
         caller: Caller,
-        rights: &'static [Permission],
+        permissions: &'static [Permission],
         selector: Selector,
     ) -> Self {
-        Self { node: node.clone(), caller, rights, selector, users: node.subscribe_users() }
+        Self { node: node.clone(), caller, permissions, selector, users: node.subscribe_users() }
     }
 
     /// Whether the caller is still authorized. Call it after reading the data that is to be sent.
     pub(in crate::service) fn check(&self) -> Result<(), ServiceError> {
-        authorize(&self.node, &self.caller, self.rights, (&self.selector).into())
+        authorize(&self.node, &self.caller, self.permissions, (&self.selector).into())
     }
 
     /// Returns the reason once the caller is no longer authorized. Cancel-safe.
@@ -72,7 +72,8 @@ impl StreamAccess {
         }
     }
 
-    /// When access can be lost without a change of permissions; never while authentication is disabled.
+    /// The time until the next check, because a credential can expire and this node's permissions can become stale.
+    /// `None` while authentication is disabled.
     fn recheck_after(&self) -> Option<Duration> {
         let users = self.node.users();
         users.auth_enabled().then(|| {
@@ -83,8 +84,8 @@ impl StreamAccess {
 }
 
 impl Service {
-    /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is older than the
-    /// last check, and a cluster that loses its quorum is when the download is needed most.
+    /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is
+    /// older than the last check, and a cluster that loses its quorum is when the download is needed most.
     pub(crate) fn check_download(&self, caller: &Caller) -> Result<(), ServiceError> {
         self.node.check_not_quarantined()?;
         Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)

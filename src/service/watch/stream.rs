@@ -1,8 +1,8 @@
 //! Many watches on one stream, each under an id, with progress notifications on request.
 //!
-//! A progress notification comes after every change up to its revision, and is never below a delivered change. A watch is
-//! authorized when it is created, after each read, and whenever permissions change. A previous value that was asked for is
-//! delivered, or the watch ends. Only the changes of a start at the compaction revision come without it.
+//! A progress notification comes after every change up to its revision, and is never below a delivered change. A watch
+//! is authorized when it is created, after each read, and whenever permissions change. A previous value that was asked
+//! for is delivered, or the watch ends. Only the changes of a start at the compaction revision come without it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -31,7 +31,7 @@ const PROGRESS_REQUESTS_MAX: usize = 64;
 /// How long a watch without a start revision waits for this node to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
-const RIGHTS: &[Permission] = &[Permission::Watch];
+const PERMISSIONS: &[Permission] = &[Permission::Watch];
 
 /// A watch to add to a stream.
 #[derive(Debug)]
@@ -98,7 +98,7 @@ struct OpenWatch {
     _permit: Permit,
 }
 
-/// See the module. Updates must be sent in order, and before the result of a later call.
+/// The watches of one client stream. Updates must be sent in order, and before the result of a later call.
 pub(crate) struct WatchStream {
     node: Node,
     caller: Caller,
@@ -145,11 +145,11 @@ impl Service {
             let (consistency, deadline) = (Consistency::Stale, clock::now() + CATCH_UP_TIME);
             let min_revision = Some(acknowledged);
             let options = ReadOptions { consistency, min_revision, at_revision: None, local_only: true, deadline };
-            // A node that stays behind starts the watch where it is, as etcd does.
+            // A node that still lags starts the watch at its own revision, as etcd does.
             let _ = self.node.read(options).await;
         }
         self.node.confirm_permissions(self.deadline(None)).await?;
-        self.check(&stream.caller, RIGHTS, (&selector).into())?;
+        self.check(&stream.caller, PERMISSIONS, (&selector).into())?;
         if id.is_some_and(|id| stream.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
@@ -198,8 +198,8 @@ impl WatchStream {
         }
     }
 
-    /// A function that waits until this node has applied every write that any node has acknowledged, or times out. Each call
-    /// takes a round trip.
+    /// A function that waits until this node has applied every write that any node has acknowledged, or times out. Each
+    /// call takes a round trip.
     pub(crate) fn catch_up(&self) -> impl Fn() -> BoxFuture<'static, ()> + Send + Sync + use<> {
         let node = self.node.clone();
         move || {
@@ -277,7 +277,7 @@ impl WatchStream {
 
     /// Whether the caller has lost the permission for this watch. An error concerns the whole stream.
     fn is_denied(&self, watch: &OpenWatch) -> Result<bool, ServiceError> {
-        match authorize(&self.node, &self.caller, RIGHTS, (&watch.selector).into()) {
+        match authorize(&self.node, &self.caller, PERMISSIONS, (&watch.selector).into()) {
             Err(ServiceError::Denied(Denial::NotAllowed { .. })) => Ok(true),
             outcome => outcome.map(|()| false),
         }

@@ -26,16 +26,16 @@ async fn text(response: hyper::Response<hyper::body::Incoming>) -> String {
 }
 
 async fn closed(connection: JoinHandle<()>) {
-    tokio::time::timeout(PATIENCE, connection).await.expect("the connection is closed").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, connection).await.expect("the connection is closed").unwrap();
 }
 
 #[tokio::test]
-async fn many_requests_of_one_connection_are_answered_beside_each_other() {
+async fn requests_of_one_connection_are_served_concurrently() {
     let server = start(ApiConfig { connections_max: 200, ..ApiConfig::default() }).await;
     let (mut sender, connection) = client(&server).await;
     let hanging = sender.send_request(request("GET", "/hang", String::new()));
     let answers = (0..99).map(|number| {
-        // More than a window holds.
+        // Larger than HTTP/2's default flow-control window.
         let answer = sender.send_request(request("PUT", &format!("/{number}"), "x".repeat(BODY_MAX - number)));
         async move { (number, text(answer.await.unwrap()).await) }
     });
@@ -50,7 +50,7 @@ async fn many_requests_of_one_connection_are_answered_beside_each_other() {
 }
 
 #[tokio::test]
-async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent() {
+async fn each_request_holds_a_connection_slot_until_its_response_is_sent() {
     let release = Arc::new(Semaphore::new(0));
     let handler = {
         let release = Arc::clone(&release);
@@ -69,13 +69,13 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
     let (mut sender, connection) = client(&server).await;
     let mut ask = |path| sender.send_request(request("GET", path, String::new()));
     let waiting = [tokio::spawn(ask("/wait")), tokio::spawn(ask("/wait"))];
-    // The connection has a place itself, so there is none for a third request, but a spare one.
+    // The connection takes one of the three slots itself, so a third request gets a spare slot.
     let crowded = async {
         while text(ask("/").await.unwrap()).await != "Spare" {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, crowded).await.expect("both requests take their places");
+    tokio::time::timeout(TEST_TIMEOUT, crowded).await.expect("both requests take their slots");
     release.add_permits(2);
     for answer in waiting {
         assert_eq!(text(answer.await.unwrap().unwrap()).await, "Regular");
@@ -85,14 +85,14 @@ async fn each_request_takes_the_place_of_a_connection_until_its_answer_is_sent()
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, free).await.expect("the places are free again");
+    tokio::time::timeout(TEST_TIMEOUT, free).await.expect("the slots are free again");
     drop(sender);
     closed(connection).await;
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_request_that_its_client_gives_up_gives_its_place_back() {
+async fn a_cancelled_request_releases_its_slot() {
     let handler = |request: Request, slot: SlotKind| async move {
         if request.uri().path() == "/hang" {
             std::future::pending::<()>().await;
@@ -107,51 +107,51 @@ async fn a_request_that_its_client_gives_up_gives_its_place_back() {
     let free = async {
         while text(sender.send_request(request("GET", "/", String::new())).await.unwrap()).await != "Regular" {}
     };
-    tokio::time::timeout(PATIENCE, free).await.expect("the place is free again");
+    tokio::time::timeout(TEST_TIMEOUT, free).await.expect("the slot is free again");
     drop(sender);
     closed(connection).await;
     server.stop().await;
 }
 
 #[tokio::test]
-async fn pings_keep_no_connection_that_asks_for_nothing_or_takes_no_answer() {
-    let server = start(quick()).await;
+async fn pings_do_not_keep_an_idle_or_stalled_connection_open() {
+    let server = start(short_timeouts()).await;
     let (silent, connection) = client(&server).await;
     closed(connection).await;
     assert!(silent.is_closed());
     let (mut sender, connection) = client(&server).await;
-    let untaken = sender.send_request(request("GET", "/large", String::new())).await.unwrap();
+    let unread = sender.send_request(request("GET", "/large", String::new())).await.unwrap();
     closed(connection).await;
-    drop(untaken);
+    drop(unread);
     assert_eq!(server.metrics.timed_out.get(), 2);
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_stop_does_not_wait_for_an_idle_client_that_answers_nothing() {
-    let server = start(ApiConfig { drain_timeout: 2 * PATIENCE, ..ApiConfig::default() }).await;
+    let server = start(ApiConfig { drain_timeout: 2 * TEST_TIMEOUT, ..ApiConfig::default() }).await;
     let mut stream = server.connect().await;
     // The preface, and a frame without settings.
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     stream.read_u8().await.unwrap();
-    tokio::time::timeout(PATIENCE, server.stop()).await.expect("the listener stops");
+    tokio::time::timeout(TEST_TIMEOUT, server.stop()).await.expect("the listener stops");
 }
 
 #[tokio::test]
-async fn half_a_preface_gets_the_time_of_a_head() {
-    let server = start(quick()).await;
+async fn an_incomplete_preface_gets_the_header_timeout() {
+    let server = start(short_timeouts()).await;
     let mut stream = server.connect().await;
     stream.write_all(b"PRI * HTTP/2.0\r\n").await.unwrap();
     assert_eq!(to_end(&mut stream).await, "");
     assert_eq!(server.metrics.timed_out.get(), 1);
-    // A method may begin like it.
+    // An HTTP/1.1 method may begin like the preface.
     let answer = server.exchange(b"PRINT /a HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
     assert_eq!(statuses(&answer), [200]);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_requests_at_work_and_cuts_off_what_hangs() {
+async fn shutdown_drains_requests_in_flight_and_aborts_those_that_hang() {
     let (begun, release) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let handler = {
         let (begun, release) = (Arc::clone(&begun), Arc::clone(&release));
@@ -168,7 +168,7 @@ async fn a_stop_waits_for_requests_at_work_and_cuts_off_what_hangs() {
         }
     };
     for hangs in [false, true] {
-        let server = start_with(quick(), handler.clone()).await;
+        let server = start_with(short_timeouts(), handler.clone()).await;
         let (mut sender, connection) = client(&server).await;
         let answer = tokio::spawn(sender.send_request(request("GET", "/", String::new())));
         begun.acquire().await.unwrap().forget();
@@ -242,7 +242,8 @@ impl RawClient {
     }
 }
 
-/// A server that responds with the length of the body. Except under `/now`, it reads the body only after a request to `/release`.
+/// A server that responds with the length of the body. Except under `/now`, it reads the body only after a request to
+/// `/release`.
 async fn start_reading_late(config: ApiConfig) -> Server {
     let release = CancellationToken::new();
     let handler = move |request: Request| {
@@ -265,7 +266,7 @@ async fn start_reading_late(config: ApiConfig) -> Server {
 async fn a_burst_of_small_unread_frames_is_kept_and_a_large_request_beside_it_takes_one_round_trip() {
     let server = start_reading_late(ApiConfig::default()).await;
     let mut client = RawClient::connect(&server).await;
-    // As keepalives. They are more than `h2` would keep.
+    // Frames of the size of lease keepalives, and more of them than `h2` would buffer.
     client.post(1, "/late", 150_000 * 14, 14).await;
     client.post(3, "/now", 2 * 1024 * 1024, 16 * 1024).await;
     assert_eq!(client.receive(DATA, 3).await, b"2097152");
@@ -279,7 +280,8 @@ async fn a_burst_of_small_unread_frames_is_kept_and_a_large_request_beside_it_ta
 async fn unread_bodies_are_limited_and_the_oldest_fails_so_that_another_passes() {
     const MIB: usize = 1024 * 1024;
     let refused = crate::api::OverloadReason::BodyBytes.to_string();
-    // Both do not fit into the 2 MiB. The third needs no credentials, and may use only its connection's memory.
+    // Streams 1 and 3 together exceed the 2 MiB of shared memory. Stream 5 needs no credentials, so it may use only its
+    // connection's memory.
     for (stream, expected) in [(1, refused.as_str()), (3, "2097152"), (5, &refused)] {
         let server = start_reading_late(ApiConfig { in_flight_bytes_max: 4 * MIB, ..ApiConfig::default() }).await;
         let mut client = RawClient::connect(&server).await;

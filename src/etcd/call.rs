@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::methods::Method;
+use super::error::Error;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
-use crate::service::{Caller, Request, ResponseBudget, Service};
+use crate::service::{Access, Caller, Request, RequestKind, ResponseBudget, Service, Write};
+use crate::state::{KeySpan, Permission, Txn, TxnReply};
 use crate::types::Revision;
 
 /// One call of a method. A stream keeps it while it is open.
@@ -14,7 +15,9 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     /// When the caller of a unary method stops waiting.
     pub(super) deadline: Instant,
-    pub(super) method: &'static Method,
+    /// The gRPC path of the method, such as `/etcdserverpb.KV/Range`.
+    pub(super) path: &'static str,
+    pub(super) kind: RequestKind,
     /// The largest value that this node accepts, in bytes.
     pub(super) value_bytes_max: usize,
     /// The memory for the response of a unary method.
@@ -34,7 +37,7 @@ impl Call {
 
     /// Audits a denial that does not end the stream, such as that of one watcher.
     pub(super) fn record_denial(&self) {
-        self.service.record_denial(&self.caller, self.method.name());
+        self.service.record_denial(&self.caller, self.path.trim_start_matches('/'));
     }
 
     /// The header of a response at the newest revision here, for a method that neither reads nor writes keys.
@@ -50,5 +53,28 @@ impl Call {
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         let (cluster_id, member_id, raft_term) = self.service.responder();
         Some(ResponseHeader { cluster_id, member_id, revision: revision.get().cast_signed(), raft_term })
+    }
+
+    /// Advances a store at revision 0 to revision 1, where an empty etcd starts. A handler calls it before it writes or
+    /// reports a revision. It changes nothing unless the caller is authenticated and has one of the permissions on the
+    /// keys.
+    pub(super) async fn ensure_ready(&self, wanted: Option<(&[Permission], KeySpan<'_>)>) -> Result<(), Error> {
+        self.ensure_ready_for(wanted.map_or(Access::Any, |(permissions, keys)| Access::Keys(permissions, keys))).await
+    }
+
+    pub(super) async fn ensure_ready_for(&self, access: Access<'_>) -> Result<(), Error> {
+        if self.service.has_first_revision() {
+            return Ok(());
+        }
+        // The deadline of a stream may have passed long ago.
+        Ok(Box::pin(self.service.take_first_revision(self.stream_request(access))).await?)
+    }
+
+    pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
+        self.ensure_ready_for(Access::Txn(&txn)).await?;
+        self.service.reserve_reply(self.request(&txn), &self.budget).await?;
+        let bytes = txn.size().bytes;
+        let write = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
+        Ok(self.service.write(self.request(write)).await?)
     }
 }

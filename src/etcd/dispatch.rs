@@ -8,33 +8,25 @@ use std::future::pending;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::Request;
-use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
-use http::Version;
-use http::header::{CONTENT_TYPE, ORIGIN};
-use http::request::Parts;
-use prometheus_client::metrics::gauge::Gauge;
-use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::call::Call;
+use super::context::FrontEndState;
 use super::error::Error;
 use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE};
-use super::metrics::{Metrics, code_name};
-use super::outcome::{CallRecord, OpenStream, PANICKED};
+use super::metrics::code_name;
+use super::outcome::{CallRecord, OpenStream};
 use super::reader::{MessageReader, Protocol};
-use super::{gateway, grpc, json, metadata};
+use super::{json, metadata};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::node;
-use crate::service::{
-    Caller, Credentials, EventThrottle, OverloadReason, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest,
-};
+use crate::service::{Caller, Credentials, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest};
 use crate::telemetry::stages::{self, Stage};
 
 /// etcd's default for `--max-request-bytes`.
@@ -42,31 +34,6 @@ const REQUEST_BYTES_MAX: usize = 1536 * 1024;
 
 /// The records of a response and their encoding take at most this many times the records.
 const ENCODING_FACTOR: usize = 2;
-
-/// What this front end shares with the HTTP front end.
-pub(crate) struct Settings {
-    pub(crate) value_bytes_max: usize,
-    /// How long a request message may take to arrive.
-    pub(crate) body_timeout: Duration,
-    /// Reads the credentials of a request that has no token in etcd's form.
-    pub(crate) http_credentials: fn(&Parts) -> Credentials,
-    pub(crate) in_flight: Gauge,
-    /// Counts a request that was rejected because of overload.
-    pub(crate) count_overload: Box<dyn Fn(OverloadReason) + Send + Sync>,
-    /// Cancelled once the node stops.
-    pub(crate) shutdown: CancellationToken,
-}
-
-/// etcd's API as the listener sees it. Cloning it is cheap.
-#[derive(Clone)]
-pub(crate) struct FrontEnd(pub(super) Arc<FrontEndState>);
-
-pub(super) struct FrontEndState {
-    pub(super) service: Arc<Service>,
-    pub(super) settings: Settings,
-    pub(super) metrics: Metrics,
-    pub(super) log_throttle: EventThrottle,
-}
 
 /// The response of a call.
 pub(super) enum Reply {
@@ -88,72 +55,13 @@ struct CallOptions {
     requires_leader: bool,
 }
 
-impl FrontEnd {
-    pub(crate) fn new(service: Arc<Service>, settings: Settings, metrics: Metrics) -> Self {
-        Self(Arc::new(FrontEndState { service, settings, metrics, log_throttle: EventThrottle::default() }))
-    }
+/// Runs the calls of both transports. Cloning it is cheap.
+#[derive(Clone)]
+pub(super) struct Dispatcher(Arc<FrontEndState>);
 
-    /// Whether a request is a gRPC call. A request from a web page does not count as one, so the HTTP front end rejects
-    /// it.
-    pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
-        let headers = request.headers();
-        let suffix = || headers.get(CONTENT_TYPE)?.as_bytes().strip_prefix(grpc::CONTENT.as_bytes());
-        request.version() == Version::HTTP_2
-            && request.method() == http::Method::POST
-            && matches!(suffix(), Some(b"" | b"+proto" | [b';', ..]))
-            && !headers.contains_key(ORIGIN)
-    }
-
-    /// Whether a request is for the JSON gateway.
-    pub(crate) fn is_gateway(request: &Request) -> bool {
-        gateway::accepts(request.uri().path())
-    }
-
-    /// Whether a request is a call through the gateway that can be idle indefinitely.
-    pub(crate) fn is_long_gateway_call<B>(request: &http::Request<B>) -> bool {
-        gateway::find_method(request.uri().path()).is_some_and(Method::can_stay_open)
-    }
-
-    /// Whether a request is served on a spare connection slot: load must not shut out operators and health checks.
-    pub(crate) fn is_served_on_spare_slot(request: &Request) -> bool {
-        let path = request.uri().path();
-        let method = Method::find(path).or_else(|| gateway::find_method(path));
-        gateway::is_probe(path) || method.is_some_and(|method| !method.kind.is_limited() && !method.can_stay_open())
-    }
-
-    /// Whether the method at this path can be called without credentials.
-    pub(crate) fn needs_no_credentials(path: &str) -> bool {
-        let method = Method::find(path).or_else(|| gateway::find_method(path));
-        method.is_some_and(|method| matches!(method.kind, RequestKind::Probe | RequestKind::SignIn))
-    }
-
-    /// Serves a gRPC call from `ip`.
-    pub(crate) async fn serve_grpc(self, request: Request, ip: IpAddr) -> Response {
-        grpc::serve(&self, request, ip).await
-    }
-
-    /// Serves a request to the gateway from `ip`.
-    pub(crate) async fn serve_gateway(self, request: Request, ip: IpAddr) -> Response {
-        gateway::serve(&self, request, ip).await
-    }
-
-    /// Rejects a plaintext request to a listener that requires TLS.
-    pub(crate) fn reject_plaintext(&self, request: &Request) -> Response {
-        let message = "quorate: this port requires TLS: use https:// instead of http://";
-        self.reject_request(request, Error::fixed(Code::FailedPrecondition, message))
-    }
-
-    /// Rejects a request that got no connection slot.
-    pub(crate) fn reject_over_limit(&self, request: &Request) -> Response {
-        self.reject_request(request, OverloadReason::Connections.into())
-    }
-
-    fn reject_request(&self, request: &Request, error: Error) -> Response {
-        let path = request.uri().path();
-        match Self::is_grpc(request) {
-            true => grpc::error_response(&self.reject(Method::find(path), error)),
-            false => gateway::error_response(&self.reject(gateway::find_method(path), error)),
-        }
+impl Dispatcher {
+    pub(super) fn new(state: FrontEndState) -> Self {
+        Self(Arc::new(state))
     }
 
     /// Counts and logs a call that is rejected before admission.
@@ -218,10 +126,10 @@ impl FrontEnd {
     ) -> Result<Reply, Error> {
         let (options, reader) =
             self.open(method.kind, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
-        let (mut record, caller) = CallRecord::begin(self, method, ip, &options.credentials, started);
+        let (mut record, caller) = CallRecord::begin(&self.0, method, ip, &options.credentials, started);
         let deadline = options.deadline;
         let handling = AssertUnwindSafe(self.handle(&mut record, caller, options, (protocol, reader)));
-        match handling.catch_unwind().await.unwrap_or(Err(PANICKED)) {
+        match handling.catch_unwind().await.unwrap_or(Err(Error::PANICKED)) {
             Ok(HandlerReply::Stream(messages, interruption)) => {
                 Ok(Reply::Stream(Box::pin(OpenStream::new(record, messages, interruption)).await.boxed()))
             }
@@ -280,7 +188,7 @@ impl FrontEnd {
             (settings.value_bytes_max, service.admission().response_budget(ENCODING_FACTOR));
         let call = |deadline| {
             let (service, caller, budget) = (Arc::clone(service), caller.clone(), budget.clone());
-            Arc::new(Call { service, caller, deadline, method, value_bytes_max, budget })
+            Arc::new(Call { service, caller, deadline, path: method.path, kind: method.kind, value_bytes_max, budget })
         };
         let handler = match &method.handler {
             Handler::Unary(handler) => handler,

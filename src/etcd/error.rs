@@ -47,6 +47,10 @@ impl Error {
     pub(super) const USER_EMPTY: Self = Self::fixed(Code::InvalidArgument, "etcdserver: user name is empty");
     pub(super) const AUTH_FAILED: Self =
         Self::fixed(Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password");
+    pub(super) const PANICKED: Self = Self::fixed(
+        Code::Internal,
+        "quorate: the request handler panicked, and a write may or may not have been applied; see the log of this node",
+    );
 
     pub(super) const fn fixed(code: Code, message: &'static str) -> Self {
         Self { code, message: Cow::Borrowed(message), cause: None }

@@ -18,12 +18,12 @@ use prost_reflect::MessageDescriptor;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::dispatch::{FrontEnd, Reply};
+use super::dispatch::{Dispatcher, Reply};
 use super::error::Error;
 use super::json_writer::{JsonWriter, load_descriptors};
 use super::methods::{Messages, Method};
 use super::reader::Protocol;
-use super::{VERSION, json};
+use super::{VERSION, json, table};
 
 const VERSION_PATH: &str = "/version";
 const HEALTH_PATH: &str = "/health";
@@ -51,10 +51,10 @@ pub(super) fn is_probe(path: &str) -> bool {
 }
 
 pub(super) fn find_method(path: &str) -> Option<&'static Method> {
-    Method::find_in_gateway(strip_version(path)?)
+    table::find_in_gateway(strip_version(path)?)
 }
 
-pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) -> Response {
+pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr) -> Response {
     let path = request.uri().path();
     if is_probe(path) {
         return match *request.method() {
@@ -62,26 +62,31 @@ pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) ->
             http::Method::GET | http::Method::HEAD => {
                 let mut parameters = request.uri().query().unwrap_or_default().split('&');
                 let is_local = parameters.any(|parameter| parameter == "serializable=true");
-                health(front_end, is_local).await
+                health(dispatcher, is_local).await
             }
-            _ => method_not_allowed(front_end, "GET, HEAD"),
+            _ => method_not_allowed(dispatcher, "GET, HEAD"),
         };
     }
     let Some(method) = find_method(path) else {
-        return error_response(&front_end.reject(None, Error::fixed(Code::NotFound, "Not Found")));
+        return error_response(&dispatcher.reject(None, Error::fixed(Code::NotFound, "Not Found")));
     };
     if request.method() != http::Method::POST {
-        return method_not_allowed(front_end, "POST");
+        return method_not_allowed(dispatcher, "POST");
     }
-    call(front_end, method, request, ip).await.unwrap_or_else(|error| error_response(&error))
+    call(dispatcher, method, request, ip).await.unwrap_or_else(|error| error_response(&error))
 }
 
-async fn call(front_end: &FrontEnd, method: &'static Method, request: Request, ip: IpAddr) -> Result<Response, Error> {
+async fn call(
+    dispatcher: &Dispatcher,
+    method: &'static Method,
+    request: Request,
+    ip: IpAddr,
+) -> Result<Response, Error> {
     load_descriptors().await;
     let output = json::descriptor(method.path)?.output();
-    let body = match front_end.call(method, Protocol::Gateway, request, ip).await? {
+    let body = match dispatcher.call(method, Protocol::Gateway, request, ip).await? {
         Reply::Unary(message) => parts(JsonWriter::new(&output, message)?)?,
-        Reply::Stream(messages) => lines(front_end.clone(), output, messages),
+        Reply::Stream(messages) => lines(dispatcher.clone(), output, messages),
     };
     Ok(response(StatusCode::OK, body))
 }
@@ -105,7 +110,7 @@ fn parts(mut writer: JsonWriter) -> Result<Body, Error> {
 
 /// A message of a stream as a line. A large one is converted twice: to learn its size, and into the memory reserved for
 /// it.
-async fn line(front_end: &FrontEnd, mut writer: JsonWriter) -> Result<Bytes, Error> {
+async fn line(dispatcher: &Dispatcher, mut writer: JsonWriter) -> Result<Bytes, Error> {
     let mut line = LINE_START.to_vec();
     writer.write(&mut line, PART_BYTES)?;
     let (mut size, mut measuring, mut part) = (line.len() + LINE_END.len(), writer.clone(), Vec::new());
@@ -116,7 +121,7 @@ async fn line(front_end: &FrontEnd, mut writer: JsonWriter) -> Result<Bytes, Err
         size += part.len();
     }
     drop(part);
-    let memory = front_end.service().admission().reserve_gateway_line(size).await;
+    let memory = dispatcher.service().admission().reserve_gateway_line(size).await;
     line.reserve_exact(size - line.len());
     while !writer.is_done() {
         tokio::task::yield_now().await;
@@ -127,15 +132,15 @@ async fn line(front_end: &FrontEnd, mut writer: JsonWriter) -> Result<Bytes, Err
 }
 
 /// The body of a streamed response. An error is its last line.
-fn lines(front_end: FrontEnd, output: MessageDescriptor, messages: Messages<Bytes>) -> Body {
-    Body::from_stream(stream::unfold(Some((front_end, output, messages)), |state| async move {
-        let (front_end, output, mut messages) = state?;
+fn lines(dispatcher: Dispatcher, output: MessageDescriptor, messages: Messages<Bytes>) -> Body {
+    Body::from_stream(stream::unfold(Some((dispatcher, output, messages)), |state| async move {
+        let (dispatcher, output, mut messages) = state?;
         let line = match messages.next().await?.and_then(|message| JsonWriter::new(&output, message)) {
-            Ok(writer) => line(&front_end, writer).await,
+            Ok(writer) => line(&dispatcher, writer).await,
             Err(error) => Err(error),
         };
         Some(match line {
-            Ok(line) => (Ok::<_, Infallible>(line), Some((front_end, output, messages))),
+            Ok(line) => (Ok::<_, Infallible>(line), Some((dispatcher, output, messages))),
             Err(error) => (Ok(format!("{}\n", stream_error(&error)).into()), None),
         })
     }))
@@ -162,8 +167,9 @@ pub(super) fn error_response(error: &Error) -> Response {
     response(error.http_status(), body.to_string())
 }
 
-fn method_not_allowed(front_end: &FrontEnd, allowed: &'static str) -> Response {
-    let mut response = error_response(&front_end.reject(None, Error::fixed(Code::Unimplemented, "Method Not Allowed")));
+fn method_not_allowed(dispatcher: &Dispatcher, allowed: &'static str) -> Response {
+    let mut response =
+        error_response(&dispatcher.reject(None, Error::fixed(Code::Unimplemented, "Method Not Allowed")));
     *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     response
@@ -175,8 +181,8 @@ fn version() -> Response {
 }
 
 /// Healthy means that linearizable reads are served; with `is_local`, that the process responds.
-async fn health(front_end: &FrontEnd, is_local: bool) -> Response {
-    let service = front_end.service();
+async fn health(dispatcher: &Dispatcher, is_local: bool) -> Response {
+    let service = dispatcher.service();
     let reason = match () {
         () if is_local => None,
         () if service.leader().is_none() => Some("RAFT NO LEADER".to_owned()),

@@ -19,16 +19,15 @@ use http_body::Frame;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tonic::Code;
 
-use super::dispatch::{FrontEnd, Reply};
+use super::dispatch::{Dispatcher, Reply};
 use super::error::Error;
-use super::methods::{Messages, Method};
+use super::framing::PREFIX_BYTES;
+use super::methods::Messages;
 use super::reader::Protocol;
+use super::table;
 use crate::service::polling_ahead;
 
 pub(super) const CONTENT: &str = "application/grpc";
-
-/// Before each message: one byte that says whether it is compressed, and four with its length.
-pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Messages are copied into one frame while it stays within this size.
 const BATCH_BYTES_MAX: usize = 16 * 1024;
@@ -40,16 +39,16 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// The ASCII characters that `grpc-message` escapes. All non-ASCII bytes are escaped too.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) -> Response {
-    let Some(method) = Method::find(request.uri().path()) else {
-        return error_response(&front_end.reject(None, unknown_method(request.uri().path())));
+pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr) -> Response {
+    let Some(method) = table::find(request.uri().path()) else {
+        return error_response(&dispatcher.reject(None, unknown_method(request.uri().path())));
     };
     if let Some(encoding) = request.headers().get(ENCODING).filter(|encoding| *encoding != "identity") {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let message = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding:.64}\"");
-        return error_response(&front_end.reject(Some(method), Error::new(Code::Unimplemented, message)));
+        return error_response(&dispatcher.reject(Some(method), Error::new(Code::Unimplemented, message)));
     }
-    let body = match front_end.call(method, Protocol::Grpc, request, ip).await {
+    let body = match dispatcher.call(method, Protocol::Grpc, request, ip).await {
         Ok(Reply::Unary(message)) => ResponseBody { next: Some(message), ..ResponseBody::default() },
         Ok(Reply::Stream(messages)) => ResponseBody { messages: Some(messages), ..ResponseBody::default() },
         Err(error) => return error_response(&error),
@@ -59,7 +58,7 @@ pub(super) async fn serve(front_end: &FrontEnd, request: Request, ip: IpAddr) ->
 
 fn unknown_method(path: &str) -> Error {
     let (service, name) = path.trim_start_matches('/').rsplit_once('/').unwrap_or((path, ""));
-    let is_known = Method::all().iter().any(|method| method.service() == service);
+    let is_known = table::all().iter().any(|method| method.service() == service);
     let method = if is_known { format!("method {name:.128} for ") } else { String::new() };
     Error::new(Code::Unimplemented, format!("unknown {method}service {service:.128}"))
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::error::Error;
-use super::reader::{MESSAGE_BYTES_MAX, too_large};
+use super::framing::{MESSAGE_BYTES_MAX, too_large};
 use crate::etcd_proto::DESCRIPTORS;
 
 pub(super) const OUTPUT: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);

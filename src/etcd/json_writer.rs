@@ -207,7 +207,7 @@ mod tests {
     use prost_reflect::{DynamicMessage, Value};
 
     use super::super::json::{OUTPUT, descriptor};
-    use super::super::methods::Method;
+    use super::super::table;
     use super::*;
 
     /// A message with every field set, and with three items in each list. Of a `oneof`, `variant` chooses the field.
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn every_response_of_the_gateway_has_the_json_of_the_library_in_parts_of_any_size() {
-        for method in Method::all().iter().filter(|method| !method.gateway.is_empty()) {
+        for method in table::all().iter().filter(|method| !method.gateway.is_empty()) {
             let output = descriptor(method.path).unwrap().output();
             for (variant, depth) in [(0, 0), (0, 5), (1, 5), (2, 5), (3, 5)] {
                 let message = sample(&output, variant, depth);

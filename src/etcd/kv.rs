@@ -19,8 +19,8 @@ use crate::etcd_proto::etcdserverpb::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
 };
 use crate::node::Consistency;
-use crate::service::{Access, RequestKind, Write};
-use crate::state::{KeySpan, OpReply, Permission, Txn, TxnOp, TxnReply};
+use crate::service::{Access, RequestKind};
+use crate::state::{OpReply, Permission, Txn, TxnOp};
 use crate::types::Revision;
 
 pub(super) fn methods() -> Vec<Method> {
@@ -34,34 +34,9 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-impl Call {
-    /// Advances a store at revision 0 to revision 1, where an empty etcd starts. A handler calls it before it writes or
-    /// reports a revision. It changes nothing unless the caller is authenticated and has one of the permissions on the
-    /// keys.
-    pub(super) async fn ensure_ready(&self, wanted: Option<(&[Permission], KeySpan<'_>)>) -> Result<(), Error> {
-        self.ensure_ready_for(wanted.map_or(Access::Any, |(permissions, keys)| Access::Keys(permissions, keys))).await
-    }
-
-    async fn ensure_ready_for(&self, access: Access<'_>) -> Result<(), Error> {
-        if self.service.has_first_revision() {
-            return Ok(());
-        }
-        // The deadline of a stream may have passed long ago.
-        Ok(Box::pin(self.service.take_first_revision(self.stream_request(access))).await?)
-    }
-
-    pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
-        self.ensure_ready_for(Access::Txn(&txn)).await?;
-        self.service.reserve_reply(self.request(&txn), &self.budget).await?;
-        let bytes = txn.size().bytes;
-        let write = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
-        Ok(self.service.write(self.request(write)).await?)
-    }
-
-    async fn write_one(&self, operation: TxnOp) -> Result<(OpReply, Revision), Error> {
-        let mut reply = self.write_txn(Txn { success: vec![operation], ..Txn::default() }).await?;
-        Ok((reply.responses.pop().ok_or(response::MISMATCH)?, reply.revision))
-    }
+async fn write_one(call: &Call, operation: TxnOp) -> Result<(OpReply, Revision), Error> {
+    let mut reply = call.write_txn(Txn { success: vec![operation], ..Txn::default() }).await?;
+    Ok((reply.responses.pop().ok_or(response::MISMATCH)?, reply.revision))
 }
 
 const fn consistency(is_serializable: bool) -> Consistency {
@@ -84,7 +59,7 @@ fn range_stream(_: Arc<Call>, _: Messages<RangeRequest>) -> future::Ready<Result
 
 async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
     check::put(&put, call.value_bytes_max)?;
-    let (reply, revision) = call.write_one(request::put(put)?).await?;
+    let (reply, revision) = write_one(&call, request::put(put)?).await?;
     let prev_kv =
         if let OpReply::Updated { previous, .. } = reply { Some(response::key_value(previous)) } else { None };
     Ok(PutResponse { header: call.header(revision), prev_kv })
@@ -92,7 +67,7 @@ async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
 
 async fn delete_range(call: Arc<Call>, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
     check::key(&delete.key)?;
-    let (reply, revision) = call.write_one(request::delete(delete)?).await?;
+    let (reply, revision) = write_one(&call, request::delete(delete)?).await?;
     response::delete(call.header(revision), reply)
 }
 

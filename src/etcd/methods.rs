@@ -1,6 +1,8 @@
-//! The table of etcd's methods. Handlers take and return encoded messages here, so each transport is compiled once.
+//! [`Method`]: one method of etcd's API, with its handler.
+//!
+//! Handlers take and return encoded messages here, so each transport is compiled once.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{self, BoxFuture};
@@ -11,7 +13,6 @@ use prost::Message;
 use super::call::Call;
 use super::error::Error;
 use super::when_woken::WhenWoken;
-use super::{auth, cluster, election, health, kv, lease, lock, maintenance, reflection, watch};
 use crate::host;
 use crate::service::{RequestKind, ServiceError};
 
@@ -43,7 +44,7 @@ pub(super) struct Method {
     pub(super) handler: Handler,
     /// See [`Self::waiting`].
     pub(super) is_waiting: bool,
-    /// Its position in [`Self::all`].
+    /// Its position in the table of all methods.
     pub(super) index: usize,
 }
 
@@ -107,38 +108,7 @@ impl Method {
     pub(super) fn service(&self) -> &'static str {
         self.name().split_once('/').unwrap_or_default().0
     }
-
-    pub(super) fn all() -> &'static [Self] {
-        &METHODS
-    }
-
-    /// The method with this path after `/v3/`.
-    pub(super) fn find_in_gateway(path: &str) -> Option<&'static Self> {
-        METHODS.iter().find(|method| method.gateway.iter().any(|own| own.strip_prefix("/v3/") == Some(path)))
-    }
-
-    /// The method with this gRPC path.
-    pub(super) fn find(path: &str) -> Option<&'static Self> {
-        // The most frequent methods come first, so this is quicker than a hash.
-        METHODS.iter().find(|method| method.path == path)
-    }
 }
-
-static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
-    let services = [
-        kv::methods(),
-        watch::methods(),
-        lease::methods(),
-        lock::methods(),
-        election::methods(),
-        auth::methods(),
-        cluster::methods(),
-        maintenance::methods(),
-        health::methods(),
-        reflection::methods(),
-    ];
-    services.into_iter().flatten().enumerate().map(|(index, method)| Method { index, ..method }).collect()
-});
 
 /// The data methods whose handlers change nothing, so that they can run again when their response lacked memory.
 const READS: [&str; 4] = [RANGE, LEASE_LIST, "/etcdserverpb.Lease/LeaseTimeToLive", "/v3electionpb.Election/Leader"];
@@ -147,10 +117,10 @@ const READS: [&str; 4] = [RANGE, LEASE_LIST, "/etcdserverpb.Lease/LeaseTimeToLiv
 async fn encode_response<R: Message + 'static>(call: Arc<Call>, response: R) -> Result<Bytes, Error> {
     let (size, budget) = (response.encoded_len(), call.budget.clone());
     let needed = budget.with_encoding(size);
-    match call.method.kind {
+    match call.kind {
         _ if needed == 0 => {}
         RequestKind::AdminRead | RequestKind::AccountRead => budget.require(needed)?,
-        RequestKind::Data if READS.contains(&call.method.path) => budget.require(needed)?,
+        RequestKind::Data if READS.contains(&call.path) => budget.require(needed)?,
         RequestKind::Data => budget.hold_after_write(needed, call.deadline).await.map_err(ServiceError::Write)?,
         _ => {}
     }

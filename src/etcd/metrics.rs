@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 use tonic::Code;
 
 use super::methods::Method;
+use super::table;
 
 /// Upper bounds of the latency histogram, in seconds.
 const SECONDS: [f64; 16] =
@@ -75,7 +76,7 @@ impl Metrics {
         let metrics = Self {
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
-            series: (0..=Method::all().len()).map(|_| MethodSeries::default()).collect(),
+            series: (0..=table::all().len()).map(|_| MethodSeries::default()).collect(),
             streams: Gauge::default(),
         };
         let registry = registry.sub_registry_with_prefix("grpc");
@@ -94,7 +95,7 @@ impl Metrics {
 
     /// Counts a completed call. A stream has no duration.
     pub(super) fn count(&self, method: Option<&Method>, code: Code, took: Option<Duration>) {
-        let series = &self.series[method.map_or(Method::all().len(), |method| method.index)];
+        let series = &self.series[method.map_or(table::all().len(), |method| method.index)];
         let method = method.map_or("unknown", Method::name);
         let labels = || RequestLabels { method, code: code_name(code) };
         series.requests[code as usize].get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();

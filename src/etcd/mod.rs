@@ -6,9 +6,12 @@
 mod auth;
 mod call;
 mod cluster;
+mod context;
 mod dispatch;
 mod election;
 mod error;
+mod framing;
+mod front_end;
 mod gateway;
 mod grpc;
 mod health;
@@ -24,10 +27,12 @@ mod metrics;
 mod outcome;
 mod reader;
 mod reflection;
+mod table;
 mod watch;
 mod when_woken;
 
-pub(crate) use dispatch::{FrontEnd, Settings};
+pub(crate) use context::Settings;
+pub(crate) use front_end::FrontEnd;
 pub(crate) use metrics::Metrics;
 
 /// The etcd version reported to clients. From this one on, Kubernetes serves consistent reads from its watch cache.

@@ -1,11 +1,11 @@
 //! Records how a call ended: in the audit log, the metrics and the log.
 //!
-//! The audit log gets the HTTP status that the gateway would send. Warnings are throttled, because a cluster without a
-//! quorum fails every call of every client.
+//! The audit log gets the HTTP status that the gateway would send.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use http::StatusCode;
 use tonic::Code;
 
-use super::dispatch::{FrontEnd, FrontEndState};
+use super::context::FrontEndState;
 use super::error::Error;
 use super::json;
 use super::methods::{Messages, Method};
@@ -26,17 +26,12 @@ use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::service::{AuditEvent, Caller, Credentials, PendingAuditWrite, RequestKind, RequestOutcome, ServiceError};
 
-pub(super) const PANICKED: Error = Error::fixed(
-    Code::Internal,
-    "quorate: the request handler panicked, and a write may or may not have been applied; see the log of this node",
-);
-
 /// A longer request is recorded without its fields.
 const AUDITED_BYTES_MAX: usize = 16 * 1024;
 
 /// A call that has not ended. If it is dropped, the call counts as cancelled.
 pub(super) struct CallRecord {
-    front_end: FrontEnd,
+    front_end: Arc<FrontEndState>,
     pub(super) method: &'static Method,
     pub(super) started: Instant,
     client: IpAddr,
@@ -55,21 +50,21 @@ fn audit_record(method: &Method, client: IpAddr, credentials: &Credentials) -> R
 
 impl CallRecord {
     pub(super) fn begin(
-        front_end: &FrontEnd,
+        front_end: &Arc<FrontEndState>,
         method: &'static Method,
         client: IpAddr,
         credentials: &Credentials,
         started: Instant,
     ) -> (Self, Caller) {
         let record = || audit_record(method, client, credentials);
-        let (caller, audit_event) = front_end.service().begin(Some(method.kind), Some(client), record);
+        let (caller, audit_event) = front_end.service.begin(Some(method.kind), Some(client), record);
         let claimed = match credentials {
             Credentials::Nothing | Credentials::Malformed(_) => Credentials::Nothing,
             Credentials::Token(token) => Credentials::Token(token.clone()),
             Credentials::Certificate(user) => Credentials::Certificate(user.clone()),
             Credentials::Password { user, .. } => Credentials::Password { user: user.clone(), password: String::new() },
         };
-        let front_end = front_end.clone();
+        let front_end = Arc::clone(front_end);
         (Self { front_end, method, started, client, claimed, audit_event, request: None, is_counted: false }, caller)
     }
 
@@ -102,7 +97,7 @@ impl CallRecord {
 
     fn count(&mut self, error: Option<&Error>, took: Option<Duration>) {
         if !std::mem::replace(&mut self.is_counted, true) {
-            self.front_end.0.report(Some(self.method), error, took);
+            self.front_end.report(Some(self.method), error, took);
         }
     }
 
@@ -114,7 +109,7 @@ impl CallRecord {
             Some(error) if *error == Error::TIMEOUT => StatusCode::GATEWAY_TIMEOUT,
             Some(error) => error.http_status(),
         };
-        let (service, method) = (self.front_end.service(), self.method);
+        let (service, method) = (&self.front_end.service, self.method);
         // A rejected request may have a secret in any field.
         let request = self.request.take().filter(|_| matches!(status, StatusCode::OK | StatusCode::GATEWAY_TIMEOUT));
         let outcome = || RequestOutcome {
@@ -139,30 +134,6 @@ impl Drop for CallRecord {
     }
 }
 
-impl FrontEndState {
-    /// Counts and logs a completed call.
-    pub(super) fn report(&self, method: Option<&Method>, error: Option<&Error>, took: Option<Duration>) {
-        self.metrics.count(method, error.map_or(Code::Ok, |error| error.code), took);
-        let method = method.map_or("unknown", Method::name);
-        let took_us = took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-        let Some(error) = error else { return tracing::debug!(method, took_us, "request answered") };
-        if let Some(ServiceError::Busy(reason)) = error.cause.as_deref() {
-            (self.settings.count_overload)(*reason);
-        }
-        let code = code_name(error.code);
-        let failure = || error.cause.as_ref().map_or_else(|| error.message.to_string(), ToString::to_string);
-        // Errors without a cause in the service are about the request, its deadline or the shutdown.
-        let has_failed = error.http_status().is_server_error() && (error.cause.is_some() || *error == PANICKED);
-        match has_failed.then(|| self.log_throttle.admit()).flatten() {
-            Some(left_out) => {
-                let left_out = Some(left_out).filter(|count| *count > 0);
-                tracing::warn!(method, code, took_us, left_out, failure = %failure(), "request failed");
-            }
-            None => tracing::debug!(method, code, took_us, failure = %failure(), "request refused"),
-        }
-    }
-}
-
 /// The responses of a stream. They end with the first error, a panic of the handler, or an interruption.
 pub(super) struct OpenStream {
     record: CallRecord,
@@ -184,7 +155,7 @@ impl OpenStream {
         {
             pending.finish().await;
         }
-        let open = GaugeGuard::new(record.front_end.0.metrics.streams.clone());
+        let open = GaugeGuard::new(record.front_end.metrics.streams.clone());
         Self { record, source: Some((messages, WhenWoken::new(interruption))), _open: open }
     }
 }
@@ -202,7 +173,7 @@ impl Stream for OpenStream {
         if let Some(audit_event) = &record.audit_event {
             audit_event.record_new_accesses();
         }
-        let error = match ready!(polled.unwrap_or(Poll::Ready(Some(Err(PANICKED))))) {
+        let error = match ready!(polled.unwrap_or(Poll::Ready(Some(Err(Error::PANICKED))))) {
             Some(Ok(message)) => return Poll::Ready(Some(Ok(message))),
             Some(Err(error)) => Some(record.adjust(error)),
             None => None,

@@ -11,13 +11,10 @@ use http_body_util::BodyExt;
 use tonic::Code;
 
 use super::error::Error;
-use super::grpc::PREFIX_BYTES;
+use super::framing::{MESSAGE_BYTES_MAX, PREFIX_BYTES, too_large};
 use super::json::JsonScanner;
 use crate::clock::{self, Instant};
 use crate::service::{OverloadReason, Permit, RequestKind, Service};
-
-/// etcd's limit for a message on the wire: its limit for a request, and 512 KiB.
-pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The limit for a message in JSON, which base64 and field names make larger.
 const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
@@ -202,8 +199,4 @@ fn declared_size([is_compressed, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize
         _ if is_compressed != 0 => Err(COMPRESSED),
         size => Ok(size),
     }
-}
-
-pub(super) fn too_large(size: usize, limit: usize) -> Error {
-    Error::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({size} vs. {limit})"))
 }

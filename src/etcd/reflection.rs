@@ -47,8 +47,8 @@ async fn info(call: Arc<Call>, requests: Messages<ServerReflectionRequest>) -> R
 fn look_up(request: &MessageRequest) -> Option<MessageResponse> {
     match request {
         MessageRequest::ListServices(_) => {
-            let names: BTreeSet<_> = Method::all().iter().map(Method::service).collect();
-            let service = names.into_iter().map(|name| ServiceResponse { name: name.to_owned() }).collect();
+            let names: BTreeSet<_> = POOL.services().map(|service| service.full_name().to_owned()).collect();
+            let service = names.into_iter().map(|name| ServiceResponse { name }).collect();
             Some(MessageResponse::ListServicesResponse(ListServiceResponse { service }))
         }
         MessageRequest::FileByFilename(name) => POOL.get_file_by_name(name).map(with_dependencies),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use tonic::Code;
 
-use super::request::{invalid, is_empty_range};
+use super::request::{EMPTY_OPERATION, invalid, is_empty_range};
 use crate::etcd::error::Error;
 use crate::etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcd_proto::etcdserverpb::request_op::Request;
@@ -23,9 +23,6 @@ const LEASE_PROVIDED: Error = Error::fixed(Code::InvalidArgument, "etcdserver: l
 const TOO_MANY_OPERATIONS: Error =
     Error::fixed(Code::InvalidArgument, "etcdserver: too many operations in txn request");
 const DUPLICATE_KEY: Error = Error::fixed(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
-
-/// etcd's error for an operation that has no request.
-pub(super) const EMPTY_OPERATION: Error = Error::fixed(Code::InvalidArgument, "etcdserver: key not found");
 
 pub(super) const fn key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() { Err(EMPTY_KEY) } else { Ok(()) }

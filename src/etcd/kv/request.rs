@@ -6,7 +6,6 @@ use std::fmt::Display;
 use bytes::Bytes;
 use tonic::Code;
 
-use super::check::EMPTY_OPERATION;
 use crate::etcd::error::Error;
 use crate::etcd_proto::etcdserverpb::compare::{self, CompareResult, TargetUnion};
 use crate::etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -23,6 +22,9 @@ const OPEN_END: &[u8] = b"\0";
 
 /// The memory that the two bounds of an empty range take once it is translated.
 pub(super) const EMPTY_RANGE_BYTES: usize = 2 * (KEY_BYTES_MAX + 1);
+
+/// etcd's error for an operation that has no request.
+pub(super) const EMPTY_OPERATION: Error = Error::fixed(Code::InvalidArgument, "etcdserver: key not found");
 
 pub(super) fn invalid(error: impl Display) -> Error {
     Error::new(Code::InvalidArgument, format!("quorate: {error}"))

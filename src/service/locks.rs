@@ -46,7 +46,8 @@ pub(crate) struct Claim {
     pub(crate) lease: LeaseId,
     /// The TTL of the lease, if this request creates it for the claim alone, and renews it while it waits.
     pub(crate) ttl: Option<Duration>,
-    /// The TTL of the lease, if this request grants it as an ordinary lease. It is granted only together with the claim.
+    /// The TTL of the lease, if this request grants it as an ordinary lease. It is granted only together with the
+    /// claim.
     pub(crate) grant: Option<Duration>,
     /// How long to wait for the lock.
     pub(crate) wait: Duration,
@@ -96,8 +97,8 @@ fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
         .map_err(|error| LockError::Name(error.to_string()))
 }
 
-/// Whether a key is a claim that lost its lease. A mirror below format level 9 leaves these, and so did `restore --prefix` of earlier
-/// releases. Nobody holds such a claim, and it never expires, so it must not block the lock.
+/// Whether a key is a claim that lost its lease. A mirror below format level 9 leaves these, and so did
+/// `restore --prefix` of earlier releases. Such a claim has no holder and never expires, so it must not block the lock.
 fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
     // The length of a random lease id. A shorter suffix is more likely a client's own key.
     let is_id =
@@ -189,7 +190,7 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
 }
 
 impl Service {
-    async fn step(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
+    async fn write_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None, keeps_level: false };
         self.write(Request { caller: caller.clone(), deadline, operation }).await
     }
@@ -218,10 +219,11 @@ impl Service {
             claim.ttl.is_some() || matches!(error, LockError::Mixed { .. }) || (has_waited && is_forbidden())
         };
         if outcome.as_ref().is_err_and(is_final) {
-            // Not as the caller, who may have lost the permission. The claim would block every later contender.
+            // Runs as the system, because the caller may have lost the permission. A claim that stayed would block
+            // every later contender.
             let delete = TxnOp::Delete { selector: Selector::Key(own.key.clone()) };
             let txn = Txn { compares: vec![created_at(&own.key, own.token)], success: vec![delete], ..Txn::default() };
-            let _ = self.step(&Caller::SYSTEM, txn, clock::now() + STEP_TIMEOUT).await;
+            let _ = self.write_txn(&Caller::SYSTEM, txn, clock::now() + STEP_TIMEOUT).await;
         }
         outcome
     }
@@ -263,7 +265,7 @@ impl Service {
             None => TxnOp::Put { key: key.clone(), value: value.clone(), lease },
         };
         let (compares, success) = (vec![created_at(key, created)], grant.into_iter().chain([put]).collect());
-        let mut reply = self.step(&claim.caller, Txn { compares, success, failure: Vec::new() }, deadline).await?;
+        let mut reply = self.write_txn(&claim.caller, Txn { compares, success, failure: Vec::new() }, deadline).await?;
         match reply.responses.pop() {
             None => Ok(None),
             Some(OpReply::Put { key, meta }) => Ok(Some(held(Record { key, value, meta }))),
@@ -277,7 +279,7 @@ impl Service {
         Ok(self.read(request, Some((&[Permission::Lock], KeySpan::one(key.as_ref())))).await?.view)
     }
 
-    /// Removes the value of a claim that another user may have written: anybody can use a lease without an owner.
+    /// Removes the value of a claim that another user may have written: any user can use a lease without an owner.
     fn redact(&self, claim: &Claim, view: &StateView, lock: HeldLock) -> Result<HeldLock, LockError> {
         let is_readable = || {
             self.node.users().check(&claim.caller.principal, Permission::Read, KeySpan::one(lock.key.as_ref())).is_ok()
@@ -324,7 +326,7 @@ impl Service {
                 deleted = self.wait_until_deleted(previous, revision) => deleted?,
                 deleted = self.wait_until_deleted(own.key.clone(), revision) => deleted?,
                 () = tokio::time::sleep_until(until) => return Err(LockError::Taken(claim.wait)),
-                // This member would not learn of a release.
+                // A member that is cut off from the leader would not learn of a release.
                 () = self.cut_off() => return Err(WriteError::NoLeader.into()),
                 error = &mut renewing => return Err(error.into()),
                 error = access.revoked() => return Err(error.into()),
@@ -364,7 +366,7 @@ impl Service {
     ) -> Result<Option<Revision>, LockError> {
         let delete = TxnOp::Delete { selector: Selector::Key(key_of(name, lease)?) };
         let txn = Txn { success: vec![delete], ..Txn::default() };
-        let reply = self.step(caller, txn, clock::now() + STEP_TIMEOUT).await?;
+        let reply = self.write_txn(caller, txn, clock::now() + STEP_TIMEOUT).await?;
         Ok(matches!(reply.responses[..], [OpReply::Delete { deleted: 1 }]).then_some(reply.revision))
     }
 

@@ -107,7 +107,11 @@ impl Service {
             let compares =
                 vec![created_at(&own.key, own.token), created_at(&earlier.key, earlier.meta.create_revision)];
             let success = vec![TxnOp::Delete { selector: Selector::Key(own.key.clone()) }];
-            if self.step(&Caller::SYSTEM, Txn { compares, success, failure: Vec::new() }, deadline).await?.succeeded {
+            if self
+                .write_txn(&Caller::SYSTEM, Txn { compares, success, failure: Vec::new() }, deadline)
+                .await?
+                .succeeded
+            {
                 break;
             }
         }

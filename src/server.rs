@@ -277,12 +277,12 @@ impl Server {
             let log = AuditLog::open(&config.node.data_dir, &config.node.member.name, bytes_max);
             let log = log.map_err(|(path, source)| DirectoryError::Io { action: "write", path, source });
             let log = log.map_err(StartError::from)?;
-            service.set_audit_log(log.clone(), &rules);
+            service.audit.set_audit_log(log.clone(), &rules);
             node.set_audit_log(log);
         }
-        client_rate_max.into_iter().for_each(|rate| service.set_rate_limit(rate));
+        client_rate_max.into_iter().for_each(|rate| service.admitter.set_rate_limit(rate));
         setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
-        jwt.iter().for_each(|keys| service.set_jwt_keys(keys.clone()));
+        jwt.iter().for_each(|keys| service.authenticator.set_jwt_keys(keys.clone()));
         let api = Api::with_service(service, config.api, api_metrics, move || text.encode());
         api.allow_origin(&config.node.member.client_url);
         let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
@@ -391,12 +391,12 @@ impl Server {
     /// Logs key, lease and transaction requests that take at least this long, with where the time went. The default is
     /// 500 ms, and zero disables the log.
     pub fn set_slow_request_threshold(&self, threshold: Duration) {
-        self.api.shared_service().set_slow_request_threshold(threshold);
+        self.api.shared_service().timers.set_slow_request_threshold(threshold);
     }
 
     /// Sets what `GET /v1/settings` returns. The values must have no secrets.
     pub(crate) fn publish_settings(&self, settings: std::collections::BTreeMap<String, serde_json::Value>) {
-        self.api.shared_service().publish_settings(settings);
+        self.api.shared_service().monitoring.publish_settings(settings);
     }
 
     /// The node, for direct access without authentication. Its interface is internal.

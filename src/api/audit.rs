@@ -84,7 +84,7 @@ pub(super) fn end(
         }
     };
     let refused = || (request(call, client), credentials::of(&call.head).unwrap_or_default());
-    api.service().end(audit_event, status.as_u16(), ended, refused)
+    api.service().audit.end(audit_event, status.as_u16(), ended, refused)
 }
 
 fn without_secrets(admin_body: &[u8]) -> Option<serde_json::Value> {
@@ -123,7 +123,7 @@ fn redact_strings(value: &mut serde_json::Value, is_sink: bool) {
 ))]
 pub(super) async fn get_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let after = call.query(&["after"])?.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default();
-    let reader = api.service().read_audit_log(call.request(api, after)?).await?;
+    let reader = api.service().audit.read_audit_log(call.request(api, after)?).await?;
     let pages = stream::try_unfold(reader, |reader| reader.next_page());
     let mut response = Response::new(Body::from_stream(pages));
     response.headers_mut().insert(header::CONTENT_TYPE, LINES);

@@ -68,6 +68,6 @@ fn page_body(AuditPage { lines, rest, silent }: AuditPage, budget: &ResponseBudg
 ))]
 pub(super) async fn search_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let search = parse(&call.query(PARAMETERS)?)?;
-    let page = api.service().search_audit(call.request(api, search)?).await?;
+    let page = api.service().audit.search(call.request(api, search)?).await?;
     scanned_json(api, call, move |budget| page_body(page, budget)).await
 }

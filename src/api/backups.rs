@@ -35,7 +35,7 @@ const BODY_BYTES_MAX: usize = 1_024;
 ))]
 pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let backups = api.service().backups(&call.caller).await?.into_iter().map(BackupInfo::from).collect();
+    let backups = api.service().backups.list(&call.caller).await?.into_iter().map(BackupInfo::from).collect();
     json(StatusCode::OK, &BackupsReply { backups })
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Fai
 ))]
 pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &BackupInfo::from(api.service().backup(&call.caller, name(call)).await?))
+    json(StatusCode::OK, &BackupInfo::from(api.service().backups.get(&call.caller, name(call)).await?))
 }
 
 /// Get the restorable windows of an archive
@@ -71,7 +71,7 @@ pub(super) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failu
 pub(super) async fn get_windows(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let name = name(call).strip_suffix("/windows").unwrap_or_default();
-    let windows = api.service().archive_windows(call.request(api, name)?).await?;
+    let windows = api.service().backups.archive_windows(call.request(api, name)?).await?;
     json(StatusCode::OK, &BackupWindowsReply::new(name, windows))
 }
 
@@ -175,7 +175,7 @@ async fn change(
         BackupChange::Add(block) | BackupChange::Update(_, block) => crate::wire::spelling::normalize_backup(block),
         BackupChange::Remove(_) => Vec::new(),
     };
-    let changed = api.service().change_backups(call.request(api, (change, options))?).await?;
+    let changed = api.service().backups.change_backups(call.request(api, (change, options))?).await?;
     let status = if options.dry_run { StatusCode::OK } else { success };
     let mut reply = BackupChangeReply::of(changed, options.dry_run);
     reply.warnings.extend(warnings);
@@ -205,7 +205,8 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let path = call.head.uri.path();
     let name = path.strip_prefix(PATH_PREFIX).and_then(|rest| rest.strip_suffix(RUN_SUFFIX)).unwrap_or_default();
-    let node = api.service().run_backup(Request { caller: call.caller.clone(), deadline, operation: name }).await?;
+    let node =
+        api.service().backups.run_backup(Request { caller: call.caller.clone(), deadline, operation: name }).await?;
     json(StatusCode::ACCEPTED, &BackupRunReply { name: name.to_owned(), node: node.get() })
 }
 
@@ -219,8 +220,9 @@ pub(super) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result
 ))]
 pub(super) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (alarms, silent) = api.service().alarms(&call.caller).await?;
+    let (alarms, silent) = api.service().monitoring.alarms(&call.caller).await?;
     let alarms = alarms.iter().map(|raised| AlarmInfo::of(raised.member, &raised.member_name, &raised.alarm)).collect();
-    let (fault_revision, membership_index) = (api.service().fault_revision(), api.service().membership_index());
+    let (fault_revision, membership_index) =
+        (api.service().monitoring.fault_revision(), api.service().monitoring.membership_index());
     json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision, membership_index })
 }

@@ -202,7 +202,7 @@ impl Call {
         if !self.prefers("redirect") {
             return None;
         }
-        let leader = api.service().other_leader().filter(|leader| !leader.client_url.is_empty())?;
+        let leader = api.service().monitoring.other_leader().filter(|leader| !leader.client_url.is_empty())?;
         let path = self.head.uri.path_and_query().map_or("/", |path| path.as_str());
         let location = format!("{}{path}", leader.client_url.trim_end_matches('/'));
         let mut response = Response::new(Body::empty());
@@ -247,7 +247,7 @@ impl Call {
     }
 
     fn details(&self, api: &Api, headers: &mut HeaderMap) {
-        let Some(status) = api.service().response_details(&self.caller) else { return };
+        let Some(status) = api.service().monitoring.response_details(&self.caller) else { return };
         let mut set = |name: &'static str, value: HeaderValue| headers.insert(HeaderName::from_static(name), value);
         set("quorate-term", status.term.get().into());
         set("quorate-cluster", status.cluster_id.get().into());
@@ -264,7 +264,7 @@ impl Call {
     fn problem(&mut self, api: &Api, failure: &Failure) -> Response {
         let class = failure.class();
         let unavailable = matches!(class.status.as_u16(), 429 | 503 | 504);
-        let leader = unavailable.then(|| api.service().leader()).flatten();
+        let leader = unavailable.then(|| api.service().monitoring.leader()).flatten();
         let request_id = self.request_id();
         let problem = Problem {
             kind: format!("urn:quorate:problem:{}", class.code),
@@ -343,7 +343,7 @@ impl Call {
     pub(super) async fn write(&mut self, api: &Api, txn: Txn, bytes: usize) -> Result<TxnReply, Failure> {
         let (idempotency_key, keeps_level) = (self.idempotency_key.clone(), self.prefers("keep-level"));
         let operation = Write { txn, bytes, offsite: self.offsite, idempotency_key, keeps_level };
-        let outcome = api.service().write(self.request(api, operation)?).await;
+        let outcome = api.service().keys.write(self.request(api, operation)?).await;
         if let Ok(TxnReply { revision, .. }) | Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) =
             &outcome
         {

@@ -27,7 +27,7 @@ const LEADER_EXAMPLE: &str = "{\"to\": 2}";
 ))]
 pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &StatusReply::from(api.service().status(&call.caller)?))
+    json(StatusCode::OK, &StatusReply::from(api.service().monitoring.status(&call.caller)?))
 }
 
 /// Get the status of the cluster
@@ -41,7 +41,7 @@ pub(super) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
 ))]
 pub(super) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let cluster = ClusterReply::from(api.service().cluster(&call.caller).await?);
+    let cluster = ClusterReply::from(api.service().monitoring.cluster(&call.caller).await?);
     json(StatusCode::OK, &ClusterWithZones { zones: cluster.zones(), cluster })
 }
 
@@ -71,9 +71,9 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
     let parsed: LeaderRequest = body::object(&buffered.bytes, LEADER_EXAMPLE)?;
     let request = call.request(api, NodeId::new(parsed.to))?;
     if is_dry_run {
-        return json(StatusCode::OK, &TransferPreview::new(api.service().preview_transfer(request).await?));
+        return json(StatusCode::OK, &TransferPreview::new(api.service().members.preview_transfer(request).await?));
     }
-    let (moved, leader) = api.service().transfer_leadership(request).await?;
+    let (moved, leader) = api.service().members.transfer_leadership(request).await?;
     let reply = LeaderReply { leader: (moved.leader, leader).into(), term: moved.term.get(), moved: moved.moved };
     json(StatusCode::OK, &reply)
 }
@@ -95,7 +95,7 @@ pub(super) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Resul
 ))]
 pub(super) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 2}").await?;
-    let level = api.service().raise_level(call.request(api, Level::new(parsed.level))?).await?;
+    let level = api.service().members.raise_level(call.request(api, Level::new(parsed.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
 }
 

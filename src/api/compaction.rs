@@ -29,6 +29,6 @@ use crate::wire::{CompactReply, CompactRequest, Problem};
 ))]
 pub(super) async fn post_compact(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let parsed: CompactRequest = body::read_json(api, call, body, "{\"revision\": 1000}").await?;
-    let oldest = api.service().compact(call.request(api, Revision::new(parsed.revision))?).await?;
+    let oldest = api.service().maintenance.compact(call.request(api, Revision::new(parsed.revision))?).await?;
     json(StatusCode::OK, &CompactReply { compacted_revision: oldest.get() })
 }

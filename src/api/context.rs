@@ -56,12 +56,12 @@ impl Api {
 
     /// Records requests in the node's audit log. Access to keys is recorded if it matches one of `rules`.
     pub fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
-        self.service().set_audit_log(log, rules);
+        self.service().audit.set_audit_log(log, rules);
     }
 
     /// Also authenticates users by JWTs signed with these keys.
     pub fn set_jwt_keys(&self, keys: JwtKeys) {
-        self.service().set_jwt_keys(keys);
+        self.service().authenticator.set_jwt_keys(keys);
     }
 
     /// Requires this secret for admin requests until authentication is enabled.
@@ -71,7 +71,7 @@ impl Api {
 
     /// Limits requests per second for each user, or for each IP address without a user.
     pub fn set_rate_limit(&self, per_second: u32) {
-        self.service().set_rate_limit(per_second);
+        self.service().admitter.set_rate_limit(per_second);
     }
 
     /// Lets the console call the API from the origin of this URL.

@@ -69,7 +69,7 @@ pub(super) async fn get_digest(api: &Api, call: &mut Call) -> Result<Response, F
     let read = move || Ok((scope.read(&view).map_err(ReadError::from)?, scope));
     let (digest, scope) = api.service().scan::<_, Failure>(Some(deadline), read).await?;
     let confirmed = match confirms {
-        true => Some(Box::pin(api.service().confirm_digest(scope, &digest, deadline)).await?),
+        true => Some(Box::pin(api.service().maintenance.confirm_digest(scope, &digest, deadline)).await?),
         false => None,
     };
     json(StatusCode::OK, &ConfirmedDigest { reply: DigestReply::from_state(revision, digest), confirmed })

@@ -127,7 +127,7 @@ impl Api {
         let kind = route.map(|route| route.kind(&head.method));
         let timer = route.and_then(|route| request_log::start_timer(self.service(), route, &head, client, started));
         let mut call = Call::new(head);
-        let (caller, audit_event) = self.service().begin(kind, client, || audit::request(&call, client));
+        let (caller, audit_event) = self.service().audit.begin(kind, client, || audit::request(&call, client));
         call.caller = caller;
         // A panic in a handler fails only its own request. The node keeps running.
         let result = AssertUnwindSafe(self.handle(route, &mut call, body)).catch_unwind().await;
@@ -169,8 +169,11 @@ impl Api {
         let credentials = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
-        call.permit =
-            self.service().admit(route.kind(&call.head.method), &mut call.caller, credentials, deadline).await?;
+        call.permit = self
+            .service()
+            .admitter
+            .admit(route.kind(&call.head.method), &mut call.caller, credentials, deadline)
+            .await?;
         let mut result = route.handle(self, call, body).await;
         // A read that lacked memory for its response runs again once it has that memory.
         while result.is_err()

@@ -89,13 +89,13 @@ pub(super) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, 
     let _listing = api.admission().listing(call.deadline(api)?).await?;
     if query.flag("details")? == Some(true) {
         let limit = query.number("limit", 1..=DETAILS_MAX)?.unwrap_or(DETAILS_DEFAULT) as usize;
-        let (leases, revision, more) = api.service().lease_details(call.request(api, (after, limit))?).await?;
+        let (leases, revision, more) = api.service().leases.lease_details(call.request(api, (after, limit))?).await?;
         call.revision = Some(revision);
         let leases = leases.into_iter().map(details).collect();
         return counted_json(api, call, &LeaseDetailsPage { leases, more });
     }
     let limit = query.number("limit", 1..=PAGE_MAX as u64)?.unwrap_or(PAGE_DEFAULT) as usize;
-    let page = api.service().leases(call.request(api, (after, limit))?).await?;
+    let page = api.service().leases.list(call.request(api, (after, limit))?).await?;
     call.revision = Some(page.revision);
     let reply = |(id, lease): (LeaseId, Lease)| LeaseReply { id: id.get(), ttl_seconds: lease.ttl_ms / 1_000 };
     counted_json(api, call, &LeasesReply { leases: page.leases.into_iter().map(reply).collect(), more: page.more })
@@ -156,8 +156,8 @@ pub(super) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Fa
     let key = call.query(&["key"])?.bytes("key").map(|key| Key::new(key.to_vec())).transpose().map_err(Invalid::key)?;
     let id = id(call, "")?;
     let status = match key {
-        Some(key) => api.service().lease_of_key(call.request(api, (id, key))?).await?,
-        None => api.service().lease(call.request(api, (id, PAGE_MAX))?).await?,
+        Some(key) => api.service().leases.lease_of_key(call.request(api, (id, key))?).await?,
+        None => api.service().leases.get(call.request(api, (id, PAGE_MAX))?).await?,
     };
     call.revision = Some(status.revision);
     let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
@@ -188,7 +188,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
     let lease = id(call, "")?;
     call.note_idempotency_key(b"")?;
     let (request, keeps_level) = (call.request(api, lease)?, call.prefers("keep-level"));
-    let revoked = api.service().revoke_lease(request, call.idempotency_key.clone(), keeps_level).await;
+    let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), keeps_level).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {
         call.revision = Some(*revision);
     }
@@ -215,7 +215,7 @@ pub(super) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response,
 pub(super) async fn keep_lease(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let id = id(call, "/keepalive")?;
-    let ttl = api.service().keep_lease(call.request(api, id)?).await?;
+    let ttl = api.service().leases.keep_lease(call.request(api, id)?).await?;
     json(StatusCode::OK, &LeaseReply { id: id.get(), ttl_seconds: seconds(ttl) })
 }
 
@@ -239,7 +239,7 @@ pub(super) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, 
     let raw = call.head.uri.path().strip_prefix(OUTCOME_PREFIX).unwrap_or_default();
     let key = String::from_utf8(key_in(raw)?.into_bytes().into()).ok();
     let key = key.ok_or_else(|| Invalid::request("an idempotency key is text; this one is not UTF-8"))?;
-    let (revision, stored) = api.service().stored_response(call.request(api, key.as_str())?).await?;
+    let (revision, stored) = api.service().leases.stored_response(call.request(api, key.as_str())?).await?;
     call.revision = Some(revision);
     let (done, reply) = stored.ok_or(HttpError::OutcomeNotFound)?;
     let reply = OutcomeReply { key, done_unix_ms: done.get(), reply: TxnReply::from(reply) };

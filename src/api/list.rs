@@ -353,7 +353,7 @@ impl ListingStream {
         self.rest = last.and_then(|last| self.plan.cursor_after(last, revision, 0).rest());
         let memory = self.api.admission().reserve_stream_part(bytes).await;
         let lines = service.scan(None, move || lines(records, keys_only, bytes)).await?;
-        service.check_listing(&self.caller, &self.plan.range, revision)?;
+        service.keys.check_listing(&self.caller, &self.plan.range, revision)?;
         Ok(memory.answer(lines))
     }
 }

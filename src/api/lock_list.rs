@@ -66,7 +66,7 @@ pub(super) async fn list_locks(api: &Api, call: &mut Call) -> Result<Response, F
         }
     };
     let _listing = api.admission().listing(call.deadline(api)?).await?;
-    let page = api.service().locks(call.request(api, ListLocks { prefix, rest, limit })?).await?;
+    let page = api.service().locks.list(call.request(api, ListLocks { prefix, rest, limit })?).await?;
     call.revision = Some(page.revision);
     let next_cursor = page.next.map(|next| cursor::seal(CURSOR_MAGIC, &next));
     let locks = page.locks.into_iter().map(lock).collect();

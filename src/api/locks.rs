@@ -130,7 +130,7 @@ pub(super) async fn get_election(api: &Api, call: &Call) -> Result<Response, Fai
     let (selector, progress) = (Selector::Range(range), api.config().idle_timeout / 4);
     let permissions = &[Permission::Read];
     let watch = Watch { selector, permissions, after_revision: None, previous: false, deletes: None, progress };
-    let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
+    let watcher = api.service().watches.open(call.request(api, watch)?, api.shutdown_token()).await?;
     let form = watch::form_of(call.headers());
     let caller = call.caller.clone();
     Ok(watch::response(form, ElectionWatch { api: api.clone(), caller, name, watcher, form, last_sent: None }))
@@ -178,7 +178,7 @@ impl ElectionWatch {
                     let freshness = Freshness { consistency: Consistency::Stale, ..Freshness::default() };
                     let deadline = self.api.service().deadline(None);
                     let (leader, revision) =
-                        self.api.service().holder(&self.caller, &self.name, freshness, deadline).await?;
+                        self.api.service().locks.holder(&self.caller, &self.name, freshness, deadline).await?;
                     let leader = leader.map(LockReply::from);
                     if self.last_sent.as_ref() != Some(&leader) {
                         self.last_sent = Some(leader.clone());
@@ -237,7 +237,7 @@ fn name(call: &Call, route: &str) -> Result<Bytes, Invalid> {
 
 async fn holder(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
     let (name, deadline) = (name(call, route)?, call.deadline(api)?);
-    let (held, _) = api.service().holder(&call.caller, &name, Freshness::default(), deadline).await?;
+    let (held, _) = api.service().locks.holder(&call.caller, &name, Freshness::default(), deadline).await?;
     counted_json(api, call, &LockReply::from(held.ok_or(HttpError::LockNotHeld { by_lease: false })?))
 }
 
@@ -278,14 +278,14 @@ async fn acquire(
         wait: Duration::from_secs(wait),
         closing: api.shutdown_token(),
     };
-    json(StatusCode::OK, &LockReply::from(api.service().lock(claim).await?))
+    json(StatusCode::OK, &LockReply::from(api.service().locks.lock(claim).await?))
 }
 
 async fn release(api: &Api, call: &Call, route: &str) -> Result<Response, Failure> {
     let lease = call.query(&["lease"])?.lease()?;
     let lease =
         lease.ok_or_else(|| Invalid::request("the query parameter \"lease\" is missing; give the holder's lease"))?;
-    let released = api.service().unlock(&call.caller, &name(call, route)?, lease).await?;
+    let released = api.service().locks.unlock(&call.caller, &name(call, route)?, lease).await?;
     let revision = released.ok_or(HttpError::LockNotHeld { by_lease: true })?.get();
     json(StatusCode::OK, &DeleteReply { deleted: 1, revision })
 }

@@ -127,7 +127,7 @@ async fn change(
     options: ChangeOptions,
     success: StatusCode,
 ) -> Result<Response, Failure> {
-    let changed = api.service().change_members(call.request(api, (change, options))?).await?;
+    let changed = api.service().members.change_members(call.request(api, (change, options))?).await?;
     let status = if options.dry_run { StatusCode::OK } else { success };
     json(status, &MemberChangeReply::of(changed, options.dry_run))
 }

@@ -18,7 +18,7 @@ use super::context::Api;
 use super::problem::{Failure, HttpError};
 use crate::encryption::DataFile;
 use crate::host;
-use crate::service::{Request, Service, TIMEOUT_MAX};
+use crate::service::{Request, TIMEOUT_MAX};
 use crate::telemetry;
 use crate::wire::{Problem, RawBytes};
 
@@ -49,7 +49,7 @@ pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
 
 /// As [`get_healthz`] for an open node, which also depends on Raft's thread.
 pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response, Failure> {
-    api.service().ping_raft_thread().await;
+    api.service().monitoring.ping_raft_thread().await;
     get_healthz(call)
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response,
 pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let deadline = call.deadline(api)?;
-    api.service().ready(deadline).await?;
+    api.service().monitoring.ready(deadline).await?;
     Ok(text(TEXT, "ready\n"))
 }
 
@@ -79,13 +79,13 @@ pub(super) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, F
 ))]
 pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    Ok(metrics_response(call, api.service().visible_metrics(&call.caller, api.metrics_text())?))
+    Ok(metrics_response(call, api.service().monitoring.visible_metrics(&call.caller, api.metrics_text())?))
 }
 
 /// `/metrics` on the probe port.
 pub(super) fn get_public_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    Ok(metrics_response(call, Service::public_metrics(api.metrics_text())))
+    Ok(metrics_response(call, api.service().monitoring.public_metrics(api.metrics_text())))
 }
 
 fn metrics_response(call: &Call, metrics: String) -> Response {
@@ -114,7 +114,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     call.query(&[])?;
     let deadline = api.service().deadline(call.timeout()?.or(Some(TIMEOUT_MAX)));
     let request = Request { caller: call.caller.clone(), deadline, operation: () };
-    let (snapshot, permit) = api.service().snapshot(request).await?;
+    let (snapshot, permit) = api.service().backups.snapshot(request).await?;
     let unreadable = |error: io::Error| {
         HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
@@ -128,7 +128,7 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let (held, api, caller) = ((snapshot, permit), api.clone(), call.caller.clone());
     let pieces = pieces_of(file).map(move |piece| {
         let _held = &held;
-        api.service().check_download(&caller).map_err(io::Error::other)?;
+        api.service().backups.check_download(&caller).map_err(io::Error::other)?;
         piece
     });
     let mut response = text(HeaderValue::from_static("application/octet-stream"), Body::from_stream(pieces));

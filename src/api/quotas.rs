@@ -32,7 +32,7 @@ const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 ))]
 pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let (quotas, stored_bytes) = api.service().quotas(call.request(api, ())?).await?;
+    let (quotas, stored_bytes) = api.service().quotas.list(call.request(api, ())?).await?;
     let unlimited = || QuotaInfo { prefix: Bytes::new(), limit_bytes: None, used_bytes: stored_bytes, counting: false };
     let total = quotas.get(b"").map_or_else(unlimited, Into::into);
     json(StatusCode::OK, &QuotasReply { total, quotas: quotas.iter().map(Into::into).collect() })
@@ -86,7 +86,7 @@ pub(super) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Res
 ))]
 pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let quota = api.service().quota(call.request(api, prefix(call)?)?).await?;
+    let quota = api.service().quotas.get(call.request(api, prefix(call)?)?).await?;
     json(StatusCode::OK, &QuotaInfo::from(quota))
 }
 
@@ -148,7 +148,7 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
     let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
     let SetQuotaRequest { limit_bytes } = body::object(&buffered.bytes, EXAMPLE)?;
     let operation = SetQuota { prefix, limit_bytes, force };
-    let quota = api.service().set_quota(Request { caller: call.caller.clone(), deadline, operation }).await?;
+    let quota = api.service().quotas.set(Request { caller: call.caller.clone(), deadline, operation }).await?;
     let status = if quota.used_bytes.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
     json(status, &QuotaInfo::from(quota))
 }
@@ -156,5 +156,5 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
 async fn remove(api: &Api, call: &Call, prefix: Bytes) -> Result<Response, Failure> {
     call.query(&[])?;
     call.reject_idempotency_key()?;
-    json(StatusCode::OK, &QuotaInfo::from(api.service().remove_quota(call.request(api, prefix)?).await?))
+    json(StatusCode::OK, &QuotaInfo::from(api.service().quotas.remove(call.request(api, prefix)?).await?))
 }

@@ -28,6 +28,6 @@ const WINDOW_MAX: Duration = Duration::from_secs(60 * 60);
 ))]
 pub(super) async fn get_series(api: &Api, call: &Call) -> Result<Response, Failure> {
     let window = call.query(&["window"])?.duration("window", WINDOW_MAX)?.unwrap_or(WINDOW_MAX);
-    let series = api.service().cluster_series(&call.caller).await?;
+    let series = api.service().monitoring.cluster_series(&call.caller).await?;
     json(StatusCode::OK, &SeriesReply::of(&series, window))
 }

@@ -21,5 +21,5 @@ use crate::wire::{Problem, SettingsReply};
 ))]
 pub(super) fn get_settings(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &SettingsReply { settings: api.service().settings(&call.caller)? })
+    json(StatusCode::OK, &SettingsReply { settings: api.service().monitoring.settings(&call.caller)? })
 }

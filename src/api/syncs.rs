@@ -88,11 +88,11 @@ pub(super) async fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failu
         Some(_) => return Err(Invalid::request("the query parameter \"view\" must be local or leader").into()),
     };
     if asks_leader {
-        let (syncs, is_from_leader) = api.service().syncs_at_leader(call.request(api, ())?).await?;
+        let (syncs, is_from_leader) = api.service().syncs.syncs_at_leader(call.request(api, ())?).await?;
         let view = if is_from_leader { ViewSource::Leader } else { ViewSource::Local };
         return json(StatusCode::OK, &LeaderSyncsReply { syncs: syncs.into_iter().map(info).collect(), view });
     }
-    let syncs = api.service().syncs(&call.caller)?.into_iter().map(info).collect();
+    let syncs = api.service().syncs.list(&call.caller)?.into_iter().map(info).collect();
     json(StatusCode::OK, &SyncsReply { syncs })
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failu
 ))]
 pub(super) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &info(api.service().sync(&call.caller, name(call))?))
+    json(StatusCode::OK, &info(api.service().syncs.get(&call.caller, name(call))?))
 }
 
 /// Create a mirror or a feed
@@ -150,12 +150,13 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
     if query.flag("dry_run")?.unwrap_or(false)
         && let MirrorChange::Add { declaration: operation, .. } = add.clone()
     {
-        api.service().check_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
+        api.service().syncs.check_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
         return json(StatusCode::OK, &declaration.redacted());
     }
     let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
     let operation = DeclareSync { name: name.to_string(), add, replace };
-    let declared = api.service().declare_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
+    let declared =
+        api.service().syncs.declare_sync(Request { caller: call.caller.clone(), deadline, operation }).await?;
     json(StatusCode::CREATED, &info(declared))
 }
 
@@ -182,7 +183,7 @@ pub(super) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Fail
 }
 
 async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response, Failure> {
-    let status = api.service().control_sync(call.request(api, (name(call), action))?).await?;
+    let status = api.service().syncs.control_sync(call.request(api, (name(call), action))?).await?;
     json(if matches!(action, SyncAction::Switch { .. }) { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
 }
 

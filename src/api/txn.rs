@@ -70,7 +70,7 @@ pub(super) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Re
     };
     call.note_idempotency_key(&held.bytes)?;
     let (budget, deadline) = (call.budget(api).clone(), call.deadline(api)?);
-    while let Err(error) = api.service().reserve_reply(call.request(api, &txn)?, &budget).await {
+    while let Err(error) = api.service().keys.reserve_reply(call.request(api, &txn)?, &budget).await {
         if !budget.wait_to_retry(deadline).await {
             return Err(error.into());
         }

@@ -57,7 +57,7 @@ fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) 
 ))]
 pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let account = api.service().account(call.request(api, ())?).await?;
+    let account = api.service().users.account(call.request(api, ())?).await?;
     json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
@@ -72,7 +72,8 @@ pub(super) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure
 ))]
 pub(super) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let Permissions { account, is_admin, grants, mirrored } = api.service().permissions(call.request(api, ())?).await?;
+    let Permissions { account, is_admin, grants, mirrored } =
+        api.service().users.permissions(call.request(api, ())?).await?;
     let RoleDetails { rights, ranges, .. } = RoleDetails::new("", &grants);
     let reply = PermissionsReply {
         enabled: account.auth_enabled,
@@ -102,7 +103,8 @@ pub(super) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, 
 ))]
 pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let EnableAuthRequest { user, token } = body::read_json(api, call, body, "{\"user\": \"root\"}").await?;
-    let (new, other_administrators) = api.service().enable_auth(call.request(api, EnableAuth { user, token })?).await?;
+    let (new, other_administrators) =
+        api.service().users.enable_auth(call.request(api, EnableAuth { user, token })?).await?;
     secret(StatusCode::CREATED, new, other_administrators)
 }
 
@@ -119,7 +121,7 @@ pub(super) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Re
 ))]
 pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let account = api.service().disable_auth(call.request(api, ())?).await?;
+    let account = api.service().users.disable_auth(call.request(api, ())?).await?;
     json(StatusCode::OK, &AuthReply { enabled: account.auth_enabled, user: account.user, roles: account.roles })
 }
 
@@ -137,7 +139,7 @@ pub(super) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Fai
 pub(super) async fn sign_in(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let example = "{\"user\": \"ada\", \"password\": \"...\"}";
     let SignInRequest { user, password, ttl_seconds } = body::read_json(api, call, body, example).await?;
-    let new = api.service().sign_in(call.request(api, SignIn { user, password, ttl_seconds })?).await?;
+    let new = api.service().users.sign_in(call.request(api, SignIn { user, password, ttl_seconds })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }
 
@@ -153,7 +155,7 @@ fn user_info(name: &str, user: &User) -> UserInfo {
 ))]
 pub(super) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let users = api.service().users(call.request(api, ())?).await?;
+    let users = api.service().users.list(call.request(api, ())?).await?;
     json(StatusCode::OK, &UsersReply { users: users.iter().map(|(name, user)| user_info(name, user)).collect() })
 }
 
@@ -170,7 +172,7 @@ pub(super) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure
     call.query(&[])?;
     let name = user_name(call)?;
     let name = name.as_str();
-    json(StatusCode::OK, &user_info(name, &api.service().user(call.request(api, name)?).await?))
+    json(StatusCode::OK, &user_info(name, &api.service().users.get(call.request(api, name)?).await?))
 }
 
 /// Create or change a user
@@ -193,7 +195,7 @@ pub(super) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Respo
     let SetUserRequest { roles, password } = body::read_json(api, call, body, "{\"roles\": [\"reader\"]}").await?;
     let name = user_name(call)?;
     let name = name.as_str();
-    let user = api.service().set_user(call.request(api, SetUser { name, roles, password })?).await?;
+    let user = api.service().users.set_user(call.request(api, SetUser { name, roles, password })?).await?;
     json(StatusCode::OK, &user_info(name, &user))
 }
 
@@ -213,7 +215,7 @@ pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Fail
     call.query(&[])?;
     let name = user_name(call)?;
     let name = name.as_str();
-    json(StatusCode::OK, &user_info(name, &api.service().remove_user(call.request(api, name)?).await?))
+    json(StatusCode::OK, &user_info(name, &api.service().users.remove_user(call.request(api, name)?).await?))
 }
 
 /// List roles
@@ -224,7 +226,7 @@ pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Fail
 ))]
 pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let roles = api.service().roles(call.request(api, ())?).await?;
+    let roles = api.service().users.roles(call.request(api, ())?).await?;
     json(
         StatusCode::OK,
         &RoleDetailsReply { roles: roles.iter().map(|(name, grants)| RoleDetails::new(name, grants)).collect() },
@@ -243,7 +245,7 @@ pub(super) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failu
 pub(super) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let name = name(call, ROLES);
-    json(StatusCode::OK, &RoleDetails::new(name, &api.service().role(call.request(api, name)?).await?))
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.role(call.request(api, name)?).await?))
 }
 
 /// Create or change a role
@@ -267,7 +269,10 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
     let rights: RoleRights =
         body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
     let (name, grants) = (name(call, ROLES), rights.into_grants());
-    json(StatusCode::OK, &RoleDetails::new(name, &api.service().set_role(call.request(api, (name, grants))?).await?))
+    json(
+        StatusCode::OK,
+        &RoleDetails::new(name, &api.service().users.set_role(call.request(api, (name, grants))?).await?),
+    )
 }
 
 /// Delete a role and remove it from its users
@@ -283,7 +288,7 @@ pub(super) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Respo
 pub(super) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let name = name(call, ROLES);
-    json(StatusCode::OK, &RoleDetails::new(name, &api.service().remove_role(call.request(api, name)?).await?))
+    json(StatusCode::OK, &RoleDetails::new(name, &api.service().users.remove_role(call.request(api, name)?).await?))
 }
 
 fn token_info(id: String, token: Token) -> TokenInfo {
@@ -301,7 +306,7 @@ fn token_info(id: String, token: Token) -> TokenInfo {
 ))]
 pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let tokens = api.service().tokens(call.request(api, ())?).await?;
+    let tokens = api.service().users.tokens(call.request(api, ())?).await?;
     json(StatusCode::OK, &TokensReply { tokens: tokens.into_iter().map(|(id, token)| token_info(id, token)).collect() })
 }
 
@@ -319,7 +324,7 @@ pub(super) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Fail
 ))]
 pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let NewTokenRequest { user, ttl_seconds, note } = body::read_json(api, call, body, "{\"user\": \"ada\"}").await?;
-    let new = api.service().create_token(call.request(api, CreateToken { user, ttl_seconds, note })?).await?;
+    let new = api.service().users.create_token(call.request(api, CreateToken { user, ttl_seconds, note })?).await?;
     secret(StatusCode::CREATED, new, Vec::new())
 }
 
@@ -339,5 +344,5 @@ pub(super) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Res
 pub(super) async fn delete_token(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let id = name(call, TOKENS);
-    json(StatusCode::OK, &token_info(id.to_owned(), api.service().revoke_token(call.request(api, id)?).await?))
+    json(StatusCode::OK, &token_info(id.to_owned(), api.service().users.revoke_token(call.request(api, id)?).await?))
 }

@@ -27,7 +27,7 @@ const BODY_BYTES_MAX: usize = 1024;
 ))]
 pub(super) async fn get_verify(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let members = api.service().verify_replicas(call.request(api, None)?).await?;
+    let members = api.service().maintenance.verify_replicas(call.request(api, None)?).await?;
     json(StatusCode::OK, &VerifyReply::of(members))
 }
 
@@ -51,6 +51,6 @@ pub(super) async fn post_verify(api: &Api, call: &mut Call, body: Body) -> Resul
     call.reject_idempotency_key()?;
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let speed = if is_throttled { ScrubSpeed::Throttled } else { ScrubSpeed::Full };
-    let members = api.service().verify_replicas(call.request(api, Some(speed))?).await?;
+    let members = api.service().maintenance.verify_replicas(call.request(api, Some(speed))?).await?;
     json(StatusCode::ACCEPTED, &VerifyReply::of(members))
 }

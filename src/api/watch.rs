@@ -84,7 +84,7 @@ pub(super) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
         return Err(Invalid::request("keys_only and prev are mutually exclusive").into());
     }
     let form = form_of(call.headers());
-    let watcher = api.service().watch(call.request(api, watch)?, api.shutdown_token()).await?;
+    let watcher = api.service().watches.open(call.request(api, watch)?, api.shutdown_token()).await?;
     Ok(response(form, WatchStream { api: api.clone(), watcher, form, keys_only, is_first: true }))
 }
 

@@ -95,7 +95,7 @@ fn auth_error(error: ServiceError) -> Error {
 
 /// Makes an edit. `conflict` is its expected denial, with etcd's error for it.
 async fn edit(call: &Call, edit: UserEdit, conflict: Option<(Denial, Error)>) -> Result<Option<ResponseHeader>, Error> {
-    call.service.edit_users(call.request(edit)).await.map_err(|error| match conflict {
+    call.service.users.edit_users(call.request(edit)).await.map_err(|error| match conflict {
         Some((expected, reported)) if denial(&error) == Some(&expected) => reported,
         _ => auth_error(error),
     })?;
@@ -120,19 +120,19 @@ async fn enable(call: Arc<Call>, _: pb::AuthEnableRequest) -> Result<pb::AuthEna
 }
 
 async fn disable(call: Arc<Call>, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Error> {
-    call.service.disable_auth(call.request(())).await?;
+    call.service.users.disable_auth(call.request(())).await?;
     Ok(pb::AuthDisableResponse { header: call.current_header().await })
 }
 
 async fn status(call: Arc<Call>, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Error> {
-    let enabled = call.service.is_auth_enabled(call.deadline).await?;
+    let enabled = call.service.users.is_auth_enabled(call.deadline).await?;
     // The caller is not authenticated, so it does not learn the revision of a cluster that requires that.
     let header = if enabled { call.header(Revision::ZERO) } else { call.current_header().await };
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 0 })
 }
 
 async fn authenticate(call: Arc<Call>, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Error> {
-    match call.service.open_session(call.request((request.name, request.password))).await {
+    match call.service.users.open_session(call.request((request.name, request.password))).await {
         Ok(Some(token)) => Ok(pb::AuthenticateResponse { header: call.current_header().await, token }),
         Ok(None) => Err(AUTH_NOT_ENABLED),
         Err(error) if denial(&error) == Some(&Denial::NotSignedIn) => Err(Error::AUTH_FAILED),
@@ -148,7 +148,7 @@ async fn stored_password(call: &Call, plain: String, hashed: &str) -> Result<Str
         let decoded = STANDARD.decode(hashed).ok().and_then(|hash| String::from_utf8(hash).ok());
         NewPassword::Bcrypt(decoded.unwrap_or_default())
     };
-    Ok(call.service.stored_password(password).await?)
+    Ok(call.service.users.stored_password(password).await?)
 }
 
 async fn add_user(call: Arc<Call>, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Error> {
@@ -163,14 +163,14 @@ async fn add_user(call: Arc<Call>, request: pb::AuthUserAddRequest) -> Result<pb
 }
 
 async fn get_user(call: Arc<Call>, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Error> {
-    let roles = call.service.roles_of_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
+    let roles = call.service.users.roles_of_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
     Ok(pb::AuthUserGetResponse { header: call.current_header().await, roles: etcd_roles(&roles) })
 }
 
 async fn list_users(call: Arc<Call>, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Error> {
     // etcd's lists are linearizable.
     call.service.read(call.request(Freshness::default()), None).await?;
-    let users = call.service.users(call.request(())).await?;
+    let users = call.service.users.list(call.request(())).await?;
     Ok(pb::AuthUserListResponse {
         header: call.current_header().await,
         users: users.into_iter().map(|(name, _)| name).collect(),
@@ -179,12 +179,12 @@ async fn list_users(call: Arc<Call>, _: pb::AuthUserListRequest) -> Result<pb::A
 
 /// As in etcd, root and its role can't be removed while authentication is enabled.
 async fn protect_root(call: &Call, is_root: bool) -> Result<(), Error> {
-    if is_root && call.service.is_auth_enabled(call.deadline).await? { Err(INVALID_MANAGEMENT) } else { Ok(()) }
+    if is_root && call.service.users.is_auth_enabled(call.deadline).await? { Err(INVALID_MANAGEMENT) } else { Ok(()) }
 }
 
 async fn delete_user(call: Arc<Call>, request: pb::AuthUserDeleteRequest) -> Result<pb::AuthUserDeleteResponse, Error> {
     protect_root(&call, request.name == ROOT_USER).await?;
-    call.service.remove_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
+    call.service.users.remove_user(call.request(request.name.as_str())).await.map_err(auth_error)?;
     Ok(pb::AuthUserDeleteResponse { header: call.current_header().await })
 }
 
@@ -248,7 +248,7 @@ fn etcd_permissions(grants: &[ScopedGrant]) -> Vec<authpb::Permission> {
 
 async fn get_role(call: Arc<Call>, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Error> {
     let name = swap_root_role(&request.role);
-    let mut perm = etcd_permissions(&call.service.grants_of_role(call.request(name)).await.map_err(auth_error)?);
+    let mut perm = etcd_permissions(&call.service.users.grants_of_role(call.request(name)).await.map_err(auth_error)?);
     if name == ADMIN_ROLE {
         // etcd starts root's range at the empty key.
         perm.iter_mut().for_each(|permission| permission.key.clear());
@@ -258,9 +258,9 @@ async fn get_role(call: Arc<Call>, request: pb::AuthRoleGetRequest) -> Result<pb
 
 async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Error> {
     call.service.read(call.request(Freshness::default()), None).await?;
-    let mut roles = call.service.roles(call.request(())).await?;
+    let mut roles = call.service.users.roles(call.request(())).await?;
     // A new etcd has no roles, so the one that always exists here is listed only while a user has it.
-    let users = call.service.users(call.request(())).await?;
+    let users = call.service.users.list(call.request(())).await?;
     if !users.iter().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE) {
         roles.remove(ADMIN_ROLE);
     }
@@ -272,7 +272,7 @@ async fn delete_role(call: Arc<Call>, request: pb::AuthRoleDeleteRequest) -> Res
     if name == ADMIN_ROLE {
         return Err(INVALID_MANAGEMENT);
     }
-    call.service.remove_role(call.request(name)).await.map_err(auth_error)?;
+    call.service.users.remove_role(call.request(name)).await.map_err(auth_error)?;
     Ok(pb::AuthRoleDeleteResponse { header: call.current_header().await })
 }
 

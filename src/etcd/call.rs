@@ -37,13 +37,13 @@ impl Call {
 
     /// Audits a denial that does not end the stream, such as that of one watcher.
     pub(super) fn record_denial(&self) {
-        self.service.record_denial(&self.caller, self.path.trim_start_matches('/'));
+        self.service.audit.record_denial(&self.caller, self.path.trim_start_matches('/'));
     }
 
     /// The header of a response at the newest revision here, for a method that neither reads nor writes keys.
     pub(super) async fn current_header(&self) -> Option<ResponseHeader> {
         // The response does not depend on the first revision, so it is also sent if that can't be taken now.
-        if !self.service.has_first_revision() && self.service.leader().is_some() {
+        if !self.service.keys.has_first_revision() && self.service.monitoring.leader().is_some() {
             let _ = self.ensure_ready(None).await;
         }
         self.header(self.service.revision())
@@ -51,7 +51,7 @@ impl Call {
 
     /// The header of a response at this revision.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
-        let (cluster_id, member_id, raft_term) = self.service.responder();
+        let (cluster_id, member_id, raft_term) = self.service.monitoring.responder();
         Some(ResponseHeader { cluster_id, member_id, revision: revision.get().cast_signed(), raft_term })
     }
 
@@ -63,18 +63,18 @@ impl Call {
     }
 
     pub(super) async fn ensure_ready_for(&self, access: Access<'_>) -> Result<(), Error> {
-        if self.service.has_first_revision() {
+        if self.service.keys.has_first_revision() {
             return Ok(());
         }
         // The deadline of a stream may have passed long ago.
-        Ok(Box::pin(self.service.take_first_revision(self.stream_request(access))).await?)
+        Ok(Box::pin(self.service.keys.take_first_revision(self.stream_request(access))).await?)
     }
 
     pub(super) async fn write_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         self.ensure_ready_for(Access::Txn(&txn)).await?;
-        self.service.reserve_reply(self.request(&txn), &self.budget).await?;
+        self.service.keys.reserve_reply(self.request(&txn), &self.budget).await?;
         let bytes = txn.size().bytes;
         let write = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
-        Ok(self.service.write(self.request(write)).await?)
+        Ok(self.service.keys.write(self.request(write)).await?)
     }
 }

@@ -66,14 +66,14 @@ async fn change(call: &Call, change: Change) -> Result<(Option<NodeId>, Vec<pb::
         Change::Update(id, patch) => (Some(*id), patch.peer_addr.as_ref()),
         Change::Remove(id) => (Some(*id), None),
     };
-    let members = call.service.members(call.request(true)).await?;
+    let members = call.service.members.list(call.request(true)).await?;
     if id.is_some_and(|id| members.iter().all(|listed| listed.id != id)) {
         return Err(Error::MEMBER_NOT_FOUND);
     }
     if members.iter().any(|listed| Some(listed.id) != id && Some(&listed.member.peer_addr) == address) {
         return Err(URL_EXISTS);
     }
-    let (id, members) = call.service.change_member(call.request(change)).await.map_err(member_error)?;
+    let (id, members) = call.service.members.change_member(call.request(change)).await.map_err(member_error)?;
     Ok((id, encode_members(members)))
 }
 
@@ -85,7 +85,7 @@ fn member_error(error: ServiceError) -> Error {
 }
 
 async fn list(call: Arc<Call>, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Error> {
-    let members = call.service.members(call.request(request.linearizable)).await?;
+    let members = call.service.members.list(call.request(request.linearizable)).await?;
     Ok(pb::MemberListResponse { header: call.header(Revision::ZERO), members: encode_members(members) })
 }
 
@@ -114,7 +114,7 @@ async fn update(call: Arc<Call>, request: pb::MemberUpdateRequest) -> Result<pb:
 }
 
 async fn promote(call: Arc<Call>, request: pb::MemberPromoteRequest) -> Result<pb::MemberPromoteResponse, Error> {
-    match call.service.promote_member(call.request(NodeId::new(request.id))).await.map_err(member_error)? {
+    match call.service.members.promote_member(call.request(NodeId::new(request.id))).await.map_err(member_error)? {
         Ok(members) => {
             Ok(pb::MemberPromoteResponse { header: call.header(Revision::ZERO), members: encode_members(members) })
         }

@@ -105,7 +105,7 @@ impl Dispatcher {
         started: Instant,
     ) -> Option<RequestTimer<'_>> {
         (method.kind == RequestKind::Data && !method.can_stay_open()).then(|| {
-            self.service().time_request(TimedRequest {
+            self.service().timers.time_request(TimedRequest {
                 protocol: node::Protocol::Grpc,
                 method: method.name(),
                 route: None,
@@ -180,8 +180,8 @@ impl Dispatcher {
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
         let deadline = service
             .deadline(client_deadline.map(|client_deadline| client_deadline.saturating_duration_since(record.started)));
-        let permit = service.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
-        if requires_leader && !service.has_leader() {
+        let permit = service.admitter.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
+        if requires_leader && !service.monitoring.has_leader() {
             return Err(Error::NO_LEADER);
         }
         let (value_bytes_max, budget) =
@@ -260,7 +260,7 @@ impl Dispatcher {
                 biased;
                 () = shared.settings.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
                 () = overdue => Error::DEADLINE_EXCEEDED,
-                () = shared.service.cut_off(), if needs_leader => Error::NO_LEADER,
+                () = shared.service.monitoring.cut_off(), if needs_leader => Error::NO_LEADER,
             }
         })
     }

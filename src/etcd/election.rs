@@ -98,7 +98,7 @@ async fn ensure_ready(call: &Call, name: &[u8]) -> Result<(), Error> {
 async fn leader(call: Arc<Call>, request: LeaderRequest) -> Result<LeaderResponse, Error> {
     ensure_ready(&call, &request.name).await?;
     let (held, revision) =
-        call.service.holder(&call.caller, &request.name, Freshness::default(), call.deadline).await?;
+        call.service.locks.holder(&call.caller, &request.name, Freshness::default(), call.deadline).await?;
     Ok(leader_response(&call, held.ok_or(NO_LEADER)?, revision))
 }
 
@@ -107,7 +107,7 @@ async fn observe(call: Arc<Call>, mut requests: Messages<LeaderRequest>) -> Resu
     ensure_ready(&call, &request.name).await?;
     let observer = Observer::new(call.caller.clone(), request.name);
     let responses = stream::try_unfold((call, observer), async |(call, mut observer)| {
-        let (held, revision) = call.service.next_leader(&mut observer).await?;
+        let (held, revision) = call.service.locks.next_leader(&mut observer).await?;
         let response = leader_response(&call, held, revision);
         let memory = call.service.admission().reserve_stream_part(prost::Message::encoded_len(&response)).await;
         Ok(Some((memory.answer(encode(&response)), (call, observer))))

@@ -185,8 +185,8 @@ async fn health(dispatcher: &Dispatcher, is_local: bool) -> Response {
     let service = dispatcher.service();
     let reason = match () {
         () if is_local => None,
-        () if service.leader().is_none() => Some("RAFT NO LEADER".to_owned()),
-        () => service.ready(service.deadline(None)).await.err().map(|error| format!("RANGE ERROR:{error}")),
+        () if service.monitoring.leader().is_none() => Some("RAFT NO LEADER".to_owned()),
+        () => service.monitoring.ready(service.deadline(None)).await.err().map(|error| format!("RANGE ERROR:{error}")),
     };
     let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = json!({"health": reason.is_none().to_string(), "reason": reason.unwrap_or_default()});

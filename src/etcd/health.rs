@@ -26,7 +26,7 @@ pub(super) fn methods() -> Vec<Method> {
 
 /// As in etcd, only the server as a whole has a status.
 fn status(call: &Call, is_whole_server: bool) -> ServingStatus {
-    match call.service.leader() {
+    match call.service.monitoring.leader() {
         _ if !is_whole_server => ServingStatus::ServiceUnknown,
         Some(_) => ServingStatus::Serving,
         None => ServingStatus::NotServing,

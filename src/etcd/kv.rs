@@ -48,7 +48,7 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
     let consistency = consistency(range.serializable);
     let query = request::query(range)?;
     call.ensure_ready(Some((&[Permission::Read], (&query.selector).into()))).await?;
-    let (result, newest) = call.service.query(call.request((query, consistency)), &call.budget).await?;
+    let (result, newest) = call.service.keys.query(call.request((query, consistency)), &call.budget).await?;
     Ok(response::range(call.header(newest), result))
 }
 
@@ -79,7 +79,7 @@ async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
     let txn = request::txn(txn)?;
     let reply = if txn.is_read_only() {
         call.ensure_ready_for(Access::Txn(&txn)).await?;
-        call.service.query_txn(call.request((txn, consistency)), &call.budget).await?
+        call.service.keys.query_txn(call.request((txn, consistency)), &call.budget).await?
     } else {
         call.write_txn(txn).await?
     };
@@ -98,6 +98,6 @@ fn is_serializable(txn: &TxnRequest) -> bool {
 async fn compact(call: Arc<Call>, compact: CompactionRequest) -> Result<CompactionResponse, Error> {
     let revision = u64::try_from(compact.revision).map_err(|_| Error::COMPACTED)?;
     call.ensure_ready(None).await?;
-    let newest = call.service.compact_once(call.request(Revision::new(revision))).await?;
+    let newest = call.service.maintenance.compact_once(call.request(Revision::new(revision))).await?;
     Ok(CompactionResponse { header: call.header(newest) })
 }

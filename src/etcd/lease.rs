@@ -84,7 +84,7 @@ pub(super) async fn grant(call: Arc<Call>, request: LeaseGrantRequest) -> Result
 
 async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Error> {
     call.ensure_ready(None).await?;
-    let revoked = call.service.revoke_lease(call.request(LeaseId::from_signed(request.id)), None, false).await?;
+    let revoked = call.service.leases.revoke(call.request(LeaseId::from_signed(request.id)), None, false).await?;
     Ok(LeaseRevokeResponse { header: call.header(revoked.revision) })
 }
 
@@ -121,9 +121,9 @@ async fn renew(call: Arc<Call>, mut ids: Vec<i64>, invalid: Option<Error>) -> Re
 async fn renew_first(call: &Call, ids: &mut Vec<i64>, limit: usize) -> Result<Messages<Bytes>, Error> {
     call.ensure_ready(None).await?;
     // Read before the renewal, because a client may conclude that the lease was alive at this revision.
-    let header = call.header(call.service.applied_revision());
+    let header = call.header(call.service.revision());
     let leases = ids.iter().take(limit).copied().map(LeaseId::from_signed).collect();
-    let renewals = call.service.keep_leases(call.stream_request(leases)).await?;
+    let renewals = call.service.leases.keep_leases(call.stream_request(leases)).await?;
     let rest = ids.split_off(renewals.ttls.len());
     let responses = std::mem::replace(ids, rest).into_iter().zip(renewals.ttls).map(move |(id, ttl)| {
         Ok(encode(&LeaseKeepAliveResponse { header, id, ttl: ttl.map_or(0, |ttl| seconds(ttl.as_millis() as u64)) }))
@@ -134,8 +134,8 @@ async fn renew_first(call: &Call, ids: &mut Vec<i64>, limit: usize) -> Result<Me
 async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
     call.ensure_ready(None).await?;
     let (id, limit) = (request.id, if request.keys { LEASE_KEYS_EXAMINED_MAX } else { 0 });
-    let Some(status) = if_found(call.service.lease(call.request((LeaseId::from_signed(id), limit))).await)? else {
-        let header = call.header(call.service.applied_revision());
+    let Some(status) = if_found(call.service.leases.get(call.request((LeaseId::from_signed(id), limit))).await)? else {
+        let header = call.header(call.service.revision());
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
     };
     if request.keys && status.more {
@@ -155,7 +155,7 @@ async fn leases(call: Arc<Call>, _: LeaseLeasesRequest) -> Result<LeaseLeasesRes
     call.ensure_ready(None).await?;
     let (mut after, mut leases) = (LeaseId::ZERO, Vec::new());
     loop {
-        let page = call.service.leases(call.request((after, PAGE))).await?;
+        let page = call.service.leases.list(call.request((after, PAGE))).await?;
         let alive = page.leases.iter().filter(|(_, lease)| !lease.is_ending());
         leases.extend(alive.map(|(id, _)| LeaseStatus { id: id.signed() }));
         match page.leases.last().filter(|_| page.more) {

@@ -77,13 +77,13 @@ pub(super) async fn acquire(
     let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
     let _guard = abandoned.clone().drop_guard();
     #[expect(clippy::disallowed_methods, reason = "awaited below; an abandoned call only has to leave the queue")]
-    let waiting = tokio::spawn(async move { service.lock_unless(claim, abandoned).await });
+    let waiting = tokio::spawn(async move { service.locks.lock_unless(claim, abandoned).await });
     waiting.await.map_err(|error| Error::new(Code::Internal, format!("quorate: {error}")))??.ok_or(SESSION_EXPIRED)
 }
 
 async fn lock(call: Arc<Call>, request: LockRequest) -> Result<LockResponse, Error> {
     let held = acquire(&call, request.name, None, request.lease).await?;
-    Ok(LockResponse { header: call.header(call.service.applied_revision()), key: held.key.into_bytes() })
+    Ok(LockResponse { header: call.header(call.service.revision()), key: held.key.into_bytes() })
 }
 
 async fn unlock(call: Arc<Call>, request: UnlockRequest) -> Result<UnlockResponse, Error> {

@@ -50,7 +50,7 @@ fn is_no_space(alarm: &Alarm) -> bool {
 
 async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Error> {
     let header = call.current_header().await;
-    let status = call.service.status(&call.caller)?;
+    let status = call.service.monitoring.status(&call.caller)?;
     let mut errors = Vec::new();
     if status.leader.is_none() {
         errors.push(Error::NO_LEADER.message.into_owned());
@@ -78,12 +78,12 @@ async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusRespo
 async fn alarm(call: Arc<Call>, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
     let mut members = BTreeSet::new();
     if request.action == AlarmAction::Get as i32 {
-        let (alarms, _silent) = call.service.alarms(&call.caller).await?;
+        let (alarms, _silent) = call.service.monitoring.alarms(&call.caller).await?;
         if request.alarm == AlarmType::None as i32 || request.alarm == AlarmType::Nospace as i32 {
             members.extend(alarms.iter().filter(|raised| is_no_space(&raised.alarm)).map(|raised| raised.member.get()));
         }
     } else {
-        call.service.authorize_maintenance(call.request(())).await?;
+        call.service.maintenance.authorize_maintenance(call.request(())).await?;
         // An alarm ends with its cause, so deactivating finds nothing to do.
         if request.action != AlarmAction::Deactivate as i32 {
             return Err(Error::fixed(Code::Unimplemented, "quorate: alarms can't be raised on request"));
@@ -95,20 +95,20 @@ async fn alarm(call: Arc<Call>, request: pb::AlarmRequest) -> Result<pb::AlarmRe
 
 /// Disk space is freed in the background, so there is nothing to do.
 async fn defragment(call: Arc<Call>, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Error> {
-    call.service.authorize_maintenance(call.request(())).await?;
+    call.service.maintenance.authorize_maintenance(call.request(())).await?;
     Ok(pb::DefragmentResponse { header: None })
 }
 
 async fn hash(call: Arc<Call>, _: pb::HashRequest) -> Result<pb::HashResponse, Error> {
     call.ensure_ready(None).await?;
-    let (hash, revision) = call.service.state_hash(call.request(())).await?;
+    let (hash, revision) = call.service.maintenance.state_hash(call.request(())).await?;
     Ok(pb::HashResponse { header: call.header(revision), hash: hash as u32 })
 }
 
 async fn hash_kv(call: Arc<Call>, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
     call.ensure_ready(None).await?;
     let at = (request.revision > 0).then(|| Revision::new(request.revision.cast_unsigned()));
-    let found = call.service.keys_hash(call.request(at)).await?;
+    let found = call.service.maintenance.keys_hash(call.request(at)).await?;
     Ok(pb::HashKvResponse {
         header: call.header(call.service.revision()),
         hash: found.hash as u32,
@@ -118,22 +118,22 @@ async fn hash_kv(call: Arc<Call>, request: pb::HashKvRequest) -> Result<pb::Hash
 }
 
 async fn move_leader(call: Arc<Call>, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Error> {
-    if call.service.leader().is_none() || call.service.other_leader().is_some() {
+    if call.service.monitoring.leader().is_none() || call.service.monitoring.other_leader().is_some() {
         return Err(Error::NOT_LEADER);
     }
-    call.service.transfer_leadership(call.request(NodeId::new(request.target_id))).await?;
+    call.service.members.transfer_leadership(call.request(NodeId::new(request.target_id))).await?;
     Ok(pb::MoveLeaderResponse { header: None })
 }
 
 async fn downgrade(call: Arc<Call>, _: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
-    call.service.authorize_maintenance(call.request(())).await?;
+    call.service.maintenance.authorize_maintenance(call.request(())).await?;
     let why = "quorate: etcd's downgrade procedure does not apply; 'quorate level show' shows which versions can run";
     Err(Error::fixed(Code::Unimplemented, why))
 }
 
 async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<Messages<Bytes>, Error> {
     let request = Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(()) };
-    let (snapshot, permit) = call.service.snapshot(request).await?;
+    let (snapshot, permit) = call.service.backups.snapshot(request).await?;
     let opening = snapshot.clone();
     let file = host::blocking(move || opening.reader()).await.map_err(io::Error::from).flatten();
     let download = Download {
@@ -150,7 +150,7 @@ async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<M
             let header = call.header(download.snapshot.revision);
             let read = host::blocking(move || download.next_blob()).await.map_err(io::Error::from).flatten();
             let (blob, rest) = read.map_err(unreadable)?;
-            call.service.check_download(&call.caller)?;
+            call.service.backups.check_download(&call.caller)?;
             let remaining_bytes = rest.as_ref().map_or(0, |rest| rest.remaining);
             let response = pb::SnapshotResponse { header, remaining_bytes, blob, version: String::new() };
             Ok::<_, Error>(Some((encode(&response), rest)))

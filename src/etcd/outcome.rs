@@ -57,7 +57,7 @@ impl CallRecord {
         started: Instant,
     ) -> (Self, Caller) {
         let record = || audit_record(method, client, credentials);
-        let (caller, audit_event) = front_end.service.begin(Some(method.kind), Some(client), record);
+        let (caller, audit_event) = front_end.service.audit.begin(Some(method.kind), Some(client), record);
         let claimed = match credentials {
             Credentials::Nothing | Credentials::Malformed(_) => Credentials::Nothing,
             Credentials::Token(token) => Credentials::Token(token.clone()),
@@ -124,7 +124,7 @@ impl CallRecord {
             },
         };
         let denied = || (audit_record(method, self.client, &self.claimed), std::mem::take(&mut self.claimed));
-        service.end(self.audit_event.take(), status.as_u16(), outcome, denied)
+        service.audit.end(self.audit_event.take(), status.as_u16(), outcome, denied)
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) fn methods() -> Vec<Method> {
 }
 
 async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Messages<Bytes>, Error> {
-    let watches = call.service.watch_stream(call.caller.clone())?;
+    let watches = call.service.watches.open_stream(call.caller.clone())?;
     let (requests, queue) = (Some(requests), RequestQueue::new(watches.catch_up()));
     let (fragmented, unsent) = (HashSet::new(), VecDeque::new());
     let session = Session { call, requests, queue, lacks_memory: false, watches, fragmented, unsent };
@@ -175,7 +175,7 @@ impl Session {
             self.call.record_denial();
         }
         let response = WatchResponse { created, canceled: true, cancel_reason, ..WatchResponse::default() };
-        self.send(id, self.call.service.applied_revision(), response);
+        self.send(id, self.call.service.revision(), response);
     }
 
     fn enqueue(&mut self, request: Result<WatchRequest, Error>) {
@@ -226,7 +226,7 @@ impl Session {
     async fn create(&mut self, watch: NewWatch, may_fragment: bool) -> Result<(), Refusal> {
         self.call.ensure_ready(Some((&[Permission::Watch], (&watch.selector).into()))).await?;
         let (id, revision) =
-            self.call.service.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
+            self.call.service.watches.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
                 CreateError::DuplicateId => Refusal::Reason(DUPLICATE_ID.to_owned()),
                 CreateError::TooMany { limit } => {
                     Refusal::Reason(format!("quorate: a stream has at most {limit} watches; open another stream"))

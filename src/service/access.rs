@@ -1,4 +1,4 @@
-//! Authentication and authorization of callers.
+//! Authentication of callers.
 //!
 //! A front end passes [`Credentials`] and gets a [`Caller`]. Permissions come from replicated state: a write is
 //! authorized when it is applied, and a read after its consistency level is met.
@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -23,14 +23,14 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
-use super::audit::AuditTrail;
+use super::context::Context;
 use super::jwt::{JwtCheck, JwtRejection};
-use super::{Freshness, OverloadReason, Service, ServiceError};
+use super::{Caller, Credentials, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::net::Limiter;
 use crate::rate_limit::{KeyedRateLimiter, client_network};
-use crate::state::{Credential, Denial, KeySpan, Permission, Principal, Token, Users};
+use crate::state::{Credential, Denial, Principal, Token, Users};
 use crate::types::{UserName, WallTime};
 
 /// The prefix of this cluster's tokens. It lets secret scanners find them.
@@ -69,71 +69,6 @@ pub(super) const CACHE_ENTRIES_MAX: usize = 1_000;
 
 /// The bcrypt costs that are verified. etcd's default is 10, and each step doubles the time: 14 takes about a second.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=14;
-
-/// The credentials of a request, not verified yet.
-#[derive(Default)]
-pub(crate) enum Credentials {
-    #[default]
-    Nothing,
-    /// Credentials that the front end could not parse, and why. Ignored while authentication is disabled.
-    Malformed(String),
-    Token(String),
-    /// The user in a certificate that was verified.
-    Certificate(String),
-    Password {
-        user: String,
-        password: String,
-    },
-}
-
-/// The sender of a request.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Caller {
-    /// The user, with the credential that authenticated the user.
-    pub(crate) principal: Principal,
-    /// The address that the request came from.
-    client: Option<IpAddr>,
-    /// Collects what the audit log may have to record.
-    pub(super) trail: Option<Arc<AuditTrail>>,
-    /// Whether its writes wait under overload, because its client does not retry them.
-    pub(super) queues_writes: bool,
-}
-
-impl Caller {
-    /// The node itself, acting for a caller that was authorized.
-    pub(super) const SYSTEM: Self =
-        Self { principal: Principal::System, client: None, trail: None, queues_writes: false };
-
-    /// A caller that is not authenticated yet.
-    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self { principal: Principal::Anonymous, client, trail, queues_writes: false }
-    }
-
-    /// When the caller's credential expires, if it does.
-    pub(crate) fn expires(&self, users: &Users) -> Option<WallTime> {
-        users.expiry(&self.principal)
-    }
-
-    /// The address that the request came from, if it is known.
-    pub(super) const fn client(&self) -> Option<IpAddr> {
-        self.client
-    }
-
-    /// The id of the caller's token, if this cluster issued it.
-    pub(super) fn token(&self) -> Option<&str> {
-        if let Credential::Token { id } = self.principal.credential()? { Some(id) } else { None }
-    }
-
-    /// The name of the user; `None` for an anonymous caller.
-    pub(crate) fn user(&self) -> Option<&str> {
-        self.principal.user()
-    }
-
-    /// Refuses an anonymous caller, a deleted user, a revoked or expired token, and a password that was changed since.
-    pub(super) fn check(&self, users: &Users) -> Result<(), Denial> {
-        if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
-    }
-}
 
 /// Verifies passwords, with a cache and limits on attempts.
 pub(super) struct Passwords {
@@ -302,7 +237,25 @@ pub(super) fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
     all.insert(key, value);
 }
 
-impl Service {
+/// Verifies tokens, JWTs and passwords.
+pub(crate) struct Authenticator {
+    context: Arc<Context>,
+    pub(super) passwords: Passwords,
+    jwts: OnceLock<JwtKeys>,
+    /// Limits the log lines about rejected JWTs.
+    jwt_log_throttle: EventThrottle,
+}
+
+impl Authenticator {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            passwords: Passwords::default(),
+            jwts: OnceLock::new(),
+            jwt_log_throttle: EventThrottle::default(),
+        }
+    }
+
     /// Authenticates a caller. Without credentials the caller stays anonymous; credentials that are sent must be valid.
     pub(super) async fn authenticate(
         &self,
@@ -310,9 +263,9 @@ impl Service {
         credentials: Credentials,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
-        self.note_claimed_user(caller, &credentials);
-        caller.principal = self.look_up(credentials, caller.client, deadline).await?;
-        self.note_user(caller);
+        caller.note_claimed_user(&self.context.node, &credentials);
+        caller.principal = self.look_up(credentials, caller.client(), deadline).await?;
+        caller.note_user();
         Ok(())
     }
 
@@ -322,7 +275,7 @@ impl Service {
         client: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<Principal, ServiceError> {
-        let users = self.node.applied_users()?;
+        let users = self.context.node.applied_users()?;
         match credentials {
             Credentials::Nothing => Ok(Principal::Anonymous),
             Credentials::Malformed(why) => Err(Denial::Invalid(why).into()),
@@ -335,8 +288,8 @@ impl Service {
                     return Ok(principal);
                 }
                 // It may have been created a moment ago, through another node.
-                Box::pin(self.node.read(Freshness::default().options(deadline))).await?;
-                Ok(by_token(&self.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
+                Box::pin(self.context.node.read(Freshness::default().options(deadline))).await?;
+                Ok(by_token(&self.context.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }
             // An unknown user name is rejected later, during authorization.
             Credentials::Certificate(user) => Ok(Principal::authenticated(user, Credential::Certificate)),
@@ -359,8 +312,8 @@ impl Service {
         match jwt.principal(users) {
             Err(rejection) if rejection.check == JwtCheck::UnknownUser => {
                 // The user or the mapping may have been created a moment ago, through another node.
-                self.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME)).await;
-                jwt.principal(&self.node.users())
+                self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME)).await;
+                jwt.principal(&self.context.node.users())
             }
             principal => principal,
         }
@@ -378,33 +331,9 @@ impl Service {
         self.passwords.run(move || hash(&password)).await?.map_err(ServiceError::Internal)
     }
 
-    /// Refuses unless the caller has one of these permissions on all of these keys, in the state applied here now.
-    pub(crate) fn check(
-        &self,
-        caller: &Caller,
-        permissions: &[Permission],
-        keys: KeySpan<'_>,
-    ) -> Result<(), ServiceError> {
-        if let Some(trail) = &caller.trail {
-            trail.note(permissions, keys);
-        }
-        let users = self.node.applied_users()?;
-        caller.check(&users)?;
-        Ok(users.check_any(&caller.principal, permissions, keys)?)
-    }
-
-    /// Refuses unless the caller's credential is valid now, or authentication is disabled.
-    pub(crate) fn check_known(&self, caller: &Caller) -> Result<(), ServiceError> {
-        Ok(caller.check(&self.node.applied_users()?)?)
-    }
-
-    /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it
-    /// still is.
-    pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ServiceError> {
-        if let Some(trail) = &caller.trail {
-            trail.note(&[Permission::Admin], KeySpan::ALL);
-        }
-        Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
+    /// Also authenticates users by JWTs signed with these keys.
+    pub(crate) fn set_jwt_keys(&self, keys: JwtKeys) {
+        let _ = self.jwts.set(keys);
     }
 }
 

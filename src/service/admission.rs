@@ -49,15 +49,11 @@ pub(crate) struct Admission {
     pub(crate) watches: Limiter,
     /// Bytes of the requests that watch streams have read ahead.
     pub(crate) watch_requests: Limiter,
-    /// Clients that wait for a lock.
-    pub(crate) waits: Limiter,
     /// Writes in flight.
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
     /// Transactions with several ranges at past revisions. They leave half of the scans to other requests.
     history_scans: Arc<Semaphore>,
-    /// Writes that read a range to estimate their response. They do not wait for the scans of readers.
-    pub(super) estimates: Arc<Semaphore>,
     /// See [`Self::listing`].
     listings: Limiter,
 }
@@ -74,11 +70,9 @@ impl Admission {
             streams: Limiter::new(limits.streams_max, OverloadReason::Streams),
             watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             watch_requests: Limiter::new(limits.in_flight_bytes_max / 8, OverloadReason::BodyBytes),
-            waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             writes: WriteLimiter::new(writes_max, limits.write_time_target),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
             history_scans: Arc::new(Semaphore::new(limits.scans_max.div_ceil(2))),
-            estimates: Arc::new(Semaphore::new(limits.scans_max)),
             listings: Limiter::new(limits.scans_max, OverloadReason::Streams),
         }
     }

@@ -6,9 +6,12 @@
 //! requests are admitted.
 
 use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::{Caller, Credentials, Freshness, OverloadReason, Permit, Service, ServiceError};
+use super::access::Authenticator;
+use super::context::Context;
+use super::{Caller, Credentials, Freshness, OverloadReason, Permit, ServiceError};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Level, Principal};
@@ -66,12 +69,24 @@ impl RequestKind {
 
 /// The subject of a rate limit: a user, or the address of an anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum Client {
+enum Client {
     User(String),
     Address(IpAddr),
 }
 
-impl Service {
+/// Admits or rejects each request before its body is read.
+pub(crate) struct Admitter {
+    context: Arc<Context>,
+    authenticator: Arc<Authenticator>,
+    /// The rate limiter, if a rate limit is set.
+    rates: OnceLock<KeyedRateLimiter<Client>>,
+}
+
+impl Admitter {
+    pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> Self {
+        Self { context, authenticator, rates: OnceLock::new() }
+    }
+
     /// Limits each client to this many requests per second, and to a burst of as many.
     pub(crate) fn set_rate_limit(&self, per_second: u32) {
         let _ = self.rates.set(KeyedRateLimiter::new(Duration::from_secs(1) / per_second.max(1), per_second));
@@ -86,11 +101,11 @@ impl Service {
         credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
-        let permit = kind.is_limited().then(|| self.admission.request()).transpose()?;
+        let permit = kind.is_limited().then(|| self.context.admission.request()).transpose()?;
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
-            RequestKind::Monitoring if self.node.is_starting_or_removed() => {}
+            RequestKind::Monitoring if self.context.node.is_starting_or_removed() => {}
             _ => self.identify(kind, caller, credentials, deadline).await?,
         }
         if kind.is_limited() {
@@ -110,7 +125,7 @@ impl Service {
     ) -> Result<Option<Permit>, ServiceError> {
         let permit = self.admit(kind, caller, credentials, deadline).await?;
         caller.queues_writes = true;
-        if kind != RequestKind::Probe && self.node.require_level(Level::CHECKED_APPLY).is_err() {
+        if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }
         Ok(permit)
@@ -122,11 +137,11 @@ impl Service {
         let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         loop {
             // This node may lag.
-            self.node.read(Freshness::default().options(deadline)).await?;
-            let result = self.node.require_level(needed);
-            if result.is_ok() || !self.node.is_new_cluster() || clock::now() >= wait_until {
+            self.context.node.read(Freshness::default().options(deadline)).await?;
+            let result = self.context.node.require_level(needed);
+            if result.is_ok() || !self.context.node.is_new_cluster() || clock::now() >= wait_until {
                 // The level may have been raised between the two checks.
-                return Ok(result.or_else(|_| self.node.require_level(needed))?);
+                return Ok(result.or_else(|_| self.context.node.require_level(needed))?);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -142,17 +157,21 @@ impl Service {
         if kind.requires_admin() && kind.is_audited() {
             // A lagging node may not know yet that authentication is enabled, or that the caller has become an
             // administrator.
-            Box::pin(self.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
+            Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
         }
-        if self.node.auth_enabled(deadline).await? {
-            self.authenticate(caller, credentials, deadline).await?;
-            return if kind.requires_admin() { self.check_admin(caller) } else { self.check_known(caller) };
+        if self.context.node.auth_enabled(deadline).await? {
+            self.authenticator.authenticate(caller, credentials, deadline).await?;
+            return if kind.requires_admin() {
+                self.context.check_admin(caller)
+            } else {
+                self.context.check_known(caller)
+            };
         }
         if kind.requires_setup_secret() {
-            if self.is_setup_secret(&credentials) {
+            if self.context.is_setup_secret(&credentials) {
                 caller.principal = Principal::setup();
             }
-            self.check_setup_secret(caller)?;
+            self.context.check_setup_secret(caller)?;
         }
         Ok(())
     }

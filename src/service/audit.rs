@@ -3,53 +3,26 @@
 //! An admin request's record is on disk before the response is sent. If the client disconnects, the request is recorded
 //! without an outcome. Records contain no secrets or values. Denials beyond a few per second are only counted.
 
+mod reader;
+pub(super) mod search;
+
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind, Service};
-use crate::audit::{AuditLog, KeyAccess, Record};
-use crate::state::{Grant, KeySpan, Permission, Users};
-
-/// Accesses beyond this number are recorded as one access to all keys.
-const ACCESSES_MAX: usize = 64;
+use super::audit_trail::{AuditTrail, Identity};
+use super::context::Context;
+use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind};
+use crate::audit::{AuditLog, Record};
+use crate::state::Grant;
 
 /// The audit log of a node, with its rules.
-pub(super) struct Auditor {
+struct Auditor {
     log: AuditLog,
     /// Which accesses to keys are recorded.
     rules: Arc<[Grant]>,
     refusals: EventThrottle,
-}
-
-/// Collects the caller and the accessed keys while a request runs.
-#[derive(Debug)]
-pub(crate) struct AuditTrail {
-    rules: Arc<[Grant]>,
-    seen: Mutex<ObservedRequest>,
-}
-
-#[derive(Debug, Default)]
-struct ObservedRequest {
-    caller: Identity,
-    keys: Vec<KeyAccess>,
-    /// How many of `keys` are in a record already. A stream is authorized again and again, but recorded once.
-    recorded: usize,
-}
-
-impl ObservedRequest {
-    fn take_new_keys(&mut self) -> Vec<KeyAccess> {
-        let first = std::mem::replace(&mut self.recorded, self.keys.len());
-        self.keys[first..].to_vec()
-    }
-}
-
-/// The user that a request claims to be from.
-#[derive(Debug, Clone, Default)]
-struct Identity {
-    user: Option<String>,
-    token: Option<String>,
 }
 
 /// A request that may need an audit record.
@@ -93,47 +66,6 @@ pub(crate) struct RequestOutcome {
     pub(crate) jwt_rejection: Option<JwtRejection>,
 }
 
-impl AuditTrail {
-    /// Notes an access that needs one of these permissions, if a rule covers it.
-    pub(super) fn note(&self, permissions: &[Permission], keys: KeySpan<'_>) {
-        let is_recorded = |right: &&Permission| self.rules.iter().any(|rule| rule.meets(**right, keys));
-        let Some(right) = permissions.iter().find(is_recorded) else { return };
-        let access = |keys: KeySpan<'_>| match (keys.single(), keys.bounds()) {
-            (Some(key), _) => KeyAccess::key(right.name(), key),
-            (None, (start, end)) => KeyAccess::range(right.name(), start, end),
-        };
-        let seen = &mut self.seen.lock().keys;
-        let access = access(if seen.len() < ACCESSES_MAX { keys } else { KeySpan::ALL });
-        if !seen.contains(&access) {
-            seen.push(access);
-        }
-    }
-}
-
-impl Identity {
-    /// Omits unknown user names, because people type their password there by mistake.
-    fn of(credentials: &Credentials, users: &Users) -> Self {
-        match credentials {
-            Credentials::Nothing | Credentials::Malformed(_) => Self::default(),
-            Credentials::Certificate(user) => Self { user: Some(user.clone()), token: None },
-            Credentials::Password { user, .. } => {
-                Self { user: users.user(user).is_some().then(|| user.clone()), token: None }
-            }
-            Credentials::Token(text) => {
-                let id = text.split('_').nth(1).unwrap_or_default();
-                let user = users.token(id).map(|token| token.user.clone());
-                Self { token: user.is_some().then(|| id.to_owned()), user }
-            }
-        }
-    }
-
-    /// Puts the caller into a record. Without a user, the record keeps the one from the client certificate.
-    fn fill(self, record: &mut Record) {
-        record.user = self.user.or(record.user.take());
-        record.token = self.token;
-    }
-}
-
 impl AuditEvent {
     /// Records the keys that an open stream has accessed since the last call. The stream may not end for days.
     pub(crate) fn record_new_accesses(&self) {
@@ -166,14 +98,24 @@ impl Drop for AuditEvent {
     }
 }
 
-impl Service {
+/// Writes, reads and searches the audit log.
+pub(crate) struct AuditService {
+    context: Arc<Context>,
+    auditor: OnceLock<Arc<Auditor>>,
+}
+
+impl AuditService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, auditor: OnceLock::new() }
+    }
+
     /// Enables auditing. Access to keys is recorded if it matches one of `rules`.
     pub(crate) fn set_audit_log(&self, log: AuditLog, rules: &[Grant]) {
         let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: EventThrottle::default() }));
     }
 
     /// The log to which this node records.
-    pub(super) fn audit_log(&self) -> Option<&AuditLog> {
+    fn audit_log(&self) -> Option<&AuditLog> {
         self.auditor.get().map(|auditor| &auditor.log)
     }
 
@@ -191,21 +133,6 @@ impl Service {
         let trail = Arc::new(AuditTrail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
         let caller = Caller::new(client, Some(Arc::clone(&trail)));
         (caller, Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_admin_request }))
-    }
-
-    /// Notes the user that unverified credentials name.
-    pub(super) fn note_claimed_user(&self, caller: &Caller, credentials: &Credentials) {
-        if let Some(trail) = &caller.trail {
-            trail.seen.lock().caller = Identity::of(credentials, &self.node.users());
-        }
-    }
-
-    /// Notes the authenticated user.
-    pub(super) fn note_user(&self, caller: &Caller) {
-        if let (Some(trail), Some(user)) = (&caller.trail, caller.user()) {
-            let token = caller.token().map(str::to_owned);
-            trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
-        }
     }
 
     /// Records a denial within a stream that stays open.
@@ -247,7 +174,7 @@ impl Service {
             None => {
                 admitted?;
                 let (mut record, credentials) = request();
-                Identity::of(&credentials, &self.node.users()).fill(&mut record);
+                Identity::of(&credentials, &self.context.node.users()).fill(&mut record);
                 (false, record)
             }
         };
@@ -266,7 +193,6 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
 
     use super::*;
 
@@ -289,20 +215,5 @@ mod tests {
             records.lines().count() == 2 && records.contains("PUT /v1/quotas") && !records.contains("status"),
             "{records}"
         );
-    }
-
-    #[test]
-    fn only_key_accesses_that_match_a_rule_are_recorded_up_to_a_limit() {
-        let rule = Grant { right: Permission::Write, prefix: Bytes::from_static(b"a/") };
-        let trail = AuditTrail { rules: [rule].into(), seen: Mutex::default() };
-        trail.note(&[Permission::Read], KeySpan::one(b"a/1"));
-        trail.note(&[Permission::Write], KeySpan::one(b"b/1"));
-        assert_eq!(trail.seen.lock().keys, []);
-        for number in 0..1_000 {
-            trail.note(&[Permission::Read, Permission::Write], KeySpan::one(format!("a/{}", number / 2).as_bytes()));
-        }
-        let seen = &trail.seen.lock().keys;
-        assert_eq!((seen.len(), &seen[0]), (ACCESSES_MAX + 1, &KeyAccess::key("write", b"a/0")));
-        assert_eq!(seen.last(), Some(&KeyAccess::range("write", b"", None)));
     }
 }

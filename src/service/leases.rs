@@ -5,11 +5,14 @@
 pub(super) mod details;
 mod revoke;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Caller, Freshness, Request, Service, ServiceError};
+use super::context::Context;
+use super::keys::KeyService;
+use super::{Caller, Freshness, Request, ServiceError};
 use crate::clock::Instant;
 use crate::host;
 use crate::node::{ReadError, WriteError};
@@ -100,26 +103,31 @@ fn readable_keys(
     }
 }
 
-impl Service {
-    /// The newest revision that this node has applied.
-    pub(crate) fn applied_revision(&self) -> Revision {
-        self.node.revision()
+/// The operations on existing leases. A grant is an ordinary write.
+pub(crate) struct LeaseService {
+    context: Arc<Context>,
+    keys: Arc<KeyService>,
+}
+
+impl LeaseService {
+    pub(super) fn new(context: Arc<Context>, keys: Arc<KeyService>) -> Self {
+        Self { context, keys }
     }
 
     /// Up to `limit` of the caller's leases with an id above `after`.
-    pub(crate) async fn leases(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
+    pub(crate) async fn list(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let view = self.newest_view(&request.caller, request.deadline).await?;
         self.leases_in(&view, request).await
     }
 
     async fn leases_in(&self, view: &StateView, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let Request { caller, deadline, operation: (mut after, limit) } = request;
-        let (users, mut leases, mut more) = (self.node.users(), Vec::new(), true);
+        let (users, mut leases, mut more) = (self.context.node.users(), Vec::new(), true);
         // One more than the limit, so that `more` does not count other users' leases.
         while more && leases.len() <= limit {
             let view = view.clone();
             let read = move || view.leases(after, limit + 1).map_err(|error| ServiceError::Read(error.into()));
-            let page = self.scan(Some(deadline), read).await?;
+            let page = self.context.scan(Some(deadline), read).await?;
             more = page.len() > limit;
             after = page.last().map_or(after, |(id, _)| *id);
             let may_use = |(id, lease): &(LeaseId, Lease)| {
@@ -133,21 +141,21 @@ impl Service {
     }
 
     /// A lease, with up to `limit` of its keys.
-    pub(crate) async fn lease(&self, request: Request<(LeaseId, usize)>) -> Result<LeaseStatus, ServiceError> {
+    pub(crate) async fn get(&self, request: Request<(LeaseId, usize)>) -> Result<LeaseStatus, ServiceError> {
         let Request { caller, deadline, operation: (id, limit) } = request;
-        let left = self.node.lease_time(id, deadline).await?.left;
+        let left = self.context.node.lease_time(id, deadline).await?.left;
         let view = self.newest_view(&caller, deadline).await?;
         let lease = view.lease(id).map_err(ReadError::from)?;
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
-        self.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
+        self.context.node.users().check_lease(&caller.principal, id, lease.owner.as_deref())?;
         let (revision, listed) = (view.revision(), lease.clone());
-        let (users, principal) = (self.node.users(), caller.principal.clone());
+        let (users, principal) = (self.context.node.users(), caller.principal.clone());
         let read = move || readable_keys(&view, (id, &listed), limit, &users, &principal);
-        let ReadableKeys { mut keys, is_all, .. } = self.scan(Some(deadline), read).await?;
+        let ReadableKeys { mut keys, is_all, .. } = self.context.scan(Some(deadline), read).await?;
         let more = !is_all || keys.len() > limit;
         keys.truncate(limit);
         // Also records these reads in the audit log.
-        keys.retain(|key| self.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
+        keys.retain(|key| self.context.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
         Ok(LeaseStatus { revision, lease, left, keys, more })
     }
 
@@ -156,15 +164,16 @@ impl Service {
     pub(crate) async fn lease_of_key(&self, request: Request<(LeaseId, Key)>) -> Result<LeaseStatus, ServiceError> {
         let Request { caller, deadline, operation: (id, key) } = request;
         let view = self.newest_view(&caller, deadline).await?;
-        self.check(&caller, &[Permission::Read], KeySpan::one(key.as_ref()))?;
+        self.context.check(&caller, &[Permission::Read], KeySpan::one(key.as_ref()))?;
         let (revision, keys) = (view.revision(), vec![key.as_bytes().clone()]);
         let find = move || match view.get(&key)? {
             Some(record) if record.meta.lease == id => view.lease(id),
             _ => Ok(None),
         };
-        let lease = self.scan(Some(deadline), move || find().map_err(|error| ServiceError::Read(error.into()))).await?;
+        let lease =
+            self.context.scan(Some(deadline), move || find().map_err(|error| ServiceError::Read(error.into()))).await?;
         let lease = lease.ok_or(WriteError::Rejected(Rejection::NoSuchLease { lease: id }))?;
-        let left = match self.node.lease_time(id, deadline).await {
+        let left = match self.context.node.lease_time(id, deadline).await {
             // The lease has expired, and the key is about to be deleted.
             Err(WriteError::Rejected(Rejection::NoSuchLease { .. })) => Duration::ZERO,
             time => time?.left,
@@ -185,9 +194,9 @@ impl Service {
     pub(crate) async fn keep_leases(&self, request: Request<Vec<LeaseId>>) -> Result<Renewals, ServiceError> {
         let Request { caller, deadline, operation: mut leases } = request;
         let mut denial = None;
-        if self.node.auth_enabled(deadline).await? {
+        if self.context.node.auth_enabled(deadline).await? {
             let view = self.newest_view(&caller, deadline).await?;
-            let users = self.node.applied_users()?;
+            let users = self.context.node.applied_users()?;
             for index in 0..leases.len() {
                 let authorized = view.authorize_keep_alive(&users, &caller.principal, leases[index]);
                 if let Err(rejection) = authorized.map_err(ReadError::from)? {
@@ -198,7 +207,7 @@ impl Service {
                 tokio::task::consume_budget().await;
             }
         }
-        let times = self.node.keep_leases_alive(&leases, deadline).await?;
+        let times = self.context.node.keep_leases_alive(&leases, deadline).await?;
         let denial = denial.filter(|_| times.len() == leases.len());
         Ok(Renewals { ttls: times.into_iter().map(|time| time.map(|time| time.ttl)).collect(), denial })
     }
@@ -215,12 +224,15 @@ impl Service {
         if key.contains('\n') {
             return Ok((view.revision(), None));
         }
-        let stored =
-            view.answer_for(&self.node.applied_users()?, &caller.principal, &self.scoped_idempotency_key(&caller, key));
+        let stored = view.answer_for(
+            &self.context.node.applied_users()?,
+            &caller.principal,
+            &caller.scoped_idempotency_key(key),
+        );
         let stored = stored.map_err(ReadError::from)??;
         // Also records these reads in the audit log.
         for key in stored.iter().flat_map(|(_, reply)| keys_returned(&reply.responses)) {
-            self.check(&caller, &[Permission::Read], KeySpan::one(key))?;
+            self.context.check(&caller, &[Permission::Read], KeySpan::one(key))?;
         }
         Ok((view.revision(), stored))
     }
@@ -228,6 +240,6 @@ impl Service {
     /// A linearizable view, for a caller whose credential is valid.
     async fn newest_view(&self, caller: &Caller, deadline: Instant) -> Result<StateView, ServiceError> {
         let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
-        Ok(self.read(request, None).await?.view)
+        Ok(self.context.read(request, None).await?.view)
     }
 }

@@ -14,13 +14,19 @@ pub(super) mod observe;
 mod waiting;
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use super::watch::StreamAccess;
-use super::{Caller, Freshness, Request, Service, ServiceError, Write};
+use super::context::Context;
+use super::keys::KeyService;
+use super::limits::WATCHES_MAX;
+use super::overload::Limiter;
+use super::stream_access::StreamAccess;
+use super::watch::WatchService;
+use super::{Caller, Freshness, OverloadReason, Request, ServiceError, Write};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WatchError, WatchSpec, WriteError};
 use crate::state::{
@@ -189,15 +195,28 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
     Ok(view.get(&first.key).map_err(read_failed)?.map(held))
 }
 
-impl Service {
+/// The operations on locks and elections.
+pub(crate) struct LockService {
+    context: Arc<Context>,
+    keys: Arc<KeyService>,
+    watches: Arc<WatchService>,
+    /// Limits the clients that wait for a lock.
+    waits: Limiter,
+}
+
+impl LockService {
+    pub(super) fn new(context: Arc<Context>, keys: Arc<KeyService>, watches: Arc<WatchService>) -> Self {
+        Self { context, keys, watches, waits: Limiter::new(WATCHES_MAX, OverloadReason::Watches) }
+    }
+
     async fn write_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None, keeps_level: false };
-        self.write(Request { caller: caller.clone(), deadline, operation }).await
+        self.keys.write(Request { caller: caller.clone(), deadline, operation }).await
     }
 
     /// Acquires a lock, after all earlier contenders have released it.
     pub(crate) async fn lock(&self, claim: Claim) -> Result<HeldLock, LockError> {
-        let _permit = self.admission.waits.enter(1).map_err(ServiceError::from)?;
+        let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
         let until = clock::now() + claim.wait;
         // If a withdrawal below fails, the claim ends with its lease.
         let own = match self.enqueue(&claim, until + STEP_TIMEOUT).await {
@@ -213,7 +232,11 @@ impl Service {
         let outcome = Box::pin(self.wait_for_lock(&claim, &own, until, &mut has_waited)).await;
         // A client with its own lease keeps its position, unless it can never get the lock. A holder keeps its lock.
         let is_forbidden = || {
-            self.node.users().check(&claim.caller.principal, Permission::Lock, KeySpan::one(own.key.as_ref())).is_err()
+            self.context
+                .node
+                .users()
+                .check(&claim.caller.principal, Permission::Lock, KeySpan::one(own.key.as_ref()))
+                .is_err()
         };
         let is_final = |error: &LockError| {
             claim.ttl.is_some() || matches!(error, LockError::Mixed { .. }) || (has_waited && is_forbidden())
@@ -237,7 +260,7 @@ impl Service {
                 return Ok(own);
             }
             let (view, key) = (self.view_for_claim(claim, &key, deadline).await?, key.clone());
-            let existing = self.scan(Some(deadline), move || view.get(&key).map_err(read_failed)).await?;
+            let existing = self.context.scan(Some(deadline), move || view.get(&key).map_err(read_failed)).await?;
             created = match existing.map(held) {
                 None => Revision::ZERO,
                 Some(own) if own.lease != claim.lease => return Err(self.foreign_key(claim, own.key)),
@@ -276,13 +299,17 @@ impl Service {
     /// A linearizable view, for a caller with the `lock` permission on the key of the claim.
     async fn view_for_claim(&self, claim: &Claim, key: &Key, deadline: Instant) -> Result<StateView, ServiceError> {
         let request = Request { caller: claim.caller.clone(), deadline, operation: Freshness::default() };
-        Ok(self.read(request, Some((&[Permission::Lock], KeySpan::one(key.as_ref())))).await?.view)
+        Ok(self.context.read(request, Some((&[Permission::Lock], KeySpan::one(key.as_ref())))).await?.view)
     }
 
     /// Removes the value of a claim that another user may have written: any user can use a lease without an owner.
     fn redact(&self, claim: &Claim, view: &StateView, lock: HeldLock) -> Result<HeldLock, LockError> {
         let is_readable = || {
-            self.node.users().check(&claim.caller.principal, Permission::Read, KeySpan::one(lock.key.as_ref())).is_ok()
+            self.context
+                .node
+                .users()
+                .check(&claim.caller.principal, Permission::Read, KeySpan::one(lock.key.as_ref()))
+                .is_ok()
         };
         if lock.value.is_empty() || claim.value.as_ref() == Some(&lock.value) || is_readable() {
             return Ok(lock);
@@ -293,7 +320,7 @@ impl Service {
     }
 
     fn foreign_key(&self, claim: &Claim, key: Key) -> LockError {
-        let may_read = self.check(&claim.caller, &[Permission::Read], KeySpan::one(key.as_ref())).is_ok();
+        let may_read = self.context.check(&claim.caller, &[Permission::Read], KeySpan::one(key.as_ref())).is_ok();
         let shown = if may_read { key.into_bytes() } else { prefix_of(&claim.name) };
         Key::new(shown).map_or_else(|_| unexpected(), |key| LockError::Mixed { key })
     }
@@ -307,14 +334,14 @@ impl Service {
     ) -> Result<HeldLock, LockError> {
         let (caller, deadline) = (&claim.caller, until + STEP_TIMEOUT);
         let mut access =
-            StreamAccess::new(&self.node, caller.clone(), &[Permission::Lock], Selector::Key(own.key.clone()));
+            StreamAccess::new(&self.context.node, caller.clone(), &[Permission::Lock], Selector::Key(own.key.clone()));
         // One future for the whole wait, so that a moving queue does not postpone the renewals.
         let mut renewing = pin!(self.renew_while_waiting(claim));
         loop {
             let view = self.view_for_claim(claim, &own.key, deadline).await?;
             let (revision, name, claimed) = (view.revision(), claim.name.clone(), own.clone());
             let find = move || position(&view, &name, &claimed).map(|position| (position, view));
-            let previous = match self.scan(Some(deadline), find).await? {
+            let previous = match self.context.scan(Some(deadline), find).await? {
                 (Position::Holding(lock), view) => return self.redact(claim, &view, lock),
                 (Position::After(key), _) => key,
                 (Position::Blocked(key), _) => return Err(self.foreign_key(claim, key)),
@@ -327,7 +354,7 @@ impl Service {
                 deleted = self.wait_until_deleted(own.key.clone(), revision) => deleted?,
                 () = tokio::time::sleep_until(until) => return Err(LockError::Taken(claim.wait)),
                 // A member that is cut off from the leader would not learn of a release.
-                () = self.cut_off() => return Err(WriteError::NoLeader.into()),
+                () = self.context.node.cut_off() => return Err(WriteError::NoLeader.into()),
                 error = &mut renewing => return Err(error.into()),
                 error = access.revoked() => return Err(error.into()),
             }
@@ -337,7 +364,7 @@ impl Service {
     /// Returns once a key may have been deleted after a revision.
     async fn wait_until_deleted(&self, key: Key, after: Revision) -> Result<(), LockError> {
         let spec = WatchSpec { selector: Selector::Key(key), behind: after, previous: false, deletes: Some(true) };
-        let mut watcher = self.node().watch(spec).map_err(ServiceError::Read)?;
+        let mut watcher = self.context.node.watch(spec).map_err(ServiceError::Read)?;
         match watcher.next().await {
             Ok(_) | Err(WatchError::Compacted { .. }) => Ok(()),
             Err(WatchError::Failed(error)) => Err(ServiceError::Read(error).into()),
@@ -350,7 +377,7 @@ impl Service {
         loop {
             tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
             if let Err(error @ WriteError::Rejected(_)) =
-                self.node().keep_lease_alive(claim.lease, clock::now() + ttl).await
+                self.context.node.keep_lease_alive(claim.lease, clock::now() + ttl).await
             {
                 return error;
             }
@@ -380,9 +407,9 @@ impl Service {
     ) -> Result<(Option<HeldLock>, Revision), LockError> {
         let range = range_of(name)?;
         let request = Request { caller: caller.clone(), deadline, operation: freshness };
-        let view = self.read(request, Some((&[Permission::Read], (&range).into()))).await?.view;
+        let view = self.context.read(request, Some((&[Permission::Read], (&range).into()))).await?.view;
         let (revision, name) = (view.revision(), name.to_vec());
-        Ok((self.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
+        Ok((self.context.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }
 }
 

@@ -1,8 +1,15 @@
-//! Hashes of the whole store. They are for administrators: the difference of two hashes confirms a guessed value.
+//! Compaction, replica verification, and hashes of the whole store.
+//!
+//! The hashes are for administrators: the difference of two hashes confirms a guessed value.
+
+mod verify;
+
+use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Freshness, Request, Service, ServiceError};
+use super::context::Context;
+use super::{Freshness, Request, ServiceError};
 use crate::node::ReadError;
 use crate::types::{KeyRange, Revision};
 
@@ -18,15 +25,24 @@ pub(crate) struct KeysHash {
     pub(crate) compacted: Revision,
 }
 
-impl Service {
+/// Compacts, hashes and verifies the store.
+pub(crate) struct MaintenanceService {
+    context: Arc<Context>,
+}
+
+impl MaintenanceService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
     /// Authorizes an admin request that changes nothing.
     pub(crate) async fn authorize_maintenance(&self, request: Request<()>) -> Result<(), ServiceError> {
-        self.authorize_admin_read(&request.caller, request.deadline).await
+        self.context.authorize_admin_read(&request.caller, request.deadline).await
     }
 
     /// The hash of this node's whole state, with history and internal records, and the revision of that state.
     pub(crate) async fn state_hash(&self, request: Request<()>) -> Result<(u128, Revision), ServiceError> {
-        let status = self.node.status_without_sizes();
+        let status = self.context.node.status_without_sizes();
         self.authorize_maintenance(request).await?;
         let hash = u128::from_str_radix(&status.state_hash, 16);
         Ok((hash.map_err(|_| ReadError::NotReady("it is starting".to_owned()))?, status.revision))
@@ -35,20 +51,33 @@ impl Service {
     /// Hashes all keys and values at a revision; at the newest by default.
     pub(crate) async fn keys_hash(&self, request: Request<Option<Revision>>) -> Result<KeysHash, ServiceError> {
         let Request { caller, deadline, operation: at_revision } = request;
-        let read = self.node.read(Freshness { at_revision, ..Freshness::default() }.options(deadline)).await;
+        let read = self.context.node.read(Freshness { at_revision, ..Freshness::default() }.options(deadline)).await;
         // An error names revisions, so it is authorized too.
-        self.check_admin(&caller)?;
+        self.context.check_admin(&caller)?;
         let view = read?.view;
         let (mut hasher, mut rest) = (Box::new(Xxh3::new()), Some(KeyRange::all()));
         while let Some(range) = rest {
             let view = view.clone();
             let step =
                 move || view.digest(&range, 0, STEP_KEYS, STEP_BYTES).map_err(|error| ReadError::from(error).into());
-            let digest = self.scan::<_, ServiceError>(Some(deadline), step).await?;
+            let digest = self.context.scan::<_, ServiceError>(Some(deadline), step).await?;
             hasher.update(&digest.hash.to_le_bytes());
             rest = digest.last.and_then(|last| KeyRange::new([last.as_ref(), &[0_u8][..]].concat(), None).ok());
         }
-        let compacted = self.node.status_without_sizes().compacted_revision;
+        let compacted = self.context.node.status_without_sizes().compacted_revision;
         Ok(KeysHash { hash: hasher.digest(), revision: view.revision(), compacted })
+    }
+
+    /// Compacts the history below a revision. Returns the oldest revision that can be read.
+    pub(crate) async fn compact(&self, request: Request<Revision>) -> Result<Revision, ServiceError> {
+        let Request { caller, deadline, operation: revision } = request;
+        Ok(self.context.authorize_change(&caller, deadline).await?.compact(revision, deadline).await?)
+    }
+
+    /// Like [`Self::compact`], but rejects a revision that is already compacted. Returns the newest revision.
+    pub(crate) async fn compact_once(&self, request: Request<Revision>) -> Result<Revision, ServiceError> {
+        let Request { caller, deadline, operation: revision } = request;
+        self.context.authorize_change(&caller, deadline).await?.compact_once(revision, deadline).await?;
+        Ok(self.context.node.revision().max(revision))
     }
 }

@@ -1,12 +1,20 @@
-//! The list of members and their changes, with the rules that etcd's clients expect.
+//! Membership, leadership transfer and the format level.
 //!
-//! A member that is being removed is no longer listed. A learner is promoted only if it has caught up.
+//! Listing and promotion follow the rules that etcd's clients expect. A member that is being removed is no longer
+//! listed. A learner is promoted only if it has caught up.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Caller, Freshness, Request, Service, ServiceError};
+use super::context::Context;
+use super::monitoring::MonitoringService;
+use super::{Caller, Freshness, Request, ServiceError};
 use crate::clock::{self, Instant};
-use crate::node::{Change, ChangeOptions, LAG_ENTRIES_MAX, MemberError, MemberPatch};
+use crate::node::{
+    Change, ChangeOptions, ChangeOutcome, LAG_ENTRIES_MAX, MemberError, MemberPatch, TransferError, TransferOutcome,
+    TransferPreview,
+};
+use crate::state::Level;
 use crate::types::{DesiredRole, Member, NodeId};
 
 /// The pause before a change is tried again while another is in progress.
@@ -27,19 +35,29 @@ pub(crate) enum PromoteError {
     Behind,
 }
 
-impl Service {
+/// The operations on the members of the cluster.
+pub(crate) struct MemberService {
+    context: Arc<Context>,
+    monitoring: Arc<MonitoringService>,
+}
+
+impl MemberService {
+    pub(super) fn new(context: Arc<Context>, monitoring: Arc<MonitoringService>) -> Self {
+        Self { context, monitoring }
+    }
+
     /// The members. Without `is_linearizable` no other node is asked.
-    pub(crate) async fn members(&self, request: Request<bool>) -> Result<Vec<ListedMember>, ServiceError> {
+    pub(crate) async fn list(&self, request: Request<bool>) -> Result<Vec<ListedMember>, ServiceError> {
         let Request { caller, deadline, operation: is_linearizable } = request;
         if is_linearizable {
-            self.node.read(Freshness::default().options(deadline)).await?;
+            self.context.node.read(Freshness::default().options(deadline)).await?;
         }
         self.local_members(&caller)
     }
 
     fn local_members(&self, caller: &Caller) -> Result<Vec<ListedMember>, ServiceError> {
-        let roster = self.node.roster()?;
-        self.check_known(caller)?;
+        let roster = self.context.node.roster()?;
+        self.context.check_known(caller)?;
         let staying = roster.members.into_iter().filter(|(_, member)| member.wish != DesiredRole::Leave);
         let listed = |(id, member): (NodeId, Member)| {
             let is_learner = !roster.voters.contains(&id) && member.wish == DesiredRole::Stay;
@@ -85,7 +103,7 @@ impl Service {
         let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         let is_leaving = |member: &Member| member.wish == DesiredRole::Leave && member.peer_addr == address;
         loop {
-            let is_taken = self.node.roster()?.members.values().any(is_leaving);
+            let is_taken = self.context.node.roster()?.members.values().any(is_leaving);
             if !is_taken || clock::now() >= wait_until {
                 return Ok(());
             }
@@ -99,18 +117,52 @@ impl Service {
         request: Request<NodeId>,
     ) -> Result<Result<Vec<ListedMember>, PromoteError>, ServiceError> {
         let Request { caller, deadline, operation: id } = request;
-        self.authorize_change(&caller, deadline).await?;
+        self.context.authorize_change(&caller, deadline).await?;
         match self.local_members(&caller)?.iter().find(|listed| listed.id == id) {
             None => return Ok(Err(PromoteError::UnknownMember)),
             Some(listed) if !listed.is_learner => return Ok(Err(PromoteError::AlreadyVoter)),
             Some(_) => {}
         }
-        let cluster = self.cluster(&caller).await?;
+        let cluster = self.monitoring.cluster(&caller).await?;
         let learner = cluster.members.iter().find(|status| status.id == id && status.reachable);
         if learner.and_then(|status| status.lag_entries).is_none_or(|lag| lag > LAG_ENTRIES_MAX) {
             return Ok(Err(PromoteError::Behind));
         }
         let operation = Change::Update(id, MemberPatch { votes: Some(true), ..MemberPatch::default() });
         Ok(Ok(self.change_member(Request { caller, deadline, operation }).await?.1))
+    }
+
+    /// Adds, changes or removes a member.
+    pub(crate) async fn change_members(
+        &self,
+        request: Request<(&Change, ChangeOptions)>,
+    ) -> Result<ChangeOutcome, ServiceError> {
+        let Request { caller, deadline, operation: (change, options) } = request;
+        Ok(self.context.authorize_change(&caller, deadline).await?.change_members(change, options, deadline).await?)
+    }
+
+    /// Transfers the leadership. Also returns the member that leads now.
+    pub(crate) async fn transfer_leadership(
+        &self,
+        request: Request<NodeId>,
+    ) -> Result<(TransferOutcome, Member), ServiceError> {
+        let Request { caller, deadline, operation: target } = request;
+        let moved =
+            self.context.authorize_change(&caller, deadline).await?.transfer_leadership(target, deadline).await?;
+        let leader = self.context.node.member(moved.leader);
+        Ok((moved, leader))
+    }
+
+    /// Checks a leadership transfer, and changes nothing.
+    pub(crate) async fn preview_transfer(&self, request: Request<NodeId>) -> Result<TransferPreview, ServiceError> {
+        let Request { caller, deadline, operation: target } = request;
+        let cluster = self.context.authorize_change(&caller, deadline).await?.cluster().await;
+        Ok(cluster.map_err(TransferError::NotReady)?.preview_transfer(target)?)
+    }
+
+    /// Raises the format level. Returns the level that the cluster is at.
+    pub(crate) async fn raise_level(&self, request: Request<Level>) -> Result<Level, ServiceError> {
+        let Request { caller, deadline, operation: level } = request;
+        Ok(self.context.authorize_change(&caller, deadline).await?.raise_level(level, deadline).await?)
     }
 }

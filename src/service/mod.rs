@@ -1,21 +1,29 @@
 //! All policy between the API front ends and the node: authentication, permissions, limits and audit, for every
 //! protocol.
 //!
-//! A front end has each request admitted ([`Service::admit`]), turns it into a typed [`Request`], and encodes the typed
-//! result. It never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes its
-//! caller itself, after the whole request was read.
+//! A front end has each request admitted ([`Admitter::admit`]), turns it into a typed [`Request`], and encodes the
+//! typed result. It never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes
+//! its caller itself, after the whole request was read.
+//!
+//! [`Service`] only connects the parts, one for each area. They share a `context`, and none of them refers to
+//! `Service`.
 //!
 //! Work in progress is bounded in number, in bytes and in time; a request over a limit is refused soon and changes
 //! nothing.
 
 mod access;
-mod admin;
 mod admission;
 mod admit;
 mod audit;
-mod audit_search;
+mod audit_trail;
+mod backups;
+mod caller;
+mod context;
+mod credentials;
+mod error;
 mod event_throttle;
 mod jwt;
+mod keys;
 mod leases;
 mod limits;
 mod locks;
@@ -23,32 +31,32 @@ mod maintenance;
 mod members;
 mod monitoring;
 mod overload;
-mod queries;
-mod read_only;
+mod quotas;
 mod request;
 mod request_timer;
 mod response_memory;
-mod sessions;
-mod settings;
 mod setup;
+mod stream_access;
 mod syncs;
 mod users;
-mod verify;
 mod watch;
 mod write_limit;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use access::{Caller, Credentials, NewToken, is_supported_bcrypt};
-pub(crate) use admin::SetQuota;
+pub(crate) use access::{NewToken, is_supported_bcrypt};
 pub(crate) use admission::{Admission, polling_ahead};
 pub(crate) use admit::RequestKind;
+pub(crate) use audit::search::{AuditPage, AuditSearch};
 pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
-pub(crate) use audit_search::{AuditPage, AuditSearch};
+pub(crate) use caller::Caller;
+pub(crate) use credentials::Credentials;
+pub(crate) use error::ServiceError;
 pub(crate) use event_throttle::EventThrottle;
 pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
+pub(crate) use keys::queries::Access;
 pub(crate) use leases::details::ListedLease;
 pub(crate) use leases::{LEASE_KEYS_EXAMINED_MAX, new_lease_id};
 pub(crate) use limits::{Limits, TIMEOUT_MAX};
@@ -57,7 +65,7 @@ pub(crate) use locks::observe::Observer;
 pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
 pub(crate) use overload::{OverloadReason, Permit};
-pub(crate) use queries::Access;
+pub(crate) use quotas::SetQuota;
 pub(crate) use request::{Freshness, Request, Write};
 pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
 pub(crate) use response_memory::{ResponseBudget, is_counted};
@@ -67,214 +75,114 @@ pub(crate) use users::{CreateToken, EnableAuth, NewPassword, Permissions, SetUse
 pub(crate) use watch::stream::{CreateError, EndReason, NewWatch, StreamUpdate, WatchStream};
 pub(crate) use watch::{Watch, WatchStatus, WatchUpdate, Watcher};
 
-use self::admit::Client;
-use crate::clock::{self, Instant};
-use crate::host;
-use crate::node::{BackupError, Consistency, MemberError, Node, ReadError, ReadView, TransferError, WriteError};
-use crate::rate_limit::KeyedRateLimiter;
-use crate::state::{Denial, KeySpan, Level, Permission, RequestId, TxnReply};
-use crate::telemetry::stages::{self, Stage};
+use self::access::Authenticator;
+use self::admit::Admitter;
+use self::audit::AuditService;
+use self::backups::BackupService;
+use self::context::Context;
+use self::keys::KeyService;
+use self::leases::LeaseService;
+use self::locks::LockService;
+use self::maintenance::MaintenanceService;
+use self::members::MemberService;
+use self::monitoring::MonitoringService;
+use self::quotas::QuotaService;
+use self::request_timer::RequestTimers;
+use self::syncs::SyncService;
+use self::users::UserService;
+use self::watch::WatchService;
+use crate::clock::Instant;
+use crate::node::{Node, ReadView};
+use crate::state::{KeySpan, Permission};
+use crate::types::Revision;
 
-/// Why the service rejected a request, or failed to complete it.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ServiceError {
-    #[error("{0}; nothing was changed, try again later")]
-    Busy(OverloadReason),
-    #[error("the response was not complete within the deadline")]
-    DeadlinePassed,
-    #[error("this node failed: {0}")]
-    Internal(String),
-    #[error(
-        "this request requires the setup secret (--setup-secret-file) as its token until authentication is enabled"
-    )]
-    SetupSecretRequired,
-    #[error(transparent)]
-    Transfer(#[from] TransferError),
-    #[error(transparent)]
-    Member(#[from] MemberError),
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    #[error(transparent)]
-    Denied(#[from] Denial),
-    #[error(transparent)]
-    Jwt(#[from] JwtRejection),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Read(#[from] ReadError),
-}
-
-impl From<OverloadReason> for ServiceError {
-    fn from(reason: OverloadReason) -> Self {
-        Self::Busy(reason)
-    }
-}
-
-/// The service of one node, shared by all its front ends.
+/// The service of one node, shared by all its front ends. Each part owns its state, and holds only the parts that it
+/// needs.
 pub(crate) struct Service {
-    node: Node,
-    limits: Limits,
-    admission: Admission,
-    passwords: access::Passwords,
-    sessions: sessions::Sessions,
-    auditor: OnceLock<Arc<audit::Auditor>>,
-    jwts: OnceLock<JwtKeys>,
-    /// Limits the log lines about rejected JWTs.
-    jwt_log_throttle: EventThrottle,
-    slow_requests: request_timer::SlowRequestLog,
-    setup: OnceLock<SetupSecret>,
-    /// The node's settings, without secrets.
-    settings: OnceLock<settings::SettingValues>,
-    /// The rate limiter, if a rate limit is set.
-    rates: OnceLock<KeyedRateLimiter<Client>>,
+    /// Private, so that no front end can reach the node and bypass authorization.
+    context: Arc<Context>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) admitter: Admitter,
+    pub(crate) audit: AuditService,
+    pub(crate) timers: RequestTimers,
+    pub(crate) keys: Arc<KeyService>,
+    pub(crate) watches: Arc<WatchService>,
+    pub(crate) leases: LeaseService,
+    pub(crate) locks: LockService,
+    pub(crate) users: UserService,
+    pub(crate) monitoring: Arc<MonitoringService>,
+    pub(crate) members: MemberService,
+    pub(crate) maintenance: MaintenanceService,
+    pub(crate) quotas: QuotaService,
+    pub(crate) backups: BackupService,
+    pub(crate) syncs: SyncService,
 }
 
 impl Service {
     pub(crate) fn new(node: Node, limits: Limits) -> Self {
-        let admission = Admission::new(&limits);
+        let context = Arc::new(Context::new(node, &limits));
+        let authenticator = Arc::new(Authenticator::new(context.clone()));
+        let keys = Arc::new(KeyService::new(context.clone(), limits.scans_max));
+        let watches = Arc::new(WatchService::new(context.clone()));
+        let monitoring = Arc::new(MonitoringService::new(context.clone()));
         Self {
-            node,
-            limits,
-            admission,
-            passwords: access::Passwords::default(),
-            sessions: sessions::Sessions::default(),
-            auditor: OnceLock::new(),
-            jwts: OnceLock::new(),
-            jwt_log_throttle: EventThrottle::default(),
-            slow_requests: request_timer::SlowRequestLog::default(),
-            setup: OnceLock::new(),
-            settings: OnceLock::new(),
-            rates: OnceLock::new(),
+            admitter: Admitter::new(context.clone(), authenticator.clone()),
+            audit: AuditService::new(context.clone()),
+            timers: RequestTimers::new(context.clone()),
+            leases: LeaseService::new(context.clone(), keys.clone()),
+            locks: LockService::new(context.clone(), keys.clone(), watches.clone()),
+            users: UserService::new(context.clone(), authenticator.clone()),
+            members: MemberService::new(context.clone(), monitoring.clone()),
+            maintenance: MaintenanceService::new(context.clone()),
+            quotas: QuotaService::new(context.clone()),
+            backups: BackupService::new(context.clone()),
+            syncs: SyncService::new(context.clone()),
+            authenticator,
+            keys,
+            watches,
+            monitoring,
+            context,
         }
     }
 
-    /// Also authenticates users by JWTs signed with these keys.
-    pub(crate) fn set_jwt_keys(&self, keys: JwtKeys) {
-        let _ = self.jwts.set(keys);
-    }
-
-    /// Private, so that no front end can bypass authorization.
-    const fn node(&self) -> &Node {
-        &self.node
+    /// See [`Context::set_setup_secret`].
+    pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
+        self.context.set_setup_secret(secret);
     }
 
     pub(crate) fn admission(&self) -> &Admission {
-        &self.admission
+        &self.context.admission
     }
 
-    /// The deadline of a request that starts now, with the caller's timeout or the default.
+    /// The newest revision applied here. Every response carries it.
+    pub(crate) fn revision(&self) -> Revision {
+        self.context.node.revision()
+    }
+
+    /// See [`Context::deadline`].
     pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Instant {
-        clock::now() + timeout.unwrap_or(self.limits.default_timeout).min(TIMEOUT_MAX)
+        self.context.deadline(timeout)
     }
 
-    /// Proposes a transaction. Also waits until it is archived off-site, if the caller or an off-site rule requires
-    /// that. A read-only transaction is served as a linearizable read.
-    pub(crate) async fn write(&self, request: Request<Write>) -> Result<TxnReply, ServiceError> {
-        let Request { caller, deadline, operation } = request;
-        let Write { txn, bytes, offsite, idempotency_key, keeps_level } = operation;
-        if let Some(trail) = &caller.trail {
-            txn.for_each_access(&mut |right, keys| trail.note(&[right], keys));
-        }
-        let idempotency_key =
-            idempotency_key.map(|id| RequestId { key: self.scoped_idempotency_key(&caller, &id.key), ..id });
-        if keeps_level && (idempotency_key.is_some() || txn.is_extended() || txn.uses_lease()) {
-            self.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
-        }
-        if txn.grants_large_lease_id() {
-            // A member of an earlier release could neither renew nor revoke such a lease.
-            self.node.require_level(Level::CHECKED_APPLY)?;
-        }
-        let offsite = offsite || self.node.must_be_offsite(&txn);
-        if offsite {
-            self.node.can_be_offsite()?;
-        }
-        let (txn, idempotency_key, past_reads) = match self.reads_past_ranges_first(&txn, idempotency_key.is_some()) {
-            true => Box::pin(self.read_past_ranges(&caller, txn, idempotency_key, deadline)).await?,
-            false => (txn, idempotency_key, None),
-        };
-        if txn.repeats_history_reads() {
-            Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;
-        }
-        // The response to a request with an idempotency key is stored, which is a write.
-        if idempotency_key.is_none() && txn.is_read_only() {
-            return Box::pin(self.read_txn(&caller, txn, deadline)).await;
-        }
-        stages::enter(Stage::Queue);
-        let backlog = || self.node.apply_backlog_percent();
-        let write_permit = match caller.queues_writes {
-            true => self.admission.writes.begin_by(bytes, backlog, deadline).await?,
-            false => self.admission.writes.begin_queued(bytes, backlog, deadline).await?,
-        };
-        let outcome = self.node.write(txn, caller.principal, idempotency_key, deadline).await;
-        // The latency of a write that found no leader says nothing about write capacity, so it is not sampled.
-        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
-            write_permit.end();
-        }
-        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_))) {
-            stages::enter(Stage::Respond);
-        }
-        let reply = read_only::with_past_reads(outcome, past_reads)?;
-        if offsite {
-            stages::enter(Stage::Offsite);
-            Box::pin(self.node.await_offsite(&reply, deadline)).await?;
-        }
-        Ok(reply)
-    }
-
-    /// An idempotency key qualified with the user, so that the keys of two users never collide. A client cannot forge
-    /// it, because a header cannot contain a line feed.
-    pub(crate) fn scoped_idempotency_key(&self, caller: &Caller, idempotency_key: &str) -> String {
-        match caller.user() {
-            Some(user) => format!("{idempotency_key}\n{user}"),
-            None => idempotency_key.to_owned(),
-        }
-    }
-
-    /// Returns a view at the requested consistency level. The caller needs one of the `wanted` permissions on all of
-    /// the keys; with `None`, a valid credential is enough. The caller is authorized after the view is taken, so every
-    /// revocation that the view includes is enforced.
-    pub(crate) async fn read(
+    /// See [`Context::read`]. Not `async`, so that the future does not hold the request twice.
+    pub(crate) fn read(
         &self,
         request: Request<Freshness>,
         wanted: Option<(&[Permission], KeySpan<'_>)>,
-    ) -> Result<ReadView, ServiceError> {
-        stages::enter(Stage::ReadBarrier);
-        let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
-        match request.operation {
-            Freshness { consistency: Consistency::Linearizable, .. } => {}
-            Freshness { local_only: true, .. } => self.node.check_permissions_current()?,
-            Freshness { .. } => self.node.confirm_permissions(request.deadline).await?,
-        }
-        stages::enter(Stage::Read);
-        match wanted {
-            Some((permissions, keys)) => self.check(&request.caller, permissions, keys)?,
-            None => self.check_known(&request.caller)?,
-        }
-        Ok(read)
+    ) -> impl Future<Output = Result<ReadView, ServiceError>> {
+        self.context.read(request, wanted)
     }
 
-    /// Runs a disk read on a blocking thread, within the limit on scans and the deadline.
-    pub(crate) async fn scan<T, E>(
+    /// See [`Context::scan`].
+    pub(crate) fn scan<T, E>(
         &self,
         deadline: Option<Instant>,
         read: impl FnOnce() -> Result<T, E> + Send + 'static,
-    ) -> Result<T, E>
+    ) -> impl Future<Output = Result<T, E>>
     where
         T: Send + 'static,
         E: From<ServiceError> + Send + 'static,
     {
-        let scanning = async {
-            let permit = self.admission.scan().await.map_err(ServiceError::from)?;
-            // A request keeps its permit until it has taken the result, so that results do not pile up. A stream, which
-            // has no deadline, releases it at once, because its client may pause it.
-            let reading = host::spawn_blocking(move || (read(), deadline.map(|_| permit)));
-            reading.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
-        };
-        match deadline {
-            Some(deadline) => {
-                tokio::time::timeout_at(deadline, scanning).await.map_err(|_| ServiceError::DeadlinePassed)?
-            }
-            None => scanning.await,
-        }
+        self.context.scan(deadline, read)
     }
 }

@@ -1,19 +1,20 @@
-//! Status, cluster, alarms and metrics, without what the caller is not authorized to read.
+//! Status, cluster, alarms, metrics and settings, without what the caller is not authorized to read.
 //!
 //! Every user sees the status of the members and the sizes of the whole node. The state hash is for administrators: the
 //! difference of two hashes confirms a guessed value. A quota is visible to callers that may read its prefix. Alarms
 //! that can quote keys, hashes or URLs have their details shown to administrators only.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::{Caller, Service, ServiceError};
+use super::context::Context;
+use super::{Caller, ServiceError};
 use crate::clock::Instant;
 use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError};
 use crate::state::{KeySpan, Permission, Users};
-use crate::types::{KeyRange, Member, NodeId, Revision};
+use crate::types::{KeyRange, Member, NodeId};
 
 /// Alarms about machines and members, by the start of their name. Every user sees their details. A new alarm is hidden
 /// by default.
@@ -25,6 +26,9 @@ const HIDDEN_SUBJECT: &str = "(hidden)";
 
 /// Replaces the details of an alarm.
 const HIDDEN_DETAIL: &str = "the details of this alarm require the admin permission";
+
+/// Settings by their keys in the configuration file.
+type SettingValues = BTreeMap<String, serde_json::Value>;
 
 /// An alarm and the member that raised it.
 pub(crate) struct RaisedAlarm {
@@ -99,94 +103,103 @@ impl Visibility {
     }
 }
 
-impl Service {
-    /// Returns once Raft's thread has run a task.
-    pub(crate) async fn ping_raft_thread(&self) {
-        self.node.ping_raft_thread().await;
+/// Reports the status of the node and the cluster.
+pub(crate) struct MonitoringService {
+    context: Arc<Context>,
+    /// The node's settings, without secrets.
+    settings: OnceLock<SettingValues>,
+}
+
+impl MonitoringService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, settings: OnceLock::new() }
     }
 
-    /// The newest revision applied here. Every response carries it.
-    pub(crate) fn revision(&self) -> Revision {
-        self.node.revision()
+    /// Returns once Raft's thread has run a task.
+    pub(crate) async fn ping_raft_thread(&self) {
+        self.context.node.ping_raft_thread().await;
     }
 
     /// The cluster, member and term that the responses of etcd's API carry.
     pub(crate) fn responder(&self) -> (u64, u64, u64) {
-        let (cluster, member, term) = self.node.ids_and_term();
+        let (cluster, member, term) = self.context.node.ids_and_term();
         (cluster.get(), member.get(), term.get())
     }
 
     /// The leader, for the hint in a refusal.
     pub(crate) fn leader(&self) -> Option<(NodeId, Member)> {
-        self.node.leader()
+        self.context.node.leader()
     }
 
     /// The leader, if it is another node.
     pub(crate) fn other_leader(&self) -> Option<Member> {
-        let (id, leader) = self.node.leader()?;
-        (id != self.node.status_without_sizes().id).then_some(leader)
+        let (id, leader) = self.context.node.leader()?;
+        (id != self.context.node.status_without_sizes().id).then_some(leader)
     }
 
     /// Whether this member is the leader, or has heard from one recently.
     pub(crate) fn has_leader(&self) -> bool {
-        self.node.has_leader()
+        self.context.node.has_leader()
     }
 
     /// Returns once this member has had no leader with a quorum for several election timeouts, so that its clients
     /// should use another member. Cancel-safe.
     pub(crate) async fn cut_off(&self) {
-        self.node.cut_off().await;
+        self.context.node.cut_off().await;
     }
 
     /// Proves by a read barrier that linearizable reads are served.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), ServiceError> {
-        Ok(self.node.ready(deadline).await.map_err(ReadError::NotReady)?)
+        Ok(self.context.node.ready(deadline).await.map_err(ReadError::NotReady)?)
     }
 
     /// This node's status.
     pub(crate) fn status(&self, caller: &Caller) -> Result<NodeStatus, ServiceError> {
-        self.redact_status(caller, self.node.status())
+        self.redact_status(caller, self.context.node.status())
     }
 
     /// The status without sizes, for the details that a client can request with any response; `None` if the caller may
     /// not see it.
     pub(crate) fn response_details(&self, caller: &Caller) -> Option<NodeStatus> {
-        self.redact_status(caller, self.node.status_without_sizes()).ok()
+        self.redact_status(caller, self.context.node.status_without_sizes()).ok()
     }
 
     /// The members and their status.
     pub(crate) async fn cluster(&self, caller: &Caller) -> Result<ClusterStatus, ServiceError> {
-        let cluster = self.node.cluster().await.map_err(ReadError::NotReady)?;
-        self.check_known(caller)?;
+        let cluster = self.context.node.cluster().await.map_err(ReadError::NotReady)?;
+        self.context.check_known(caller)?;
         Ok(cluster)
     }
 
     /// The time series of all members for the last hour. They describe whole nodes only, so every user may see them.
     pub(crate) async fn cluster_series(&self, caller: &Caller) -> Result<Arc<ClusterSeries>, ServiceError> {
-        let series = self.node.cluster_series().await.map_err(ReadError::NotReady)?;
-        self.check_known(caller)?;
+        let series = self.context.node.cluster_series().await.map_err(ReadError::NotReady)?;
+        self.context.check_known(caller)?;
         Ok(series)
     }
 
     /// The alarms of all members, and the names of the members that did not answer.
     pub(crate) async fn alarms(&self, caller: &Caller) -> Result<(Vec<RaisedAlarm>, Vec<String>), ServiceError> {
-        let (alarms, silent) = self.node.alarms().await?;
+        let (alarms, silent) = self.context.node.alarms().await?;
         let visibility = self.visibility(caller)?;
         let raised = |(member, mut alarm): (NodeId, Alarm)| {
             visibility.redact_alarm(&mut alarm);
-            RaisedAlarm { member, member_name: self.node.member(member).name, alarm }
+            RaisedAlarm { member, member_name: self.context.node.member(member).name, alarm }
         };
-        Ok((alarms.into_iter().map(raised).collect(), silent.into_iter().map(|id| self.node.member(id).name).collect()))
+        Ok((
+            alarms.into_iter().map(raised).collect(),
+            silent.into_iter().map(|id| self.context.node.member(id).name).collect(),
+        ))
     }
 
     /// The revision that recorded the last fault of a replica.
     pub(crate) fn fault_revision(&self) -> Option<u64> {
-        Some(self.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
+        Some(self.context.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
     }
 
     /// The log index of the last membership change since the bootstrap.
     pub(crate) fn membership_index(&self) -> Option<u64> {
-        Some(self.node.roster().ok()?.position?.index.get()).filter(|index| *index > 0)
+        Some(self.context.node.roster().ok()?.position?.index.get()).filter(|index| *index > 0)
     }
 
     /// The part of the metrics text that the caller may see.
@@ -195,7 +208,7 @@ impl Service {
     }
 
     /// The metrics text for the probe port, whose callers are unknown: as for a user without roles.
-    pub(crate) fn public_metrics(text: String) -> String {
+    pub(crate) fn public_metrics(&self, text: String) -> String {
         Visibility::Limited { quotas: BTreeSet::new() }.redact_metrics(text)
     }
 
@@ -211,19 +224,31 @@ impl Service {
 
     /// To be called after the data was collected, so that the permissions are at least as new.
     fn visibility(&self, caller: &Caller) -> Result<Visibility, ServiceError> {
-        let users = self.node.users();
+        let users = self.context.node.users();
         if !users.auth_enabled() {
             // A joining node replays states from before authentication was enabled.
-            let is_open = self.node.has_member_state();
+            let is_open = self.context.node.has_member_state();
             return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
         }
         caller.check(&users)?;
         if users.check(&caller.principal, Permission::Admin, KeySpan::ALL).is_ok() {
             return Ok(Visibility::All);
         }
-        let quotas = self.node.local_quotas();
+        let quotas = self.context.node.local_quotas();
         let readable = quotas.iter().filter(|quota| may_read_prefix(&users, caller, &quota.prefix));
         Ok(Visibility::Limited { quotas: readable.map(|quota| quota_label(&quota.prefix)).collect() })
+    }
+
+    /// Sets what [`Self::settings`] returns. Only the first call counts.
+    pub(crate) fn publish_settings(&self, settings: SettingValues) {
+        let _ = self.settings.set(settings);
+    }
+
+    /// The settings of this node, for administrators, because they name hosts and files. Served without a quorum too,
+    /// because a diagnosis needs them then.
+    pub(crate) fn settings(&self, caller: &Caller) -> Result<SettingValues, ServiceError> {
+        self.context.check_admin(caller)?;
+        Ok(self.settings.get().cloned().unwrap_or_default())
     }
 }
 

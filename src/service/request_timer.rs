@@ -5,10 +5,12 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::{EventThrottle, Service};
+use super::EventThrottle;
+use super::context::Context;
 use crate::clock::{self, Instant};
 use crate::node::{Protocol, RequestClass};
 use crate::telemetry::stages::{self, Stage, StageTimes};
@@ -46,7 +48,7 @@ impl TraceParent {
 
 /// The threshold and the throttle of the slow-request log.
 #[derive(Debug)]
-pub(super) struct SlowRequestLog {
+struct SlowRequestLog {
     /// In microseconds; 0 disables the log.
     threshold: AtomicU64,
     throttle: EventThrottle,
@@ -83,12 +85,22 @@ pub(crate) struct TimedRequest {
 
 /// Records a request when it ends. If it is dropped before [`Self::finish`], the client has stopped waiting.
 pub(crate) struct RequestTimer<'a> {
-    service: &'a Service,
+    timers: &'a RequestTimers,
     /// `None` once it is recorded.
     request: Option<TimedRequest>,
 }
 
-impl Service {
+/// Starts the timers of requests, and owns the slow-request log.
+pub(crate) struct RequestTimers {
+    context: Arc<Context>,
+    slow_requests: SlowRequestLog,
+}
+
+impl RequestTimers {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, slow_requests: SlowRequestLog::default() }
+    }
+
     /// Logs requests that take at least this long. Zero disables the log.
     pub(crate) fn set_slow_request_threshold(&self, threshold: Duration) {
         self.slow_requests.threshold.store(micros(threshold), Ordering::Relaxed);
@@ -96,7 +108,7 @@ impl Service {
 
     /// Starts to time a request. Not for watches, or for waits for a lock or an election.
     pub(crate) fn time_request(&self, request: TimedRequest) -> RequestTimer<'_> {
-        RequestTimer { service: self, request: Some(request) }
+        RequestTimer { timers: self, request: Some(request) }
     }
 }
 
@@ -111,7 +123,7 @@ impl RequestTimer<'_> {
     ) {
         let Some(request) = self.request.take() else { return };
         let times = stages::times_at(request.started + took);
-        let stats = self.service.node.request_stats();
+        let stats = self.timers.context.node.request_stats();
         if matches!(http_status, 429 | 500..) {
             stats.count_error();
         } else if let Some(class) = served_class(&times) {
@@ -124,11 +136,11 @@ impl RequestTimer<'_> {
 
     /// Counts a request if it is slow. If it is to be logged, returns the number of lines suppressed before it.
     fn admit_line(&self, took: Duration, times: &StageTimes) -> Option<u64> {
-        let Service { node, slow_requests, .. } = self.service;
+        let RequestTimers { context, slow_requests } = self.timers;
         if !slow_requests.is_slow(took) {
             return None;
         }
-        node.request_stats().count_slow(class_by(times, Stage::Queue, Stage::ReadBarrier));
+        context.node.request_stats().count_slow(class_by(times, Stage::Queue, Stage::ReadBarrier));
         slow_requests.throttle.admit()
     }
 }
@@ -136,7 +148,7 @@ impl RequestTimer<'_> {
 impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
         let Some(request) = self.request.take() else { return };
-        self.service.node.request_stats().count_error();
+        self.timers.context.node.request_stats().count_error();
         let now = clock::now();
         let (took, times) = (now.saturating_duration_since(request.started), stages::times_at(now));
         if let Some(left_out) = self.admit_line(took, &times) {

@@ -7,9 +7,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::{Caller, Credentials, Service, ServiceError};
 use crate::codec::secret;
-use crate::state::Credential;
 use crate::types::InvalidValue;
 
 /// The allowed length of the secret: too long to guess, and short enough for a header.
@@ -38,30 +36,9 @@ impl SetupSecret {
         Ok(Self([Sha256::digest(unquoted).into(), Sha256::digest(&secret).into()]))
     }
 
-    fn matches(&self, token: &str) -> bool {
+    pub(super) fn matches(&self, token: &str) -> bool {
         let digest = Sha256::digest(token);
         bool::from(digest.as_slice().ct_eq(&self.0[0]) | digest.as_slice().ct_eq(&self.0[1]))
-    }
-}
-
-impl Service {
-    /// Requires this secret for admin requests while authentication is disabled.
-    pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
-        let _ = self.setup.set(secret);
-    }
-
-    /// Whether the credentials are the setup secret.
-    pub(super) fn is_setup_secret(&self, credentials: &Credentials) -> bool {
-        self.setup.get().is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
-    }
-
-    /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
-    pub(super) fn check_setup_secret(&self, caller: &Caller) -> Result<(), ServiceError> {
-        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.auth_enabled();
-        if is_required && !matches!(caller.principal.credential(), Some(Credential::SetupSecret)) {
-            return Err(ServiceError::SetupSecretRequired);
-        }
-        Ok(())
     }
 }
 

@@ -2,9 +2,12 @@
 //!
 //! Declaring the same sync again changes nothing.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::{Caller, Request, Service, ServiceError};
+use super::context::Context;
+use super::{Caller, Request, ServiceError};
 use crate::node::{SourceStatus, SyncCheck, WriteError};
 use crate::state::{Denial, Level, Mirror, MirrorChange, MirrorRejection, Rejection};
 use crate::types::Revision;
@@ -53,18 +56,27 @@ fn sends_changes_only(mirror: &Mirror) -> bool {
     serde_json::from_slice::<serde_json::Value>(&mirror.declaration).is_ok_and(|json| json["changes_only"] == true)
 }
 
-impl Service {
+/// The operations on mirrors and feeds.
+pub(crate) struct SyncService {
+    context: Arc<Context>,
+}
+
+impl SyncService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
     /// All syncs, by name.
-    pub(crate) fn syncs(&self, caller: &Caller) -> Result<Vec<SyncStatus>, ServiceError> {
-        let mirrors = self.node.mirrors();
-        self.check_admin(caller)?;
+    pub(crate) fn list(&self, caller: &Caller) -> Result<Vec<SyncStatus>, ServiceError> {
+        let mirrors = self.context.node.mirrors();
+        self.context.check_admin(caller)?;
         Ok(mirrors.iter().map(|(name, mirror)| self.status_of(name, mirror)).collect())
     }
 
     /// All syncs with the leader's status of each, and whether a leader responded.
     pub(crate) async fn syncs_at_leader(&self, request: Request<()>) -> Result<(Vec<SyncStatus>, bool), ServiceError> {
-        let reports = self.node.peer_queries()?.syncs(request.deadline).await;
-        let mut syncs = self.syncs(&request.caller)?;
+        let reports = self.context.node.peer_queries()?.syncs(request.deadline).await;
+        let mut syncs = self.list(&request.caller)?;
         let Some(mut reports) = reports else { return Ok((syncs, false)) };
         for sync in &mut syncs {
             if let Some(mut report) = reports.remove(&sync.name) {
@@ -76,21 +88,21 @@ impl Service {
     }
 
     /// The sync with this name.
-    pub(crate) fn sync(&self, caller: &Caller, name: &str) -> Result<SyncStatus, ServiceError> {
-        self.check_admin(caller)?;
+    pub(crate) fn get(&self, caller: &Caller, name: &str) -> Result<SyncStatus, ServiceError> {
+        self.context.check_admin(caller)?;
         self.sync_status(name)
     }
 
     /// Checks that this node could run a sync with this declaration. Changes nothing.
     pub(crate) async fn check_sync(&self, request: Request<Bytes>) -> Result<(), ServiceError> {
-        let node = self.authorize_change(&request.caller, request.deadline).await?;
+        let node = self.context.authorize_change(&request.caller, request.deadline).await?;
         Ok(node.check_sync(SyncCheck::Source(request.operation), request.deadline).await?)
     }
 
     /// Declares a sync, and returns its status.
     pub(crate) async fn declare_sync(&self, request: Request<DeclareSync>) -> Result<SyncStatus, ServiceError> {
         let Request { caller, deadline, operation: DeclareSync { name, add, replace } } = request;
-        let node = self.authorize_change(&caller, deadline).await?;
+        let node = self.context.authorize_change(&caller, deadline).await?;
         if let MirrorChange::Add { declaration, .. } = &add {
             node.check_sync(SyncCheck::Files(declaration.clone()), deadline).await?;
         }
@@ -106,7 +118,7 @@ impl Service {
     /// Acts on the named sync. Returns its status afterwards, or its last status if it has ended.
     pub(crate) async fn control_sync(&self, request: Request<(&str, SyncAction)>) -> Result<SyncStatus, ServiceError> {
         let Request { caller, deadline, operation: (name, action) } = request;
-        let mut node = self.authorize_change(&caller, deadline).await?;
+        let mut node = self.context.authorize_change(&caller, deadline).await?;
         let before = self.sync_status(name)?;
         let invalid = |why: String| Err(Denial::Invalid(why).into());
         let change = match action {
@@ -122,7 +134,7 @@ impl Service {
             SyncAction::Switch { force } => {
                 node.check_sync(SyncCheck::Switch { name: name.to_owned(), force }, deadline).await?;
                 // The checks take time, in which the caller may lose its role.
-                node = self.authorize_change(&caller, deadline).await?;
+                node = self.context.authorize_change(&caller, deadline).await?;
                 MirrorChange::Switch { name: name.to_owned() }
             }
             SyncAction::RemoveIfPaused => {
@@ -141,19 +153,19 @@ impl Service {
     fn lacks_leases(&self, status: &SyncStatus) -> bool {
         let has_copied = !status.mirror.is_feed() && status.mirror.progress.source.is_some();
         has_copied
-            && self.node.applied_level() >= Level::CHECKED_APPLY
-            && !self.node.mirrors().has_source_leases(&status.name)
+            && self.context.node.applied_level() >= Level::CHECKED_APPLY
+            && !self.context.node.mirrors().has_source_leases(&status.name)
     }
 
     fn sync_status(&self, name: &str) -> Result<SyncStatus, ServiceError> {
-        let mirrors = self.node.mirrors();
+        let mirrors = self.context.node.mirrors();
         let unknown = || WriteError::Rejected(Rejection::Mirror(MirrorRejection::Unknown { name: name.to_owned() }));
         Ok(self.status_of(name, mirrors.get(name).ok_or_else(unknown)?))
     }
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
-        let (seen, reached) = (self.node.source_status(name), self.node.synced_revision(name, mirror));
-        let failed_switch = self.node.failed_switch(name).or_else(|| self.node.pause_reason(name));
+        let (seen, reached) = (self.context.node.source_status(name), self.context.node.synced_revision(name, mirror));
+        let failed_switch = self.context.node.failed_switch(name).or_else(|| self.context.node.pause_reason(name));
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }
 }

@@ -3,12 +3,17 @@
 //! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is
 //! returned once.
 
+mod sessions;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Caller, Credentials, Freshness, NewToken, Request, Service, ServiceError, is_supported_bcrypt};
+use super::access::Authenticator;
+use super::context::Context;
+use super::{Caller, Credentials, Freshness, NewToken, Request, ServiceError, is_supported_bcrypt};
 use crate::clock::Instant;
 use crate::node::Node;
 use crate::state::{
@@ -127,12 +132,23 @@ fn overlaps(scope: &KeyScope, prefix: &Bytes) -> bool {
     }
 }
 
-impl Service {
+/// The operations on users, roles, tokens and sessions.
+pub(crate) struct UserService {
+    context: Arc<Context>,
+    authenticator: Arc<Authenticator>,
+    sessions: sessions::Sessions,
+}
+
+impl UserService {
+    pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> Self {
+        Self { context, authenticator, sessions: sessions::Sessions::default() }
+    }
+
     /// The permissions of all roles of the caller. While authentication is disabled, every caller is an administrator.
     pub(crate) async fn permissions(&self, request: Request<()>) -> Result<Permissions, ServiceError> {
         let Request { caller, deadline, .. } = request;
-        self.node.confirm_permissions(deadline).await?;
-        let (mirrors, users) = (self.node.mirrors(), self.node.applied_users()?);
+        self.context.node.confirm_permissions(deadline).await?;
+        let (mirrors, users) = (self.context.node.mirrors(), self.context.node.applied_users()?);
         caller.check(&users)?;
         let account = account_in(&users, &caller);
         let is_admin = users.check(&caller.principal, Permission::Admin, KeySpan::ALL).is_ok();
@@ -149,9 +165,9 @@ impl Service {
 
     /// Whether authentication is enabled, and the caller's name and roles.
     pub(crate) async fn account(&self, request: Request<()>) -> Result<Account, ServiceError> {
-        self.node.confirm_permissions(request.deadline).await?;
-        self.check_known(&request.caller)?;
-        Ok(account_in(&self.node.users(), &request.caller))
+        self.context.node.confirm_permissions(request.deadline).await?;
+        self.context.check_known(&request.caller)?;
+        Ok(account_in(&self.context.node.users(), &request.caller))
     }
 
     /// Enables authentication. Returns the first administrator's token, and the names of other administrators.
@@ -169,11 +185,11 @@ impl Service {
         let change = UserChange::TurnOn { id: new.id.clone(), token: new.token.clone() };
         // The command needs no permission: it changes nothing once authentication is enabled. So a repeated request
         // succeeds, and the loser of two concurrent ones gets a conflict.
-        self.node.catch_up_before_change(deadline).await?;
-        self.check_setup_secret(&caller)?;
+        self.context.node.catch_up_before_change(deadline).await?;
+        self.context.check_setup_secret(&caller)?;
         self.check_level(&change)?;
-        self.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
-        let users = self.node.users();
+        self.context.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
+        let users = self.context.node.users();
         let is_admin =
             |name: &str| users.check(&Principal::User(name.to_owned()), Permission::Admin, KeySpan::ALL).is_ok();
         let others = users.users().map(|(name, _)| name).filter(|name| *name != user && is_admin(name));
@@ -183,33 +199,33 @@ impl Service {
     /// Disables authentication. Users, roles and tokens are kept.
     pub(crate) async fn disable_auth(&self, request: Request<()>) -> Result<Account, ServiceError> {
         self.change_users(&request.caller, UserChange::TurnOff, request.deadline).await?;
-        Ok(account_in(&self.node.users(), &request.caller))
+        Ok(account_in(&self.context.node.users(), &request.caller))
     }
 
     /// Exchanges a password for a token.
     pub(crate) async fn sign_in(&self, request: Request<SignIn>) -> Result<NewToken, ServiceError> {
         let Request { mut caller, deadline, operation: SignIn { user, password, ttl_seconds } } = request;
         let ttl = token_ttl(ttl_seconds)?.unwrap_or(SIGN_IN_TTL);
-        if !self.node.auth_enabled(deadline).await? {
+        if !self.context.node.auth_enabled(deadline).await? {
             return Err(Denial::Conflict("authentication is disabled, so no sign-in is needed".into()).into());
         }
         let new = NewToken::new(&user, Some(ttl), None, "signed in".to_owned())?;
-        self.authenticate(&mut caller, Credentials::Password { user, password }, deadline).await?;
+        self.authenticator.authenticate(&mut caller, Credentials::Password { user, password }, deadline).await?;
         let change = UserChange::AddToken { id: new.id.clone(), token: new.token.clone() };
         self.authorize_token_change(&caller, deadline).await?.change_users(change, deadline).await?;
         Ok(new)
     }
 
     /// All users, by name.
-    pub(crate) async fn users(&self, request: Request<()>) -> Result<Vec<(String, User)>, ServiceError> {
-        self.authorize_admin_read(&request.caller, request.deadline).await?;
-        Ok(self.node.users().users().map(|(name, user)| (name.to_owned(), user.clone())).collect())
+    pub(crate) async fn list(&self, request: Request<()>) -> Result<Vec<(String, User)>, ServiceError> {
+        self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+        Ok(self.context.node.users().users().map(|(name, user)| (name.to_owned(), user.clone())).collect())
     }
 
     /// The user with this name.
-    pub(crate) async fn user(&self, request: Request<&str>) -> Result<User, ServiceError> {
-        self.authorize_admin_read(&request.caller, request.deadline).await?;
-        user_in(&self.node.users(), request.operation)
+    pub(crate) async fn get(&self, request: Request<&str>) -> Result<User, ServiceError> {
+        self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+        user_in(&self.context.node.users(), request.operation)
     }
 
     /// Creates or changes a user, and returns the result.
@@ -222,7 +238,7 @@ impl Service {
         let requested = User { roles: roles.clone().unwrap_or_default(), password: password.clone() };
         self.change_users(&caller, UserChange::SetUser { name: name.to_owned(), roles, password }, deadline).await?;
         // The change is committed even if this node has not applied it yet.
-        Ok(user_in(&self.node.users(), name).unwrap_or(requested))
+        Ok(user_in(&self.context.node.users(), name).unwrap_or(requested))
     }
 
     /// Checks a new password, and returns the hash to store.
@@ -236,7 +252,7 @@ impl Service {
                         bytes"
                 )))
             }
-            NewPassword::Plain(text) => self.hash_password(text).await,
+            NewPassword::Plain(text) => self.authenticator.hash_password(text).await,
             NewPassword::Bcrypt(hash) if is_supported_bcrypt(&hash) => Ok(hash),
             NewPassword::Bcrypt(_) => Err(invalid("a hashed password must be a bcrypt hash with a cost of 4 to 14")),
         }
@@ -249,8 +265,8 @@ impl Service {
 
     /// Whether authentication is enabled, by a linearizable read. Needs no permission, because any request reveals it.
     pub(crate) async fn is_auth_enabled(&self, deadline: Instant) -> Result<bool, ServiceError> {
-        self.node.read(Freshness::default().options(deadline)).await?;
-        Ok(self.node.auth_enabled(deadline).await?)
+        self.context.node.read(Freshness::default().options(deadline)).await?;
+        Ok(self.context.node.auth_enabled(deadline).await?)
     }
 
     /// A linearizable read of a user's roles, by an administrator or by that user.
@@ -274,11 +290,11 @@ impl Service {
         deadline: Instant,
         is_own: impl FnOnce(&Users) -> bool,
     ) -> Result<Users, ServiceError> {
-        self.node.read(Freshness::default().options(deadline)).await?;
-        let users = self.node.applied_users()?;
+        self.context.node.read(Freshness::default().options(deadline)).await?;
+        let users = self.context.node.applied_users()?;
         caller.check(&users)?;
         if !is_own(&users) {
-            self.check_admin(caller)?;
+            self.context.check_admin(caller)?;
         }
         Ok(users)
     }
@@ -292,16 +308,16 @@ impl Service {
 
     /// All roles, by name.
     pub(crate) async fn roles(&self, request: Request<()>) -> Result<BTreeMap<String, Vec<ScopedGrant>>, ServiceError> {
-        self.authorize_admin_read(&request.caller, request.deadline).await?;
-        let users = self.node.users();
+        self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+        let users = self.context.node.users();
         let declared = users.roles().map(|(name, _)| (name.to_owned(), users.role_grants(name).unwrap_or_default()));
         Ok(declared.chain([(ADMIN_ROLE.to_owned(), admin_grants())]).collect())
     }
 
     /// The permissions of the role with this name.
     pub(crate) async fn role(&self, request: Request<&str>) -> Result<Vec<ScopedGrant>, ServiceError> {
-        self.authorize_admin_read(&request.caller, request.deadline).await?;
-        role_in(&self.node.users(), request.operation)
+        self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+        role_in(&self.context.node.users(), request.operation)
     }
 
     /// Creates or changes a role, and returns its permissions.
@@ -316,7 +332,7 @@ impl Service {
             None => UserChange::Edit(UserEdit::SetRole { name: name.to_owned(), grants: grants.clone() }),
         };
         self.change_users(&caller, change, deadline).await?;
-        Ok(role_in(&self.node.users(), name).unwrap_or(grants))
+        Ok(role_in(&self.context.node.users(), name).unwrap_or(grants))
     }
 
     /// Removes a role, also from its users, and returns its permissions.
@@ -329,9 +345,9 @@ impl Service {
     /// The caller's tokens by id; all tokens for an administrator.
     pub(crate) async fn tokens(&self, request: Request<()>) -> Result<Vec<(String, Token)>, ServiceError> {
         let Request { caller, deadline, .. } = request;
-        self.node.confirm_permissions(deadline).await?;
-        self.check_known(&caller)?;
-        let (users, sees_all) = (self.node.users(), self.check_admin(&caller).is_ok());
+        self.context.node.confirm_permissions(deadline).await?;
+        self.context.check_known(&caller)?;
+        let (users, sees_all) = (self.context.node.users(), self.context.check_admin(&caller).is_ok());
         let visible = users.tokens().filter(|(_, token)| sees_all || caller.user() == Some(token.user.as_str()));
         Ok(visible.map(|(id, token)| (id.to_owned(), token.clone())).collect())
     }
@@ -343,8 +359,8 @@ impl Service {
         let user = user.or_else(|| caller.user().map(str::to_owned));
         let user = user.ok_or_else(|| invalid("`user` is missing; name the user that the token is for"))?;
         let node = self.authorize_token_change(&caller, deadline).await?;
-        self.check_setup_secret(&caller)?;
-        let until = match self.check_admin(&caller) {
+        self.context.check_setup_secret(&caller)?;
+        let until = match self.context.check_admin(&caller) {
             Ok(()) => None,
             Err(_) if caller.user() == Some(user.as_str()) => caller.expires(&node.users()),
             Err(denied) => return Err(denied),
@@ -358,10 +374,10 @@ impl Service {
     pub(crate) async fn revoke_token(&self, request: Request<&str>) -> Result<Token, ServiceError> {
         let Request { caller, deadline, operation: id } = request;
         let node = self.authorize_token_change(&caller, deadline).await?;
-        self.check_setup_secret(&caller)?;
+        self.context.check_setup_secret(&caller)?;
         // Another user's token is reported as missing, so that its existence is not disclosed.
         let may_revoke =
-            |token: &Token| caller.user() == Some(token.user.as_str()) || self.check_admin(&caller).is_ok();
+            |token: &Token| caller.user() == Some(token.user.as_str()) || self.context.check_admin(&caller).is_ok();
         let token = node.users().token(id).cloned().filter(may_revoke).ok_or_else(|| unknown("token", id))?;
         node.change_users(UserChange::RemoveToken { id: id.to_owned() }, deadline).await?;
         Ok(token)
@@ -374,7 +390,7 @@ impl Service {
         change: UserChange,
         deadline: Instant,
     ) -> Result<Users, ServiceError> {
-        let node = self.authorize_change(caller, deadline).await?;
+        let node = self.context.authorize_change(caller, deadline).await?;
         self.check_level(&change)?;
         let before = node.users();
         node.change_users(change, deadline).await?;
@@ -386,7 +402,7 @@ impl Service {
     fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
         let needed = change.required_level();
         if needed > Level::USERS {
-            self.node.require_level(needed)?;
+            self.context.node.require_level(needed)?;
         }
         Ok(())
     }
@@ -394,8 +410,8 @@ impl Service {
     /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry
     /// the caller.
     async fn authorize_token_change(&self, caller: &Caller, deadline: Instant) -> Result<Node, ServiceError> {
-        self.node.catch_up_before_change(deadline).await?;
-        self.check_known(caller)?;
-        Ok(self.node.on_behalf_of(caller.principal.clone()))
+        self.context.node.catch_up_before_change(deadline).await?;
+        self.context.check_known(caller)?;
+        Ok(self.context.node.on_behalf_of(caller.principal.clone()))
     }
 }

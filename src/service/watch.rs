@@ -4,16 +4,17 @@
 //! breaks, a watch ends with a reason and the revision to resume from. No change committed after a revocation is
 //! delivered.
 
-mod access;
 pub(super) mod stream;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::access::StreamAccess;
 use super::admission::Permit;
-use super::{Service, ServiceError};
+use super::context::Context;
+use super::stream_access::StreamAccess;
+use super::{Request, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, Consistency, ReadError, ReadOptions, WatchError, WatchSpec};
 use crate::state::Permission;
@@ -67,35 +68,46 @@ pub(crate) struct Watcher {
     _permit: Permit,
 }
 
-impl Service {
+/// Opens watches and watch streams.
+pub(crate) struct WatchService {
+    context: Arc<Context>,
+}
+
+impl WatchService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
     /// Opens a watch, which ends once `closing` is cancelled.
-    pub(crate) async fn watch(
+    pub(crate) async fn open(
         &self,
-        request: super::Request<Watch>,
+        request: Request<Watch>,
         closing: CancellationToken,
     ) -> Result<Watcher, ServiceError> {
         let Watch { selector, permissions, after_revision, previous, deletes, progress } = request.operation;
-        let permit = self.admission.watches.enter(1)?;
+        let permit = self.context.admission.watches.enter(1)?;
         // Resuming from a revision that this node has applied needs no leader. Any other start takes a linearizable
         // read, which rejects a revision that does not exist yet.
-        let after_revision = match after_revision.filter(|after_revision| *after_revision <= self.node.revision()) {
-            Some(after_revision) => after_revision,
-            None => {
-                let consistency = Consistency::Linearizable;
-                let (min_revision, at_revision, deadline) = (None, after_revision, request.deadline);
-                let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
-                self.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
-            }
-        };
-        self.node.confirm_permissions(request.deadline).await?;
-        self.check(&request.caller, permissions, (&selector).into())?;
-        let access = StreamAccess::new(&self.node, request.caller, permissions, selector.clone());
+        let after_revision =
+            match after_revision.filter(|after_revision| *after_revision <= self.context.node.revision()) {
+                Some(after_revision) => after_revision,
+                None => {
+                    let consistency = Consistency::Linearizable;
+                    let (min_revision, at_revision, deadline) = (None, after_revision, request.deadline);
+                    let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
+                    self.context.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
+                }
+            };
+        self.context.node.confirm_permissions(request.deadline).await?;
+        self.context.check(&request.caller, permissions, (&selector).into())?;
+        let access = StreamAccess::new(&self.context.node, request.caller, permissions, selector.clone());
         let changes = self
+            .context
             .node
             .watch(WatchSpec { selector, behind: after_revision, previous, deletes })
             .map_err(ServiceError::Read)?;
         Ok(Watcher {
-            node: self.node.clone(),
+            node: self.context.node.clone(),
             changes,
             progress_interval: progress,
             last_message_at: clock::now(),

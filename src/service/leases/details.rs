@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{LEASE_KEYS_EXAMINED_MAX, ReadableKeys, readable_keys};
-use crate::service::{Request, Service, ServiceError};
+use super::{LEASE_KEYS_EXAMINED_MAX, LeaseService, ReadableKeys, readable_keys};
+use crate::service::{Request, ServiceError};
 use crate::state::{KeySpan, Lease, Permission};
 use crate::types::{LeaseId, Revision};
 
@@ -30,7 +30,7 @@ pub(crate) struct ListedLease {
     pub(crate) more_keys: bool,
 }
 
-impl Service {
+impl LeaseService {
     /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are
     /// more.
     pub(crate) async fn lease_details(
@@ -41,7 +41,8 @@ impl Service {
         let view = self.newest_view(&caller, deadline).await?;
         let page =
             self.leases_in(&view, Request { caller: caller.clone(), deadline, operation: (after, limit) }).await?;
-        let (users, principal, revision) = (self.node.applied_users()?, caller.principal.clone(), page.revision);
+        let (users, principal, revision) =
+            (self.context.node.applied_users()?, caller.principal.clone(), page.revision);
         let read = move || -> Result<(Vec<ListedLease>, bool), ServiceError> {
             let (mut listed, mut count, mut bytes) = (Vec::new(), 0, 0);
             for (id, lease) in page.leases {
@@ -58,13 +59,13 @@ impl Service {
             }
             Ok((listed, page.more))
         };
-        let (mut listed, more) = self.scan(Some(deadline), read).await?;
+        let (mut listed, more) = self.context.scan(Some(deadline), read).await?;
         let ids: Vec<LeaseId> = listed.iter().map(|lease| lease.id).collect();
-        let times = self.node.peer_queries()?.lease_times(&ids, deadline).await;
+        let times = self.context.node.peer_queries()?.lease_times(&ids, deadline).await;
         for lease in &mut listed {
             lease.left = times.get(&lease.id).copied();
             // Also records these reads in the audit log.
-            lease.keys.retain(|key| self.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
+            lease.keys.retain(|key| self.context.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
         }
         Ok((listed, revision, more))
     }

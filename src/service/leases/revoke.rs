@@ -3,9 +3,10 @@
 //! The first command is the caller's, and ends the lease. Further commands only help the leader delete the remaining
 //! keys. Each depends on one of those keys being unchanged, so none can reach a newer lease with the same id.
 
+use super::LeaseService;
 use crate::clock::Instant;
 use crate::node::{ReadError, WriteError};
-use crate::service::{Caller, Freshness, Request, Service, ServiceError, Write};
+use crate::service::{Caller, Freshness, Request, ServiceError, Write};
 use crate::state::{Compare, CompareOperator, CompareTarget, OpReply, RequestId, StateView, Txn, TxnOp, TxnReply};
 use crate::types::{LeaseId, Revision};
 
@@ -38,10 +39,10 @@ fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
     }))
 }
 
-impl Service {
+impl LeaseService {
     /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` and `keeps_level` are those of a
     /// [`Write`].
-    pub(crate) async fn revoke_lease(
+    pub(crate) async fn revoke(
         &self,
         request: Request<LeaseId>,
         idempotency_key: Option<RequestId>,
@@ -50,14 +51,14 @@ impl Service {
         let Request { caller, deadline, operation: lease } = request;
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone(), keeps_level };
-        let mut reply = self.write(Request { caller: caller.clone(), deadline, operation }).await?;
+        let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
         let (mut revocation, mut part) = (Revocation::default(), 0_u64);
         while revocation.add(&reply) {
             part += 1;
             // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
             // distinct from any key that a client can send.
             let idempotency_key = idempotency_key.as_ref().map(|id| RequestId {
-                key: self.scoped_idempotency_key(&caller, &format!("{}\n{part}", id.key)),
+                key: caller.scoped_idempotency_key(&format!("{}\n{part}", id.key)),
                 fingerprint: id.fingerprint,
             });
             match Box::pin(self.revoke_part(&caller, lease, idempotency_key, deadline)).await {
@@ -77,22 +78,22 @@ impl Service {
         mut idempotency_key: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Option<TxnReply>, ServiceError> {
-        let view = self.node.read(Freshness::default().options(deadline)).await?.view;
+        let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
         let mut is_replay = false;
         if let Some(id) = &mut idempotency_key
             && let Some(stored) =
-                view.stored_name(&self.node.applied_users()?, &caller.principal, id).map_err(ReadError::from)?
+                view.stored_name(&self.context.node.applied_users()?, &caller.principal, id).map_err(ReadError::from)?
         {
             (id.key, is_replay) = (stored, true);
         }
         let txn = if is_replay {
             Some(Txn::default())
         } else {
-            self.scan(Some(deadline), move || next_part(&view, lease).map_err(ServiceError::Read)).await?
+            self.context.scan(Some(deadline), move || next_part(&view, lease).map_err(ServiceError::Read)).await?
         };
         let Some(txn) = txn else { return Ok(None) };
         // The caller need not be authorized to read the key that the transaction compares.
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key, keeps_level: false };
-        self.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
+        self.keys.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
     }
 }

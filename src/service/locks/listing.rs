@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{LockError, each_direct_key, is_claim, read_failed};
+use super::{LockError, LockService, each_direct_key, is_claim, read_failed};
 use crate::node::WriteError;
-use crate::service::{Freshness, Request, Service, ServiceError};
+use crate::service::{Freshness, Request, ServiceError};
 use crate::state::{Permission, RangeRead, Record, Rejection, StateView};
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Revision};
@@ -167,20 +167,20 @@ fn read_page(view: &StateView, list: &ListLocks) -> Result<LockPage, LockError> 
     Ok(LockPage { revision: view.revision(), locks, next })
 }
 
-impl Service {
+impl LockService {
     /// One page of the locks under a prefix. Permission to read a key includes the remaining time of its lease.
-    pub(crate) async fn locks(&self, request: Request<ListLocks>) -> Result<LockPage, LockError> {
+    pub(crate) async fn list(&self, request: Request<ListLocks>) -> Result<LockPage, LockError> {
         let Request { caller, deadline, operation: list } = request;
         let request = Request { caller, deadline, operation: Freshness::default() };
-        let view = self.read(request, Some((&[Permission::Read], (&list.prefix).into()))).await?.view;
-        let mut page = self.scan(Some(deadline), move || read_page(&view, &list)).await?;
+        let view = self.context.read(request, Some((&[Permission::Read], (&list.prefix).into()))).await?.view;
+        let mut page = self.context.scan(Some(deadline), move || read_page(&view, &list)).await?;
         let mut claims: Vec<&mut ListedClaim> = Vec::new();
         for lock in &mut page.locks {
             claims.push(&mut lock.holder);
             claims.extend(&mut lock.waiters);
         }
         let leases: Vec<LeaseId> = claims.iter().map(|claim| claim.lease).collect();
-        let times = self.node.peer_queries().map_err(read_failed)?.lease_times(&leases, deadline).await;
+        let times = self.context.node.peer_queries().map_err(read_failed)?.lease_times(&leases, deadline).await;
         for claim in claims {
             claim.left = times.get(&claim.lease).copied();
         }

@@ -7,11 +7,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use super::{HeldLock, LockError, range_of, read_failed};
+use super::{HeldLock, LockError, LockService, range_of, read_failed};
 use crate::node::{Consistency, ReadError};
-use crate::service::{
-    Caller, Freshness, Request, Service, ServiceError, TIMEOUT_MAX, Watch, WatchStatus, WatchUpdate, Watcher,
-};
+use crate::service::{Caller, Freshness, Request, ServiceError, TIMEOUT_MAX, Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Permission;
 use crate::types::{Revision, Selector};
 
@@ -32,7 +30,7 @@ impl Observer {
     }
 }
 
-impl Service {
+impl LockService {
     /// Waits for a leader or a value that the observer has not seen. Returns it with the revision that was read.
     pub(crate) async fn next_leader(&self, observer: &mut Observer) -> Result<(HeldLock, Revision), LockError> {
         loop {
@@ -55,7 +53,7 @@ impl Service {
     async fn observe_step(&self, observer: &mut Observer) -> Result<(Option<HeldLock>, Revision), LockError> {
         let Observer { caller, name, watcher, changed, .. } = observer;
         let Some(watcher) = watcher else {
-            let deadline = self.deadline(None);
+            let deadline = self.context.deadline(None);
             let (leader, revision) = self.holder(caller, name, Freshness::default(), deadline).await?;
             let operation = Watch {
                 selector: Selector::Range(range_of(name)?),
@@ -66,7 +64,7 @@ impl Service {
                 progress: TIMEOUT_MAX,
             };
             let request = Request { caller: caller.clone(), deadline, operation };
-            *watcher = Some(self.watch(request, CancellationToken::new()).await?);
+            *watcher = Some(self.watches.open(request, CancellationToken::new()).await?);
             return Ok((leader, revision));
         };
         while changed.is_empty() {
@@ -84,7 +82,7 @@ impl Service {
                     return Err(read_failed(ReadError::Compacted { requested: oldest, oldest }));
                 }
                 WatchUpdate::Status(WatchStatus::End { why, .. }) => {
-                    self.check(caller, &[Permission::Read], (&range_of(name)?).into())?;
+                    self.context.check(caller, &[Permission::Read], (&range_of(name)?).into())?;
                     return Err(read_failed(ReadError::NotReady(why)));
                 }
             }
@@ -92,6 +90,6 @@ impl Service {
         // This node has applied the change, so a stale read is enough.
         let at_revision = changed.pop_front();
         let freshness = Freshness { consistency: Consistency::Stale, at_revision, ..Freshness::default() };
-        self.holder(caller, name, freshness, self.deadline(None)).await
+        self.holder(caller, name, freshness, self.context.deadline(None)).await
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{Claim, HeldLock, LockError, Position, STEP_TIMEOUT, created_at, position, read_failed};
+use super::{Claim, HeldLock, LockError, LockService, Position, STEP_TIMEOUT, created_at, position, read_failed};
 use crate::clock;
 use crate::node::{ReadError, WriteError};
-use crate::service::{Caller, Freshness, Service, ServiceError};
+use crate::service::{Caller, Freshness, ServiceError};
 use crate::state::{Denial, Rejection, Txn, TxnOp};
 use crate::types::Selector;
 
@@ -37,7 +37,7 @@ fn lost_claim_reason(error: &LockError) -> Option<&Rejection> {
     matches!(rejection, Rejection::NoSuchLease { .. } | Rejection::Denied(Denial::Conflict(_))).then_some(rejection)
 }
 
-impl Service {
+impl LockService {
     /// Acquires a lock with an existing lease, unless `abandoned` is cancelled first. The future must run to its end.
     /// Returns `None` if the claim was deleted, or its lease ended, while it waited.
     /// `claim.wait` is only the interval at which the queue is read again.
@@ -46,8 +46,8 @@ impl Service {
         claim: Claim,
         abandoned: CancellationToken,
     ) -> Result<Option<HeldLock>, LockError> {
-        let _permit = self.admission.waits.enter(1).map_err(ServiceError::from)?;
-        let began = self.node.revision();
+        let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
+        let began = self.context.node.revision();
         let mut queued: Option<HeldLock> = None;
         let error = loop {
             let error = match &queued {
@@ -74,7 +74,7 @@ impl Service {
                 error if is_transient(&error) => tokio::select! {
                     biased;
                     // The client must try another member. Its claim keeps its position.
-                    () = self.cut_off() => return Err(error),
+                    () = self.context.node.cut_off() => return Err(error),
                     () = tokio::time::sleep(RETRY_PAUSE) => {}
                 },
                 error => match (lost_claim_reason(&error), &queued) {
@@ -97,13 +97,13 @@ impl Service {
     async fn withdraw(&self, claim: &Claim, own: &HeldLock) -> Result<(), LockError> {
         let deadline = clock::now() + STEP_TIMEOUT;
         for _ in 0..WITHDRAWALS_MAX {
-            let view = self.node.read(Freshness::default().options(deadline)).await.map_err(read_failed)?.view;
+            let view = self.context.node.read(Freshness::default().options(deadline)).await.map_err(read_failed)?.view;
             let (name, claimed) = (claim.name.clone(), own.clone());
             let find_earlier = move || match position(&view, &name, &claimed)? {
                 Position::Holding(_) => Ok(None),
                 Position::After(key) | Position::Blocked(key) => view.get(&key).map_err(read_failed),
             };
-            let Some(earlier) = self.scan(Some(deadline), find_earlier).await? else { break };
+            let Some(earlier) = self.context.scan(Some(deadline), find_earlier).await? else { break };
             let compares =
                 vec![created_at(&own.key, own.token), created_at(&earlier.key, earlier.meta.create_revision)];
             let success = vec![TxnOp::Delete { selector: Selector::Key(own.key.clone()) }];

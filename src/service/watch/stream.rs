@@ -11,11 +11,12 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::access::authorize;
+use super::WatchService;
 use crate::clock;
 use crate::latest_value;
 use crate::node::{ChangeBatch, Consistency, Node, ReadOptions, SetUpdate, WatchError, WatchSet, WatchSpec};
-use crate::service::{Caller, Permit, Service, ServiceError};
+use crate::service::stream_access::authorize;
+use crate::service::{Caller, Permit, ServiceError};
 use crate::state::{Denial, Permission, Users};
 use crate::types::{Revision, Selector};
 
@@ -113,18 +114,18 @@ pub(crate) struct WatchStream {
     due: Option<Revision>,
 }
 
-impl Service {
+impl WatchService {
     /// Opens a stream without watches.
-    pub(crate) fn watch_stream(&self, caller: Caller) -> Result<WatchStream, ServiceError> {
+    pub(crate) fn open_stream(&self, caller: Caller) -> Result<WatchStream, ServiceError> {
         let mut ticks = tokio::time::interval_at(clock::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(WatchStream {
-            node: self.node.clone(),
+            node: self.context.node.clone(),
             caller,
-            set: self.node.watch_set()?,
+            set: self.context.node.watch_set()?,
             watches: BTreeMap::new(),
             next_id: 0,
-            users: self.node.subscribe_users(),
+            users: self.context.node.subscribe_users(),
             ticks,
             requests: VecDeque::new(),
             due: None,
@@ -139,25 +140,25 @@ impl Service {
         watch: NewWatch,
     ) -> Result<(i64, Revision), CreateError> {
         let NewWatch { id, selector, start, previous, puts, deletes, notifies } = watch;
-        let acknowledged = self.node.acknowledged_revision();
-        if start.is_none() && acknowledged > self.node.revision() && self.node.leader().is_some() {
+        let acknowledged = self.context.node.acknowledged_revision();
+        if start.is_none() && acknowledged > self.context.node.revision() && self.context.node.leader().is_some() {
             // A follower may have acknowledged a write that it has not applied yet. The watch must not deliver that.
             let (consistency, deadline) = (Consistency::Stale, clock::now() + CATCH_UP_TIME);
             let min_revision = Some(acknowledged);
             let options = ReadOptions { consistency, min_revision, at_revision: None, local_only: true, deadline };
             // A node that still lags starts the watch at its own revision, as etcd does.
-            let _ = self.node.read(options).await;
+            let _ = self.context.node.read(options).await;
         }
-        self.node.confirm_permissions(self.deadline(None)).await?;
-        self.check(&stream.caller, PERMISSIONS, (&selector).into())?;
+        self.context.node.confirm_permissions(self.context.deadline(None)).await?;
+        self.context.check(&stream.caller, PERMISSIONS, (&selector).into())?;
         if id.is_some_and(|id| stream.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
         if stream.watches.len() >= STREAM_WATCHES_MAX {
             return Err(CreateError::TooMany { limit: STREAM_WATCHES_MAX });
         }
-        let permit = self.admission.watches.enter(1)?;
-        let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.node.revision());
+        let permit = self.context.admission.watches.enter(1)?;
+        let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.context.node.revision());
         let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
         let only = (!puts || !deletes).then_some(!puts);
         let spec = WatchSpec { selector: selector.clone(), behind, previous, deletes: only };

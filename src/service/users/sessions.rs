@@ -16,10 +16,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use super::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, by_token, cache_key, insert_bounded};
-use super::users::SIGN_IN_TTL;
-use super::{Caller, Credentials, NewToken, Request, Service, ServiceError};
+use super::{SIGN_IN_TTL, UserService};
 use crate::clock::{self, Instant};
+use crate::service::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, by_token, cache_key, insert_bounded};
+use crate::service::{Caller, Credentials, NewToken, Request, ServiceError};
 use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
 use crate::types::WallTime;
 
@@ -43,7 +43,7 @@ impl Sessions {
     }
 }
 
-impl Service {
+impl UserService {
     /// Exchanges a user name and a password for the user's session token; `None` while authentication is disabled.
     ///
     /// etcd's clients can't be given a token. So while authentication is disabled, the setup secret as the password is
@@ -54,16 +54,16 @@ impl Service {
     ) -> Result<Option<String>, ServiceError> {
         let Request { mut caller, deadline, operation: (user, password) } = request;
         if !self.is_auth_enabled(deadline).await? {
-            return Ok(self.is_setup_secret(&Credentials::Token(password.clone())).then_some(password));
+            return Ok(self.context.is_setup_secret(&Credentials::Token(password.clone())).then_some(password));
         }
-        self.node.require_level(Level::CHECKED_APPLY)?;
-        let users = self.node.applied_users()?;
+        self.context.node.require_level(Level::CHECKED_APPLY)?;
+        let users = self.context.node.applied_users()?;
         let stored = users.user(&user).and_then(|user| user.password.as_deref());
         let derived = self.sessions.entry(cache_key(&user, &password, stored));
         let derived = tokio::time::timeout_at(deadline, derived.lock()).await;
         let derived = &mut *derived.map_err(|_| ServiceError::DeadlinePassed)?;
         let credentials = Credentials::Password { user: user.clone(), password: password.clone() };
-        self.authenticate(&mut caller, credentials, deadline).await?;
+        self.authenticator.authenticate(&mut caller, credentials, deadline).await?;
         let wanted = WallTime::new(clock::wall().get().saturating_add(SIGN_IN_TTL.as_millis() as u64));
         if let Some(token) = self.newest_session(&user, &password, wanted, derived).await? {
             return Ok(Some(token));
@@ -82,7 +82,7 @@ impl Service {
         wanted: WallTime,
         derived: &mut Option<(String, String)>,
     ) -> Result<Option<String>, ServiceError> {
-        let users = self.node.applied_users()?;
+        let users = self.context.node.applied_users()?;
         let Some((id, _)) = users.newest_session(user).filter(|(_, token)| token.is_valid_at(wanted)) else {
             return Ok(None);
         };
@@ -98,7 +98,7 @@ impl Service {
         derived: &mut Option<(String, String)>,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
-        let users = self.node.applied_users()?;
+        let users = self.context.node.applied_users()?;
         caller.check(&users)?;
         let after = users.newest_session(user).map(|(id, _)| id.to_owned());
         let random = NewToken::new(user, Some(2 * SIGN_IN_TTL), None, "etcd clients".to_owned())?;
@@ -106,7 +106,7 @@ impl Service {
         let token =
             Token { digest: Sha256::digest(self.session_secret(&id, password, derived).await?).into(), ..random.token };
         let change = UserChange::Edit(UserEdit::AddSession { id, token, after });
-        Ok(self.node.on_behalf_of(caller.principal.clone()).change_users(change, deadline).await?)
+        Ok(self.context.node.on_behalf_of(caller.principal.clone()).change_users(change, deadline).await?)
     }
 
     async fn session_secret(
@@ -123,7 +123,12 @@ impl Service {
             let mut secret = [0; 32];
             Argon2::default().hash_password_into(password.as_bytes(), salt.as_bytes(), &mut secret).map(|()| secret)
         };
-        let secret = self.passwords.run(derive).await?.map_err(|error| ServiceError::Internal(error.to_string()))?;
+        let secret = self
+            .authenticator
+            .passwords
+            .run(derive)
+            .await?
+            .map_err(|error| ServiceError::Internal(error.to_string()))?;
         Ok(derived.insert((id.to_owned(), URL_SAFE_NO_PAD.encode(secret))).1.clone())
     }
 }

@@ -5,14 +5,15 @@
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::KeyService;
 use super::queries::read_error;
-use super::{Caller, Service, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
+use crate::service::{Caller, ServiceError};
 use crate::state::{INLINE_COST_MAX, Level, PastReads, Rejection, RequestId, Txn, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 
-impl Service {
+impl KeyService {
     /// Runs a transaction that [is read-only](Txn::is_read_only).
     pub(super) async fn read_txn(
         &self,
@@ -21,11 +22,11 @@ impl Service {
         deadline: Instant,
     ) -> Result<TxnReply, ServiceError> {
         stages::enter(Stage::ReadBarrier);
-        let reader = self.node.reader_for(&txn, deadline).await?;
+        let reader = self.context.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
         let (principal, now, cost) = (caller.principal.clone(), clock::wall(), txn.cost());
         let read = move || flatten_outcome(reader.read_txn(&txn, &principal, now));
-        if cost > INLINE_COST_MAX { self.scan(Some(deadline), read).await } else { read() }
+        if cost > INLINE_COST_MAX { self.context.scan(Some(deadline), read).await } else { read() }
     }
 
     /// Waits for a permit if the transaction has several ranges at past revisions. Only its deadline limits their work.
@@ -38,13 +39,17 @@ impl Service {
         if !txn.repeats_history_reads() {
             return Ok(None);
         }
-        Box::pin(self.admission.history_scan(deadline)).await.map(Some).ok_or(ServiceError::DeadlinePassed)
+        Box::pin(self.context.admission.history_scan(deadline)).await.map(Some).ok_or(ServiceError::DeadlinePassed)
     }
 
     /// Whether a transaction that goes through the log has ranges at past revisions that `apply` need not read.
     pub(super) fn reads_past_ranges_first(&self, txn: &Txn, is_stored: bool) -> bool {
         txn.reads_past_ranges()
-            && if is_stored { self.node.require_level(Level::CARRIED_READS).is_ok() } else { !txn.is_read_only() }
+            && if is_stored {
+                self.context.node.require_level(Level::CARRIED_READS).is_ok()
+            } else {
+                !txn.is_read_only()
+            }
     }
 
     /// Reads the ranges at past revisions of a write. Returns the transaction and the idempotency key to propose, and
@@ -57,7 +62,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<(Txn, Option<RequestId>, Option<PastReads>), ServiceError> {
         stages::enter(Stage::ReadBarrier);
-        let reader = self.node.reader_for(&txn, deadline).await?;
+        let reader = self.context.node.reader_for(&txn, deadline).await?;
         stages::enter(Stage::Read);
         let permit = self.admit_history_reads(&txn, deadline).await?;
         let (principal, now) = (caller.principal.clone(), clock::wall());
@@ -71,7 +76,7 @@ impl Service {
                 None => (txn, None, Some(reads)),
             })
         };
-        self.scan(Some(deadline), read).await
+        self.context.scan(Some(deadline), read).await
     }
 
     /// Refuses a transaction whose ranges at past revisions would keep every replica busy for long.
@@ -82,10 +87,12 @@ impl Service {
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         stages::enter(Stage::ReadBarrier);
-        let reader = self.node.reader_for(txn, deadline).await?;
+        let reader = self.context.node.reader_for(txn, deadline).await?;
         stages::enter(Stage::Read);
         let (txn, principal, now) = (txn.clone(), caller.principal.clone(), clock::wall());
-        self.scan(Some(deadline), move || flatten_outcome(reader.check_history_reads(&txn, &principal, now))).await
+        self.context
+            .scan(Some(deadline), move || flatten_outcome(reader.check_history_reads(&txn, &principal, now)))
+            .await
     }
 }
 

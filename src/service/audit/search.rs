@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Request, Service, ServiceError};
+use super::AuditService;
 use crate::audit::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition};
+use crate::service::{Request, ServiceError};
 use crate::types::NodeId;
 
 /// Where a search continues.
@@ -72,20 +73,20 @@ fn merge(found: Vec<(NodeId, AuditMatches)>, limit: usize) -> AuditPage {
     page
 }
 
-impl Service {
+impl AuditService {
     /// One page of the records of all members that pass a filter.
-    pub(crate) async fn search_audit(&self, request: Request<AuditSearch>) -> Result<AuditPage, ServiceError> {
+    pub(crate) async fn search(&self, request: Request<AuditSearch>) -> Result<AuditPage, ServiceError> {
         let Request { caller, deadline, operation: AuditSearch { filter, limit, from } } = request;
-        self.authorize_export(&caller, deadline).await?;
-        let _permit = self.admission.streams.enter(1)?;
+        self.context.authorize_export(&caller, deadline).await?;
+        let _permit = self.context.admission.streams.enter(1)?;
         let start = |id: NodeId| match &from {
             None => Some((id, None)),
             Some(cursor) => cursor.positions.get(&id).map(|position| (id, Some(*position))),
         };
-        let members: Vec<_> = self.node.roster()?.members.into_keys().filter_map(start).collect();
-        let responses = self.node.peer_queries()?.search_audit(&members, &filter, limit, deadline).await;
+        let members: Vec<_> = self.context.node.roster()?.members.into_keys().filter_map(start).collect();
+        let responses = self.context.node.peer_queries()?.search_audit(&members, &filter, limit, deadline).await;
         // The caller may have lost the role while the members searched.
-        self.check_admin(&caller)?;
+        self.context.check_admin(&caller)?;
         let (mut found, mut silent) = (Vec::new(), from.unwrap_or_default().silent);
         for ((id, _), response) in members.into_iter().zip(responses) {
             match response {
@@ -94,7 +95,7 @@ impl Service {
             }
         }
         let mut page = merge(found, limit);
-        page.silent = silent.iter().map(|id| self.node.member(*id).name).collect();
+        page.silent = silent.iter().map(|id| self.context.node.member(*id).name).collect();
         page.rest.silent = silent;
         Ok(page)
     }

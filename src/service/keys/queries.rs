@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use super::{Caller, Freshness, Request, ResponseBudget, Service, ServiceError};
+use super::KeyService;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{Consistency, ReadError, WriteError};
+use crate::service::{Caller, Freshness, Request, ResponseBudget, ServiceError};
 use crate::state::{
     INLINE_COST_MAX, KeySpan, Level, Permission, Principal, Query, QueryBudget, QueryError, QueryResult, Rejection,
     SizeLimits, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError, put_replies_bytes,
@@ -27,7 +28,7 @@ const TXN_RESULT_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 /// To estimate the response of a transaction, at most this many rows are read. Beyond that, the maximum is reserved.
 const ESTIMATE_ROWS_MAX: usize = 20_000;
 
-impl Service {
+impl KeyService {
     /// Runs a query. Also returns the newest revision, which is later than that of a query of the past.
     pub(crate) async fn query(
         &self,
@@ -36,7 +37,7 @@ impl Service {
     ) -> Result<(QueryResult, Revision), ServiceError> {
         let Request { caller, deadline, operation: (query, consistency) } = request;
         let read = Request { caller, deadline, operation: Freshness { consistency, ..Freshness::default() } };
-        let view = self.read(read, Some((&[Permission::Read], (&query.selector).into()))).await?.view;
+        let view = self.context.read(read, Some((&[Permission::Read], (&query.selector).into()))).await?.view;
         let (newest, is_cheap) = (view.revision(), matches!(query.selector, Selector::Key(_)));
         let memory = memory.clone();
         let run = move || {
@@ -47,7 +48,7 @@ impl Service {
                 |limits| view.query_bytes(&query, limits),
             )
         };
-        Ok((if is_cheap { run() } else { Box::pin(self.scan(Some(deadline), run)).await }?, newest))
+        Ok((if is_cheap { run() } else { Box::pin(self.context.scan(Some(deadline), run)).await }?, newest))
     }
 
     /// Runs a transaction that [is read-only](Txn::is_read_only). The caller needs permission for both of its branches.
@@ -58,7 +59,7 @@ impl Service {
     ) -> Result<TxnReply, ServiceError> {
         let Request { caller, deadline, operation: (txn, consistency) } = request;
         let operation = Freshness { consistency, ..Freshness::default() };
-        let view = self.read(Request { caller: caller.clone(), deadline, operation }, None).await?.view;
+        let view = self.context.read(Request { caller: caller.clone(), deadline, operation }, None).await?.view;
         self.check_accesses(&caller, &txn)?;
         let permit = self.admit_history_reads(&txn, deadline).await?;
         let (revision, is_cheap) = (view.revision(), txn.cost() <= INLINE_COST_MAX);
@@ -72,7 +73,8 @@ impl Service {
                 |limits| view.txn_bytes(&txn, limits),
             )
         };
-        let (succeeded, responses) = if is_cheap { run() } else { Box::pin(self.scan(Some(deadline), run)).await }?;
+        let (succeeded, responses) =
+            if is_cheap { run() } else { Box::pin(self.context.scan(Some(deadline), run)).await }?;
         Ok(TxnReply { succeeded, revision, responses })
     }
 
@@ -93,14 +95,15 @@ impl Service {
             return Ok(memory.require(memory.with_encoding(put_replies_bytes(txn)))?);
         }
         // A range at a revision can be measured only once this node has applied that revision.
-        let consistency = if txn.reads_past_ranges_after(self.node.revision()) {
+        let consistency = if txn.reads_past_ranges_after(self.context.node.revision()) {
             Consistency::Linearizable
         } else {
             Consistency::Stale
         };
         let freshness = Freshness { consistency, ..Freshness::default() };
         // The write itself reports a node that is not ready.
-        let (Ok(read), Ok(users)) = (self.node.read(freshness.options(deadline)).await, self.node.applied_users())
+        let (Ok(read), Ok(users)) =
+            (self.context.node.read(freshness.options(deadline)).await, self.context.node.applied_users())
         else {
             return Ok(());
         };
@@ -112,7 +115,7 @@ impl Service {
         let bytes = if txn.cost() <= INLINE_COST_MAX {
             estimate(txn)
         } else {
-            let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.admission.estimates).acquire_owned());
+            let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.estimates).acquire_owned());
             let (permit, txn) = (permit.await.map_err(|_| ServiceError::DeadlinePassed)?, txn.clone());
             let estimating = host::blocking(move || (estimate(&txn), permit));
             estimating.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
@@ -122,7 +125,7 @@ impl Service {
 
     /// Whether the transaction writes keys, and the caller has no permission to write or lock any of them.
     fn is_denied_every_write(&self, caller: &Caller, txn: &Txn) -> bool {
-        let Ok(users) = self.node.applied_users() else { return false };
+        let Ok(users) = self.context.node.applied_users() else { return false };
         let mut is_denied = None;
         txn.for_each_access(&mut |permission, keys| {
             if permission == Permission::Write && is_denied != Some(false) {
@@ -137,7 +140,7 @@ impl Service {
         let mut checked = Ok(());
         txn.for_each_access(&mut |permission, keys| {
             if checked.is_ok() {
-                checked = self.check(caller, &[permission], keys);
+                checked = self.context.check(caller, &[permission], keys);
             }
         });
         checked
@@ -145,26 +148,26 @@ impl Service {
 
     /// Whether this node has applied a revision. Cheap.
     pub(crate) fn has_first_revision(&self) -> bool {
-        self.node.revision() > Revision::ZERO
+        self.context.node.revision() > Revision::ZERO
     }
 
     /// Advances a store at revision 0 to revision 1 without changing a key, and waits until this node has applied that.
     /// Does nothing unless the caller is authenticated and authorized for the access.
     pub(crate) async fn take_first_revision(&self, request: Request<Access<'_>>) -> Result<(), ServiceError> {
         let Request { caller, deadline, operation: access } = request;
-        self.node.catch_up_before_change(deadline).await?;
+        self.context.node.catch_up_before_change(deadline).await?;
         match access {
-            Access::Any => self.check_known(&caller)?,
-            Access::Keys(permissions, keys) => self.check(&caller, permissions, keys)?,
-            Access::Txn(txn) => self.check_known(&caller).and_then(|()| self.check_accesses(&caller, txn))?,
+            Access::Any => self.context.check_known(&caller)?,
+            Access::Keys(permissions, keys) => self.context.check(&caller, permissions, keys)?,
+            Access::Txn(txn) => self.context.check_known(&caller).and_then(|()| self.check_accesses(&caller, txn))?,
         }
         if self.has_first_revision() {
             return Ok(());
         }
-        self.node.require_level(Level::CHECKED_APPLY)?;
+        self.context.node.require_level(Level::CHECKED_APPLY)?;
         // `apply` gives the first revision to an empty transaction of the cluster itself.
-        self.node.write(Txn::default(), Principal::System, None, deadline).await?;
-        Ok(self.node.catch_up_before_change(deadline).await?)
+        self.context.node.write(Txn::default(), Principal::System, None, deadline).await?;
+        Ok(self.context.node.catch_up_before_change(deadline).await?)
     }
 }
 

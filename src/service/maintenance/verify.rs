@@ -2,13 +2,14 @@
 //!
 //! A quarantined node serves these requests too, so that an operator can follow its repair.
 
-use super::{Request, Service, ServiceError};
+use super::MaintenanceService;
 use crate::clock::Instant;
 use crate::node::{DigestScope, ReplicaStatus, ScrubSpeed};
+use crate::service::{Request, ServiceError};
 use crate::state::Digest;
 use crate::types::NodeId;
 
-impl Service {
+impl MaintenanceService {
     /// Has other replicas confirm a digest that the caller was authorized to read. `false` if there are none to ask.
     pub(crate) async fn confirm_digest(
         &self,
@@ -16,7 +17,7 @@ impl Service {
         digest: &Digest,
         deadline: Instant,
     ) -> Result<bool, ServiceError> {
-        Ok(self.node.confirm_digest(scope, digest, deadline).await?)
+        Ok(self.context.node.confirm_digest(scope, digest, deadline).await?)
     }
 
     /// The members with their names and their status, after starting a scrub on each if a speed is given.
@@ -25,14 +26,14 @@ impl Service {
         request: Request<Option<ScrubSpeed>>,
     ) -> Result<Vec<(NodeId, String, Option<ReplicaStatus>)>, ServiceError> {
         let Request { caller, deadline, operation: start } = request;
-        self.node.confirm_permissions_in_quarantine(deadline).await?;
-        self.check_admin(&caller)?;
+        self.context.node.confirm_permissions_in_quarantine(deadline).await?;
+        self.context.check_admin(&caller)?;
         if start.is_some() {
-            self.check_setup_secret(&caller)?;
+            self.context.check_setup_secret(&caller)?;
         }
-        let members = self.node.verify_replicas(start).await?;
+        let members = self.context.node.verify_replicas(start).await?;
         // The permission may have been revoked while the members were asked.
-        self.check_admin(&caller)?;
-        Ok(members.into_iter().map(|(id, status)| (id, self.node.member(id).name, status)).collect())
+        self.context.check_admin(&caller)?;
+        Ok(members.into_iter().map(|(id, status)| (id, self.context.node.member(id).name, status)).collect())
     }
 }

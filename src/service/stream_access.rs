@@ -1,4 +1,4 @@
-//! Authorization of long-lived requests: watches, streamed listings, snapshot downloads and lock waiters.
+//! Authorization of long-lived requests: watches, streamed listings and lock waiters.
 //!
 //! A check uses the permissions of the newest applied state, so data that was read before the check and committed after
 //! a revocation is never released.
@@ -6,18 +6,18 @@
 use std::future::pending;
 use std::time::Duration;
 
+use super::{Caller, ServiceError};
 use crate::clock;
 use crate::latest_value;
 use crate::node::Node;
-use crate::service::{Caller, Service, ServiceError};
 use crate::state::{KeySpan, Permission, Users};
-use crate::types::{KeyRange, Revision, Selector};
+use crate::types::Selector;
 
 /// How often an idle stream checks that the node's permissions are still current.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The permission that a stream needs for as long as it is open.
-pub(in crate::service) struct StreamAccess {
+pub(super) struct StreamAccess {
     node: Node,
     caller: Caller,
     /// One of these is enough.
@@ -39,22 +39,17 @@ pub(super) fn authorize(
 }
 
 impl StreamAccess {
-    pub(in crate::service) fn new(
-        node: &Node,
-        caller: Caller,
-        permissions: &'static [Permission],
-        selector: Selector,
-    ) -> Self {
+    pub(super) fn new(node: &Node, caller: Caller, permissions: &'static [Permission], selector: Selector) -> Self {
         Self { node: node.clone(), caller, permissions, selector, users: node.subscribe_users() }
     }
 
     /// Whether the caller is still authorized. Call it after reading the data that is to be sent.
-    pub(in crate::service) fn check(&self) -> Result<(), ServiceError> {
+    pub(super) fn check(&self) -> Result<(), ServiceError> {
         authorize(&self.node, &self.caller, self.permissions, (&self.selector).into())
     }
 
     /// Returns the reason once the caller is no longer authorized. Cancel-safe.
-    pub(in crate::service) async fn revoked(&mut self) -> ServiceError {
+    pub(super) async fn revoked(&mut self) -> ServiceError {
         loop {
             if let Err(error) = self.check() {
                 return error;
@@ -80,25 +75,5 @@ impl StreamAccess {
             let left = self.caller.expires(&users).map(|expiry| expiry.get().saturating_sub(clock::wall().get()));
             left.map_or(RECHECK_INTERVAL, |left| Duration::from_millis(left.max(1)).min(RECHECK_INTERVAL))
         })
-    }
-}
-
-impl Service {
-    /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is
-    /// older than the last check, and a cluster that loses its quorum is when the download is needed most.
-    pub(crate) fn check_download(&self, caller: &Caller) -> Result<(), ServiceError> {
-        self.node.check_not_quarantined()?;
-        Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
-    }
-
-    /// Whether a streamed listing at this revision may send its next chunk.
-    pub(crate) fn check_listing(
-        &self,
-        caller: &Caller,
-        range: &KeyRange,
-        revision: Revision,
-    ) -> Result<(), ServiceError> {
-        self.node.check_pinned(revision)?;
-        authorize(&self.node, caller, &[Permission::Read], range.into())
     }
 }

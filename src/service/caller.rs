@@ -1,0 +1,84 @@
+//! [`Caller`]: the sender of a request, as every operation receives it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::Credentials;
+use super::audit_trail::{AuditTrail, Identity};
+use crate::clock;
+use crate::node::Node;
+use crate::state::{Credential, Denial, Principal, Users};
+use crate::types::WallTime;
+
+/// The sender of a request.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Caller {
+    /// The user, with the credential that authenticated the user.
+    pub(crate) principal: Principal,
+    /// The address that the request came from.
+    client: Option<IpAddr>,
+    /// Collects what the audit log may have to record.
+    pub(super) trail: Option<Arc<AuditTrail>>,
+    /// Whether its writes wait under overload, because its client does not retry them.
+    pub(super) queues_writes: bool,
+}
+
+impl Caller {
+    /// The node itself, acting for a caller that was authorized.
+    pub(super) const SYSTEM: Self =
+        Self { principal: Principal::System, client: None, trail: None, queues_writes: false };
+
+    /// A caller that is not authenticated yet.
+    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
+        Self { principal: Principal::Anonymous, client, trail, queues_writes: false }
+    }
+
+    /// When the caller's credential expires, if it does.
+    pub(crate) fn expires(&self, users: &Users) -> Option<WallTime> {
+        users.expiry(&self.principal)
+    }
+
+    /// The address that the request came from, if it is known.
+    pub(super) const fn client(&self) -> Option<IpAddr> {
+        self.client
+    }
+
+    /// The id of the caller's token, if this cluster issued it.
+    pub(super) fn token(&self) -> Option<&str> {
+        if let Credential::Token { id } = self.principal.credential()? { Some(id) } else { None }
+    }
+
+    /// The name of the user; `None` for an anonymous caller.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.principal.user()
+    }
+
+    /// Refuses an anonymous caller, a deleted user, a revoked or expired token, and a password that was changed since.
+    pub(super) fn check(&self, users: &Users) -> Result<(), Denial> {
+        if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
+    }
+
+    /// An idempotency key qualified with the user, so that the keys of two users never collide. A client cannot forge
+    /// it, because a header cannot contain a line feed.
+    pub(super) fn scoped_idempotency_key(&self, idempotency_key: &str) -> String {
+        match self.user() {
+            Some(user) => format!("{idempotency_key}\n{user}"),
+            None => idempotency_key.to_owned(),
+        }
+    }
+
+    /// Notes the user that unverified credentials name.
+    pub(super) fn note_claimed_user(&self, node: &Node, credentials: &Credentials) {
+        if let Some(trail) = &self.trail {
+            trail.seen.lock().caller = Identity::of(credentials, &node.users());
+        }
+    }
+
+    /// Notes the authenticated user.
+    pub(super) fn note_user(&self) {
+        if let (Some(trail), Some(user)) = (&self.trail, self.user()) {
+            let token = self.token().map(str::to_owned);
+            trail.seen.lock().caller = Identity { user: Some(user.to_owned()), token };
+        }
+    }
+}

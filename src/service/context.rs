@@ -1,0 +1,156 @@
+//! What every part of the service depends on: the node, admission control, and the authorization checks.
+//!
+//! The context refers to no part, so a part can reach only the parts that it was given. Front ends never see it.
+//!
+//! Each operation authorizes its caller when it is called, which is after the whole request was read. An admin change
+//! is authorized on state that includes every acknowledged change of permissions, and its command carries the caller.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::{Admission, Caller, Credentials, Freshness, Limits, Request, ServiceError, SetupSecret, TIMEOUT_MAX};
+use crate::clock::{self, Instant};
+use crate::host;
+use crate::node::{Consistency, Node, ReadView};
+use crate::state::{Credential, KeySpan, Permission};
+use crate::telemetry::stages::{self, Stage};
+
+/// The shared dependencies of the service's parts.
+pub(super) struct Context {
+    pub(super) node: Node,
+    pub(super) admission: Admission,
+    default_timeout: Duration,
+    setup: OnceLock<SetupSecret>,
+}
+
+impl Context {
+    pub(super) fn new(node: Node, limits: &Limits) -> Self {
+        Self {
+            node,
+            admission: Admission::new(limits),
+            default_timeout: limits.default_timeout,
+            setup: OnceLock::new(),
+        }
+    }
+
+    /// The deadline of a request that starts now, with the caller's timeout or the default.
+    pub(super) fn deadline(&self, timeout: Option<Duration>) -> Instant {
+        clock::now() + timeout.unwrap_or(self.default_timeout).min(TIMEOUT_MAX)
+    }
+
+    /// Returns a view at the requested consistency level. The caller needs one of the `wanted` permissions on all of
+    /// the keys; with `None`, a valid credential is enough. The caller is authorized after the view is taken, so every
+    /// revocation that the view includes is enforced.
+    pub(super) async fn read(
+        &self,
+        request: Request<Freshness>,
+        wanted: Option<(&[Permission], KeySpan<'_>)>,
+    ) -> Result<ReadView, ServiceError> {
+        stages::enter(Stage::ReadBarrier);
+        let read = self.node.read(request.operation.options(request.deadline)).await.map_err(ServiceError::Read)?;
+        match request.operation {
+            Freshness { consistency: Consistency::Linearizable, .. } => {}
+            Freshness { local_only: true, .. } => self.node.check_permissions_current()?,
+            Freshness { .. } => self.node.confirm_permissions(request.deadline).await?,
+        }
+        stages::enter(Stage::Read);
+        match wanted {
+            Some((permissions, keys)) => self.check(&request.caller, permissions, keys)?,
+            None => self.check_known(&request.caller)?,
+        }
+        Ok(read)
+    }
+
+    /// Runs a disk read on a blocking thread, within the limit on scans and the deadline.
+    pub(super) async fn scan<T, E>(
+        &self,
+        deadline: Option<Instant>,
+        read: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E>
+    where
+        T: Send + 'static,
+        E: From<ServiceError> + Send + 'static,
+    {
+        let scanning = async {
+            let permit = self.admission.scan().await.map_err(ServiceError::from)?;
+            // A request keeps its permit until it has taken the result, so that results do not pile up. A stream, which
+            // has no deadline, releases it at once, because its client may pause it.
+            let reading = host::spawn_blocking(move || (read(), deadline.map(|_| permit)));
+            reading.await.map_err(|error| ServiceError::Internal(error.to_string()))?.0
+        };
+        match deadline {
+            Some(deadline) => {
+                tokio::time::timeout_at(deadline, scanning).await.map_err(|_| ServiceError::DeadlinePassed)?
+            }
+            None => scanning.await,
+        }
+    }
+
+    /// Refuses unless the caller has one of these permissions on all of these keys, in the state applied here now.
+    pub(super) fn check(
+        &self,
+        caller: &Caller,
+        permissions: &[Permission],
+        keys: KeySpan<'_>,
+    ) -> Result<(), ServiceError> {
+        if let Some(trail) = &caller.trail {
+            trail.note(permissions, keys);
+        }
+        let users = self.node.applied_users()?;
+        caller.check(&users)?;
+        Ok(users.check_any(&caller.principal, permissions, keys)?)
+    }
+
+    /// Refuses unless the caller's credential is valid now, or authentication is disabled.
+    pub(super) fn check_known(&self, caller: &Caller) -> Result<(), ServiceError> {
+        Ok(caller.check(&self.node.applied_users()?)?)
+    }
+
+    /// Refuses unless the caller is an administrator now, or was admitted while authentication was disabled and it
+    /// still is.
+    pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ServiceError> {
+        if let Some(trail) = &caller.trail {
+            trail.note(&[Permission::Admin], KeySpan::ALL);
+        }
+        Ok(self.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)
+    }
+
+    /// Authorizes an admin change, just before it is proposed. Returns the node handle whose commands carry the caller.
+    pub(super) async fn authorize_change(&self, caller: &Caller, deadline: Instant) -> Result<Node, ServiceError> {
+        self.node.catch_up_before_change(deadline).await?;
+        self.check_admin(caller)?;
+        self.check_setup_secret(caller)?;
+        Ok(self.node.on_behalf_of(caller.principal.clone()))
+    }
+
+    /// Authorizes an admin request that this node answers by itself, on permissions of bounded age.
+    pub(super) async fn authorize_admin_read(&self, caller: &Caller, deadline: Instant) -> Result<(), ServiceError> {
+        self.node.confirm_permissions(deadline).await?;
+        self.check_admin(caller)
+    }
+
+    /// As [`Self::authorize_admin_read`], for a request that needs the setup secret too.
+    pub(super) async fn authorize_export(&self, caller: &Caller, deadline: Instant) -> Result<(), ServiceError> {
+        self.authorize_admin_read(caller, deadline).await?;
+        self.check_setup_secret(caller)
+    }
+
+    /// Requires this secret for admin requests while authentication is disabled.
+    pub(super) fn set_setup_secret(&self, secret: SetupSecret) {
+        let _ = self.setup.set(secret);
+    }
+
+    /// Whether the credentials are the setup secret.
+    pub(super) fn is_setup_secret(&self, credentials: &Credentials) -> bool {
+        self.setup.get().is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
+    }
+
+    /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
+    pub(super) fn check_setup_secret(&self, caller: &Caller) -> Result<(), ServiceError> {
+        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.auth_enabled();
+        if is_required && !matches!(caller.principal.credential(), Some(Credential::SetupSecret)) {
+            return Err(ServiceError::SetupSecretRequired);
+        }
+        Ok(())
+    }
+}

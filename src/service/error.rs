@@ -1,0 +1,40 @@
+//! [`ServiceError`]: the failures of all operations, which each front end maps to its own protocol.
+
+use super::{JwtRejection, OverloadReason};
+use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
+use crate::state::Denial;
+
+/// Why the service rejected a request, or failed to complete it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServiceError {
+    #[error("{0}; nothing was changed, try again later")]
+    Busy(OverloadReason),
+    #[error("the response was not complete within the deadline")]
+    DeadlinePassed,
+    #[error("this node failed: {0}")]
+    Internal(String),
+    #[error(
+        "this request requires the setup secret (--setup-secret-file) as its token until authentication is enabled"
+    )]
+    SetupSecretRequired,
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    Denied(#[from] Denial),
+    #[error(transparent)]
+    Jwt(#[from] JwtRejection),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+}
+
+impl From<OverloadReason> for ServiceError {
+    fn from(reason: OverloadReason) -> Self {
+        Self::Busy(reason)
+    }
+}

@@ -1,0 +1,93 @@
+//! Writes, transactions and queries of keys.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use super::context::Context;
+use super::stream_access::authorize;
+use super::{Caller, Request, ServiceError, Write};
+use crate::node::WriteError;
+use crate::state::{Level, Permission, RequestId, TxnReply};
+use crate::telemetry::stages::{self, Stage};
+use crate::types::{KeyRange, Revision};
+
+pub(super) mod queries;
+mod read_only;
+
+/// The operations on keys. Leases and locks write through it too.
+pub(crate) struct KeyService {
+    context: Arc<Context>,
+    /// Limits the writes that read a range to estimate their response. They do not wait for the scans of readers.
+    estimates: Arc<Semaphore>,
+}
+
+impl KeyService {
+    pub(super) fn new(context: Arc<Context>, scans_max: usize) -> Self {
+        Self { context, estimates: Arc::new(Semaphore::new(scans_max)) }
+    }
+
+    /// Proposes a transaction. Also waits until it is archived off-site, if the caller or an off-site rule requires
+    /// that. A read-only transaction is served as a linearizable read.
+    pub(crate) async fn write(&self, request: Request<Write>) -> Result<TxnReply, ServiceError> {
+        let Request { caller, deadline, operation } = request;
+        let Write { txn, bytes, offsite, idempotency_key, keeps_level } = operation;
+        if let Some(trail) = &caller.trail {
+            txn.for_each_access(&mut |right, keys| trail.note(&[right], keys));
+        }
+        let idempotency_key = idempotency_key.map(|id| RequestId { key: caller.scoped_idempotency_key(&id.key), ..id });
+        if keeps_level && (idempotency_key.is_some() || txn.is_extended() || txn.uses_lease()) {
+            self.context.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
+        }
+        if txn.grants_large_lease_id() {
+            // A member of an earlier release could neither renew nor revoke such a lease.
+            self.context.node.require_level(Level::CHECKED_APPLY)?;
+        }
+        let offsite = offsite || self.context.node.must_be_offsite(&txn);
+        if offsite {
+            self.context.node.can_be_offsite()?;
+        }
+        let (txn, idempotency_key, past_reads) = match self.reads_past_ranges_first(&txn, idempotency_key.is_some()) {
+            true => Box::pin(self.read_past_ranges(&caller, txn, idempotency_key, deadline)).await?,
+            false => (txn, idempotency_key, None),
+        };
+        if txn.repeats_history_reads() {
+            Box::pin(self.check_history_reads(&caller, &txn, deadline)).await?;
+        }
+        // The response to a request with an idempotency key is stored, which is a write.
+        if idempotency_key.is_none() && txn.is_read_only() {
+            return Box::pin(self.read_txn(&caller, txn, deadline)).await;
+        }
+        stages::enter(Stage::Queue);
+        let backlog = || self.context.node.apply_backlog_percent();
+        let write_permit = match caller.queues_writes {
+            true => self.context.admission.writes.begin_by(bytes, backlog, deadline).await?,
+            false => self.context.admission.writes.begin_queued(bytes, backlog, deadline).await?,
+        };
+        let outcome = self.context.node.write(txn, caller.principal, idempotency_key, deadline).await;
+        // The latency of a write that found no leader says nothing about write capacity, so it is not sampled.
+        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_) | WriteError::OutcomeUnknown(_))) {
+            write_permit.end();
+        }
+        if matches!(outcome, Ok(_) | Err(WriteError::Rejected(_))) {
+            stages::enter(Stage::Respond);
+        }
+        let reply = read_only::with_past_reads(outcome, past_reads)?;
+        if offsite {
+            stages::enter(Stage::Offsite);
+            Box::pin(self.context.node.await_offsite(&reply, deadline)).await?;
+        }
+        Ok(reply)
+    }
+
+    /// Whether a streamed listing at this revision may send its next chunk.
+    pub(crate) fn check_listing(
+        &self,
+        caller: &Caller,
+        range: &KeyRange,
+        revision: Revision,
+    ) -> Result<(), ServiceError> {
+        self.context.node.check_pinned(revision)?;
+        authorize(&self.context.node, caller, &[Permission::Read], range.into())
+    }
+}

@@ -1,0 +1,69 @@
+//! Admin operations on quotas, which limit the bytes stored under a prefix or in the whole store.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::context::Context;
+use super::{Request, ServiceError};
+use crate::node::WriteError;
+use crate::state::{Denial, Quota, Quotas, Rejection};
+
+/// Declares a quota, or changes its limit.
+pub(crate) struct SetQuota {
+    /// Empty for the whole store.
+    pub(crate) prefix: Bytes,
+    pub(crate) limit_bytes: u64,
+    /// Whether it applies even if more is stored already.
+    pub(crate) force: bool,
+}
+
+/// The operations on quotas.
+pub(crate) struct QuotaService {
+    context: Arc<Context>,
+}
+
+impl QuotaService {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context }
+    }
+
+    /// All quotas, and the bytes stored in all if no quota counts them.
+    pub(crate) async fn list(&self, request: Request<()>) -> Result<(Quotas, Option<u64>), ServiceError> {
+        let quotas = self.context.node.quotas(request.deadline).await?;
+        self.context.check_admin(&request.caller)?;
+        if quotas.get(b"").is_some() {
+            return Ok((quotas, None));
+        }
+        Ok((quotas, Some(self.context.node.stored_bytes(Bytes::new(), request.deadline).await?)))
+    }
+
+    /// The quota of a prefix.
+    pub(crate) async fn get(&self, request: Request<Bytes>) -> Result<Quota, ServiceError> {
+        let Request { caller, deadline, operation: prefix } = request;
+        let quota = self.context.node.quotas(deadline).await?.get(&prefix);
+        self.context.check_admin(&caller)?;
+        Ok(quota.ok_or(WriteError::Rejected(Rejection::NoSuchQuota { prefix }))?)
+    }
+
+    /// Declares a quota, or changes its limit.
+    pub(crate) async fn set(&self, request: Request<SetQuota>) -> Result<Quota, ServiceError> {
+        let Request { caller, deadline, operation: SetQuota { prefix, limit_bytes, force } } = request;
+        if limit_bytes == 0 {
+            let why = "limit_bytes is 0, which would allow nothing; it must be 1 at least, and DELETE removes a quota";
+            return Err(Denial::Invalid(why.into()).into());
+        }
+        Ok(self
+            .context
+            .authorize_change(&caller, deadline)
+            .await?
+            .set_quota(prefix, limit_bytes, force, deadline)
+            .await?)
+    }
+
+    /// Removes the quota of a prefix, and returns it.
+    pub(crate) async fn remove(&self, request: Request<Bytes>) -> Result<Quota, ServiceError> {
+        let Request { caller, deadline, operation: prefix } = request;
+        Ok(self.context.authorize_change(&caller, deadline).await?.remove_quota(prefix, deadline).await?)
+    }
+}

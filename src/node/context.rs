@@ -17,7 +17,7 @@ use crate::types::{ClusterId, Member, NodeId};
 /// Holds the reason once this node knows that it was removed from the cluster.
 pub(super) type Removal = Arc<OnceLock<String>>;
 
-/// Why the leader can't reach this node, while that is so.
+/// Holds the reason while the leader can't reach this node.
 pub(super) type Unreached = Arc<Mutex<Option<String>>>;
 
 /// The shared dependencies of a node's parts.
@@ -31,7 +31,7 @@ pub(super) struct Context {
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
-    /// Since when the start waits, without a time limit, for other members to bootstrap or to admit this node.
+    /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
     /// Whether read leases are enabled. Locked while `raft` is set, so that either order of the two works.

@@ -137,8 +137,8 @@ impl Node {
         self.0.writer.write(&self.1, txn, principal, request, deadline).await
     }
 
-    /// The state on which a read-only transaction can run without the log. It includes every write that was acknowledged
-    /// before this call. Raises the format level as [`Self::write`] does.
+    /// The state on which a read-only transaction can run without the log. It includes every write that was
+    /// acknowledged before this call. Raises the format level as [`Self::write`] does.
     pub(crate) async fn reader_for(&self, txn: &Txn, deadline: Instant) -> Result<Arc<StateReader>, WriteError> {
         self.0.writer.reader_for(&self.1, txn, deadline).await
     }
@@ -243,8 +243,8 @@ impl Node {
         self.0.quotas.list(deadline).await
     }
 
-    /// Creates or changes a quota, and raises the format level if necessary. Returns the quota once the existing data is
-    /// counted, or at the deadline.
+    /// Creates or changes a quota, and raises the format level if necessary. Returns the quota once the existing data
+    /// is counted, or at the deadline.
     ///
     /// # Errors
     /// As [`Self::write`]. Without `force`, a limit below the existing data is rejected. If the count ends after the
@@ -384,7 +384,8 @@ impl Node {
         self.0.auth.users()
     }
 
-    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide access.
+    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide
+    /// access.
     #[must_use]
     pub fn is_auth_enabled_locally(&self) -> bool {
         self.0.auth.is_enabled_locally()

@@ -4,8 +4,8 @@
 //! 0xFB | version (1) | postcard of Envelope or Response
 //! ```
 //!
-//! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the client
-//! on the node that asks.
+//! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the
+//! client on the node that asks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -221,8 +221,8 @@ impl PeerQueries {
         }
     }
 
-    /// The windows of a target's archive, from the first member that can read it. The archiving member is asked first: a
-    /// `file://` URL may name a different directory on each machine.
+    /// The windows of a target's archive, from the first member that can read it. The archiving member is asked first:
+    /// a `file://` URL may name a different directory on each machine.
     pub(crate) async fn archive_windows(
         &self,
         target: &BackupTargetStatus,

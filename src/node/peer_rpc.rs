@@ -80,7 +80,7 @@ impl PeerRouter {
         archiving: Archiving,
         leases: LeaseManager,
     ) {
-        // Opened once, at the end of the start.
+        // Called only once, at the end of startup.
         let _ = self.raft.set(Running { raft, group, membership, archiving, leases });
     }
 }
@@ -91,10 +91,11 @@ impl PeerHandler for PeerRouter {
     }
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        // The others have checks of their own, or tell nothing: who was removed learns it from what the group says of itself.
+        // The other message types check the caller themselves, or reveal no data. A removed member must still be able
+        // to request the member status, because that is how it learns of its removal.
         let is_for_members =
             matches!(request.first(), Some(&(TRANSFER | QUERY | SERIES | LEASE | ARCHIVE | VERIFY | COMPACTED)));
-        if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_stranger(caller)) {
+        if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
         }
@@ -103,7 +104,7 @@ impl PeerHandler for PeerRouter {
 }
 
 impl PeerRouter {
-    /// Hands a request to whom it is for. `caller` is the name in the caller's certificate, if it has one.
+    /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
     fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         match (request.first(), self.raft.get()) {
             (Some(&BOOTSTRAP), _) => {
@@ -135,7 +136,7 @@ impl PeerRouter {
                 Some(caller) => running.raft.handle_of(caller, channel, request),
                 None => running.raft.handle(channel, request),
             },
-            // Who asks to be taken in reads this.
+            // A node that asks to join reports this reason.
             (Some(&MEMBERSHIP), None) => {
                 let why = if self.bootstrap.is_rejoining() {
                     "its data is corrupt or missing as well"

@@ -16,19 +16,19 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// Proven to be no older than this.
+    /// Sees a state whose age is proven to be within a bound.
     Bounded {
-        /// The oldest the answer may be.
+        /// The maximum age of the state.
         max_staleness: Duration,
     },
-    /// Whatever this node has.
+    /// Sees this node's state, however old it is.
     Stale,
 }
 
-/// What a read asks for.
+/// The options of a read.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOptions {
-    /// How fresh.
+    /// The consistency level.
     pub consistency: Consistency,
     /// Wait until this revision is applied here ("read your writes").
     pub min_revision: Option<Revision>,
@@ -45,7 +45,7 @@ pub struct ReadOptions {
 pub struct ReadView {
     /// The records, pinned at one revision.
     pub view: StateView,
-    /// How old the view can be at most, where that is known: zero for a linearizable read.
+    /// An upper bound for the age of the view, if one is known. It is zero for a linearizable read.
     pub staleness: Option<Duration>,
 }
 
@@ -61,41 +61,41 @@ pub enum WriteError {
     /// Nothing was proposed: this node is not ready (starting, stopping, not a member).
     #[error("this node is not ready: {0}; nothing was changed")]
     NotReady(String),
-    /// Nothing was proposed: more is waiting than this node takes.
+    /// Nothing was proposed: this node's queue of writes is full.
     #[error("too many writes are waiting; nothing was changed")]
     Overloaded {
         /// When to try again.
         retry_after: Duration,
     },
-    /// It may have been done, now or later, or not at all.
+    /// The write may have been committed, may be committed later, or may never be.
     #[error("the write was proposed, but its outcome is not known: {0}")]
     OutcomeUnknown(String),
-    /// Nothing was proposed: it was to be off-site, and there are not enough eligible backup targets.
+    /// Nothing was proposed: the write requires off-site copies, and there are not enough eligible backup targets.
     #[error(
         "the write requires {wanted} off-site copies, but only {known} eligible backup targets are known; nothing was \
          changed. Write without durability=offsite, or configure a [[backup]] on the nodes"
     )]
     NoOffsite {
-        /// How many there are.
+        /// The number of eligible backup targets.
         known: usize,
-        /// How many it takes.
+        /// The number of copies required.
         wanted: usize,
     },
-    /// It was done and is on the disks of a majority, but not off-site within the deadline.
+    /// The write is committed on the disks of a majority, but was not archived off-site within the deadline.
     #[error(
         "the write was committed at revision {revision}, and a majority has it on disk, but only {copies} of {wanted} \
          backup targets received it within the deadline. It is archived as soon as they are reachable; don't repeat \
          it"
     )]
     NotOffsite {
-        /// The revision it has.
+        /// The revision of the write.
         revision: Revision,
-        /// How many archives have it.
+        /// The number of archives that contain the write.
         copies: usize,
-        /// How many were to have it.
+        /// The number of copies required.
         wanted: usize,
     },
-    /// Nothing was proposed: it could make the data grow, and disks are nearly full.
+    /// Nothing was proposed: the write could add data, and disks are nearly full.
     #[error(
         "{members} have nearly full disks or are unreachable, so this write, which adds data, was rejected and nothing \
          was changed. Free disk space on them, or delete keys and then compact the history at a later revision \
@@ -110,9 +110,9 @@ pub enum WriteError {
         "the format level can't be raised to {newest}: {why}; nothing was changed. Upgrade or start those members first"
     )]
     LevelHeldBack {
-        /// The level that was to be reached.
+        /// The requested level.
         newest: Level,
-        /// Who does not know it, or does not answer.
+        /// The members that do not support the level, or do not respond.
         why: String,
     },
     /// The state machine refused; nothing was changed.
@@ -121,7 +121,7 @@ pub enum WriteError {
 }
 
 impl WriteError {
-    /// Nothing was proposed, because what had to be read before could not be.
+    /// Converts the error of a read that precedes the proposal. Nothing was proposed.
     pub(super) fn before(error: ReadError) -> Self {
         match error {
             ReadError::NoLeader => Self::NoLeader,
@@ -141,31 +141,31 @@ pub enum ReadError {
     /// The leader could not confirm its leadership within the deadline.
     #[error("the leader can't reach a quorum")]
     NoQuorum,
-    /// This node can't serve it within the deadline.
+    /// This node can't serve the read within the deadline.
     #[error("this node is not ready: {0}")]
     NotReady(String),
-    /// The bound can't be proven.
+    /// This node can't prove that its state is within the staleness bound.
     #[error("the data here may be older than the bound of {} ms", .bound.as_millis())]
     StaleBeyondBound {
-        /// What was asked for.
+        /// The requested bound.
         bound: Duration,
-        /// What can be proven; `None` if nothing.
+        /// The smallest bound that this node can prove, if any.
         proven: Option<Duration>,
     },
     /// The revision was compacted.
     #[error("revision {requested} is compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The oldest that can still be read.
+        /// The oldest revision that can still be read.
         oldest: Revision,
     },
     /// The revision does not exist yet.
     #[error("revision {requested} does not exist yet; the newest here is {newest}")]
     FutureRevision {
-        /// What was asked for.
+        /// The requested revision.
         requested: Revision,
-        /// The newest there is.
+        /// The newest revision on this node.
         newest: Revision,
     },
     /// The local disk failed.

@@ -22,7 +22,7 @@ use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, T
 /// The current role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Orders the writes.
+    /// Appends writes to the log and replicates them.
     Leader,
     /// Follows a leader and votes.
     Follower,
@@ -77,7 +77,7 @@ pub struct NodeStatus {
     pub readiness: Result<(), String>,
     /// The timers in force, in milliseconds: heartbeat, least and greatest election timeout.
     pub timers_ms: (u64, u64, u64),
-    /// The round-trip time that they were made for, in milliseconds.
+    /// The round-trip time that the timers were derived from, in milliseconds.
     pub timers_rtt_ms: u64,
     /// The round-trip time to each other member.
     pub neighbours: Vec<PeerLatency>,
@@ -107,9 +107,9 @@ pub struct Sizes {
 /// Whose view of the cluster is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ViewSource {
-    /// The leader's: the logs are compared with its own.
+    /// The leader's view. Lag is measured against the leader's log.
     Leader,
-    /// That of the node that was asked: no leader answered it.
+    /// The view of the queried node, because no leader responded.
     Local,
 }
 
@@ -137,15 +137,15 @@ pub struct MemberStatus {
     pub member: Member,
     /// Whether it votes.
     pub voter: bool,
-    /// Whether it was heard from lately: by the leader, or by the node that was asked.
+    /// Whether the member responded recently to the node whose view this is.
     pub reachable: bool,
     /// The last entry known to be in its log.
     pub matched_index: Option<LogIndex>,
-    /// Entries it lacks of the longest log that was seen; known where `matched_index` is.
+    /// How many entries the member lags behind the longest log seen; `None` if `matched_index` is unknown.
     pub lag_entries: Option<u64>,
-    /// Round-trip time of calls to it, in milliseconds; `None` where there are none.
+    /// The round-trip time to the member, in milliseconds; `None` if none was measured.
     pub rtt_ms: Option<f64>,
-    /// The version of its program; `None` where it did not answer.
+    /// The member's Quorate version; `None` if it did not respond.
     pub version: Option<String>,
 }
 
@@ -196,7 +196,7 @@ impl SnapshotFile {
 }
 
 impl Node {
-    /// Whether [`Self::leader`] would name one, without looking up its entry in the membership.
+    /// Whether [`Self::leader`] would return a leader. Does not look up its entry in the membership.
     pub(crate) fn has_leader(&self) -> bool {
         let silence = self.0.context.timers.leader_silence();
         self.0.context.started().is_some_and(|raft| raft.leader_heard(silence) != Leader::None)
@@ -211,12 +211,12 @@ impl Node {
         }
     }
 
-    /// Since when the start waits, without a time limit, for other members to bootstrap or to admit this node.
+    /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(crate) fn waits_for_peers_since(&self) -> Option<Instant> {
         *self.0.context.waits_for_peers_since.lock()
     }
 
-    /// This node.
+    /// The status of this node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         self.status_with(|raft| {
@@ -230,7 +230,8 @@ impl Node {
         })
     }
 
-    /// As [`Self::status`] with sizes of zero: they take a look at each file of the state, which no request should wait for.
+    /// As [`Self::status`], with all sizes zero. Measuring them stats every file of the state, which is too slow for a
+    /// request.
     pub(crate) fn status_without_sizes(&self) -> NodeStatus {
         self.status_with(|_| Sizes::default())
     }
@@ -267,42 +268,42 @@ impl Node {
             quotas: self.0.quotas.nearly_full(),
         };
         let raft = match (context.started(), context.raft()) {
-            // One that was taken out still has what it had.
+            // A removed member still has its log and state.
             (Some(raft), _) | (None, Ok(raft)) => raft,
             (None, Err(reason)) => return NodeStatus { readiness: Err(reason), ..status },
         };
-        let of_raft = raft.status();
-        // As the group has it; what this process was started with may be older.
+        let raft_status = raft.status();
+        // Prefer the entry in the membership: the settings that this process was started with may be older.
         if let Some(member) = raft.roster().members.remove(&status.id) {
             status.member = member;
         }
         let index = |position: Option<LogPosition>| position.map(|position| position.index);
         let reader = raft.reader();
         let applied = reader.applied();
-        status.role = match role(&of_raft) {
-            // Without a quorum it leads nobody, whatever Raft calls it until it hears of the next leader.
+        status.role = match role(&raft_status) {
+            // Raft keeps a leader that has lost its quorum in that role until it hears of the next leader.
             Role::Leader if !raft.leads() => Role::Follower,
             _ if self.0.context.removal.get().is_some() => Role::Removed,
             role => role,
         };
         status.leader = self.leader();
-        status.term = of_raft.term();
-        status.last_log_index = of_raft.last_log_index().map(LogIndex::new);
-        // What is applied is committed, also where Raft has not told so yet: its figures are of a moment before.
-        status.committed_index = index(of_raft.committed().max(applied.position));
+        status.term = raft_status.term();
+        status.last_log_index = raft_status.last_log_index().map(LogIndex::new);
+        // Raft's metrics lag slightly, but an applied entry is always committed.
+        status.committed_index = index(raft_status.committed().max(applied.position));
         status.applied_index = index(applied.position);
-        status.snapshot_index = index(of_raft.snapshot());
-        status.purged_index = index(of_raft.purged());
+        status.snapshot_index = index(raft_status.snapshot());
+        status.purged_index = index(raft_status.purged());
         status.revision = applied.revision;
         status.compacted_revision = applied.compacted;
         status.state_hash = format!("{:032x}", applied.hash);
         status.sizes = sizes(raft);
-        status.readiness = self.believed_ready(&status, &of_raft);
+        status.readiness = self.local_readiness(&status, &raft_status);
         status
     }
 
-    /// Readiness as far as it can be told without asking others; `/readyz` proves it.
-    fn believed_ready(&self, status: &NodeStatus, raft: &RaftStatus) -> Result<(), String> {
+    /// Readiness according to local knowledge only. `/readyz` confirms it with the other members.
+    fn local_readiness(&self, status: &NodeStatus, raft: &RaftStatus) -> Result<(), String> {
         if let Some(reason) = self.0.context.fatal.reason() {
             return Err(reason);
         }

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use super::cause::{Cause, Causes};
 use super::{AlarmSource, Board, INTERVAL};
 use crate::clock::{self, Instant};
-use crate::node::cluster::probes::TIME_QUESTION;
+use crate::node::cluster::probes::PROBE_REQUEST;
 use crate::node::context::Context;
 use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
 use crate::transport::Channel;
@@ -46,7 +46,7 @@ async fn try_handshakes(context: Arc<Context>, board: Board) {
         let (mut others, deadline) = (raft.roster().members, clock::now() + HANDSHAKE_INTERVAL);
         others.remove(&raft.id());
         let connect = |Member { name, peer_addr, .. }| async move {
-            (name, transport.ask_anybody(&peer_addr, Channel::Control, TIME_QUESTION.into(), deadline).await.err())
+            (name, transport.ask_anybody(&peer_addr, Channel::Control, PROBE_REQUEST.into(), deadline).await.err())
         };
         for (name, error) in join_all(others.into_values().map(connect)).await {
             let Some(error) = error else {

@@ -10,10 +10,10 @@ use crate::raft::{ClockError, RaftNode};
 pub(super) fn causes(raft: &RaftNode) -> Causes {
     let Some(error) = raft.clocks().own_error() else { return Causes::new() };
     let name = raft.roster().members.remove(&raft.id()).map_or_else(|| raft.id().to_string(), |member| member.name);
-    vec![(name, differs(error))]
+    vec![(name, skew_cause(error))]
 }
 
-fn differs(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
+fn skew_cause(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
     let off = humantime::format_duration(Duration::from_secs(ahead_ms.unsigned_abs() / 1_000));
     let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
     let effect = if is_outvoted {

@@ -2,8 +2,8 @@
 //!
 //! If parts of the directory are on other disks, the fullest disk counts.
 //!
-//! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left, or less than
-//! the node's reserve.
+//! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left, or less
+//! than the node's reserve.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,14 @@ use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
 use crate::raft::{DiskGauge, DiskUsage};
 
-/// An alarm that stands while less than so much of the disk is free.
+/// An alarm that is active while less than `percent` of the disk is free.
 struct Level {
     percent: u64,
     name: &'static str,
     action: &'static str,
 }
 
-/// The worst first.
+/// The most severe level comes first.
 const LEVELS: [Level; 2] = [
     Level {
         percent: 5,
@@ -41,17 +41,17 @@ const LEVELS: [Level; 2] = [
     },
 ];
 
-/// A level that stands ends only so many per cent above where it began: a size about the limit raises one alarm, not many.
-const SLACK_PERCENT: u64 = 2;
+/// Hysteresis: an active alarm clears only this many percent above its threshold, so that it does not flap.
+const HYSTERESIS_PERCENT: u64 = 2;
 
-/// `disk_low` is also raised while the free space exceeds the reserve by less than this part of it, as a divisor.
+/// `disk_low` is also raised while the free space beyond the reserve is less than the reserve divided by this.
 const LOW_RESERVE_PART: u64 = 4;
 
 /// The disk of this node.
 #[derive(Debug)]
 pub(super) struct Disk {
     data_dir: PathBuf,
-    /// Which of [`LEVELS`] stands.
+    /// The index of the active alarm in [`LEVELS`].
     level: Option<usize>,
 }
 
@@ -66,13 +66,13 @@ impl Disk {
 
     pub(super) fn causes(&mut self, gauge: &DiskGauge) -> Causes {
         let space = fullest_disk(&self.data_dir);
-        let cause = space.and_then(|space| self.judge(space, gauge.usage(), gauge.report().is_short));
+        let cause = space.and_then(|space| self.evaluate(space, gauge.usage(), gauge.report().is_short));
         cause.map(|cause| (self.data_dir.display().to_string(), cause)).into_iter().collect()
     }
 
-    /// `usage` is of the disk with the least space beyond its reserve, which need not be the fullest.
-    fn judge(&mut self, fullest: DiskSpace, usage: Option<DiskUsage>, is_short: bool) -> Option<Cause> {
-        let slack = |at: usize| if self.level.is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
+    /// `usage` describes the disk with the least space beyond its reserve, which need not be the fullest disk.
+    fn evaluate(&mut self, fullest: DiskSpace, usage: Option<DiskUsage>, is_short: bool) -> Option<Cause> {
+        let slack = |at: usize| if self.level.is_some_and(|level| level <= at) { HYSTERESIS_PERCENT } else { 0 };
         let by_share = |at: usize| fullest.free < fullest.size / 100 * (LEVELS[at].percent + slack(at));
         let is_low = |DiskUsage { space, reserve, .. }| {
             space.free < reserve + reserve / LOW_RESERVE_PART + space.size / 100 * slack(1)
@@ -98,7 +98,7 @@ impl Disk {
     }
 }
 
-/// Looks at each scrape.
+/// Measures the disk space at each scrape.
 #[derive(Debug)]
 struct DiskCollector(PathBuf);
 
@@ -121,13 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_fills_is_told_in_time_and_again_when_little_is_left() {
+    fn a_filling_disk_raises_disk_low_and_then_disk_nearly_full() {
         let mut disk = Disk::new(Path::new("/data"));
-        let mut told = |percent: u64| {
-            let cause = disk.judge(DiskSpace { free: percent * 10, size: 1_000 }, None, false);
+        let mut alarm_at = |percent: u64| {
+            let cause = disk.evaluate(DiskSpace { free: percent * 10, size: 1_000 }, None, false);
             cause.map_or("", |cause| cause.name)
         };
-        let filling = [50, 20, 19, 21, 5, 4, 6, 7, 21, 22].map(&mut told);
+        let filling = [50, 20, 19, 21, 5, 4, 6, 7, 21, 22].map(&mut alarm_at);
         let low = "disk_low";
         let full = "disk_nearly_full";
         assert_eq!(filling, ["", "", low, low, low, full, full, low, low, ""]);
@@ -138,7 +138,7 @@ mod tests {
         let mut disk = Disk::new(Path::new("/data"));
         let alarm = |free| {
             let space = DiskSpace { free, size: 1_000 };
-            let cause = disk.judge(space, Some(DiskUsage { space, reserve: 400, stored: 0 }), free < 400);
+            let cause = disk.evaluate(space, Some(DiskUsage { space, reserve: 400, stored: 0 }), free < 400);
             cause.map_or("", |cause| cause.name)
         };
         assert_eq!([500, 499, 399, 519, 520].map(alarm), ["", "disk_low", "disk_nearly_full", "disk_low", ""]);

@@ -48,15 +48,15 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Something that an operator should look at.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
-    /// What kind it is: a stable name in `snake_case`.
+    /// The kind of alarm: a stable name in `snake_case`.
     pub name: String,
-    /// What it is about, such as the name of a member or of a place for backups.
+    /// What the alarm is about, such as the name of a member or of a backup target.
     pub subject: String,
-    /// Since when, by the clock of the node that raised it.
+    /// When the alarm began, by the clock of the node that raised it.
     pub since: WallTime,
-    /// What is the matter.
+    /// A description of the problem.
     pub detail: String,
-    /// What to do.
+    /// What the operator should do.
     pub action: String,
 }
 
@@ -77,15 +77,15 @@ pub(super) enum AlarmSource {
     Verification,
 }
 
-/// The alarms of one watcher, by name and subject.
+/// The alarms of one source, by name and subject.
 type ActiveAlarms = BTreeMap<(&'static str, String), Alarm>;
 
-/// The alarms of this node. Clones are the same.
+/// The active alarms of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Board(Arc<Mutex<BTreeMap<AlarmSource, ActiveAlarms>>>);
 
 impl Board {
-    /// Takes note of all that a watcher finds now.
+    /// Replaces the alarms of one source with the causes that it reports now.
     pub(super) fn update(&self, source: AlarmSource, found: Causes) {
         let mut board = self.0.lock();
         let before = board.entry(source).or_default();
@@ -137,7 +137,7 @@ impl AlarmChecks {
                 found.extend(stall.cause(self.raft.pending_flush()));
                 found.extend(quotas.causes(&self.raft));
                 found.extend(self.mirrors.alarm_causes());
-                found.extend(few_files());
+                found.extend(open_files_low());
                 found.extend(clocks::causes(&self.raft));
                 found.extend(open_access(&self.context, &self.auth));
                 found.extend(self.audit.as_ref().and_then(audit_failing));
@@ -148,7 +148,7 @@ impl AlarmChecks {
     }
 }
 
-/// Whether other machines can reach the client port while authentication is disabled.
+/// The alarm for a client port that other machines can reach while authentication is disabled.
 fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     let cause = || Cause {
         name: "open_access",
@@ -165,7 +165,7 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     (is_exposed && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
 }
 
-/// Whether the audit log can't be written.
+/// The alarm for an audit log that can't be written.
 fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
     let (since, why) = audit.write_failure()?;
     let cause = Cause {
@@ -177,7 +177,7 @@ fn audit_failing(audit: &AuditLog) -> Option<(String, Cause)> {
     Some(("audit".into(), cause))
 }
 
-/// Whether a URL leads to this machine from wherever it is asked.
+/// Whether the host of a URL is a loopback name or address.
 fn is_local(url: &str) -> bool {
     url::Url::parse(url).is_ok_and(|url| match url.host() {
         Some(url::Host::Domain(name)) => name == "localhost" || name.ends_with(".localhost"),
@@ -187,8 +187,8 @@ fn is_local(url: &str) -> bool {
     })
 }
 
-/// Whether the files of this process take all that it may have open: a log may come to have many.
-fn few_files() -> Option<(String, Cause)> {
+/// The alarm for an open-file limit that leaves no descriptors for clients. A long log needs many of them.
+fn open_files_low() -> Option<(String, Cause)> {
     let cause = || Cause {
         name: "open_files_low",
         since: None,
@@ -200,7 +200,7 @@ fn few_files() -> Option<(String, Cause)> {
     (files::client_connection_capacity() == 0).then(|| ("process".into(), cause()))
 }
 
-/// Tells which alarms stand, at each scrape.
+/// Reports the active alarms at each scrape.
 #[derive(Debug)]
 struct AlarmCollector(Board);
 
@@ -227,16 +227,16 @@ mod tests {
     #[test]
     fn an_alarm_keeps_the_time_at_which_it_began_and_ends_with_its_cause() {
         let (board, began) = (Board::default(), WallTime::new(7));
-        let standing = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
+        let active = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
         board.update(AlarmSource::Node, vec![cause("a", Some(began))]);
         board.update(AlarmSource::Node, vec![cause("a", Some(WallTime::new(9)))]);
-        assert_eq!(standing(), [("a".to_owned(), began)]);
+        assert_eq!(active(), [("a".to_owned(), began)]);
         board.update(AlarmSource::Node, Vec::new());
-        assert_eq!(standing(), []);
+        assert_eq!(active(), []);
     }
 
     #[test]
-    fn only_this_machine_itself_is_no_stranger() {
+    fn only_loopback_urls_are_local() {
         for url in ["http://127.0.0.1:7480", "https://localhost:7480", "http://[::1]:1", "http://127.3.2.1"] {
             assert!(is_local(url), "{url}");
         }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_watcher_does_not_find_another_still_does() {
+    fn a_source_clears_only_its_own_alarms() {
         let board = Board::default();
         board.update(AlarmSource::Backups, vec![cause("b", None)]);
         board.update(AlarmSource::Node, vec![cause("a", None)]);

@@ -21,13 +21,13 @@ use crate::node::context::Context;
 use crate::raft::{LostEntries, RaftNode, Roster};
 use crate::types::{NodeId, WallTime};
 
-/// A member may be silent for so long: its machine is started anew in less, as a rule.
+/// How long a member may be unreachable without an alarm. A reboot usually takes less.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// What an alarm is about that is not about one member.
+/// The subject of alarms that concern the whole cluster.
 const CLUSTER: &str = "cluster";
 
-/// When something began.
+/// The start of a condition, on the monotonic clock and on the wall clock.
 #[derive(Debug, Clone, Copy)]
 struct Since(Instant, WallTime);
 
@@ -37,11 +37,11 @@ impl Since {
     }
 }
 
-/// What this node sees of the group at one moment.
+/// This node's view of the cluster at one moment.
 struct View {
     me: NodeId,
     roster: Roster,
-    /// Who has answered lately, this node among them.
+    /// The members that have responded recently, and this node.
     reachable: BTreeSet<NodeId>,
     leader: Option<NodeId>,
 }
@@ -61,7 +61,7 @@ impl View {
         self.roster.members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// How many voters answer, and how many must.
+    /// Describes how many voters are reachable, and how many a quorum needs.
     fn votes(&self) -> String {
         let voters = &self.roster.voters;
         format!(
@@ -73,17 +73,17 @@ impl View {
     }
 }
 
-/// The group as this node has seen it so far.
+/// Tracks how long members have been unreachable, and how long there has been no leader.
 #[derive(Debug, Default)]
 pub(super) struct QuorumAlarms {
     silent: BTreeMap<NodeId, Since>,
     leaderless: Option<Since>,
-    /// Since when enough voters answer for a quorum.
+    /// Since when a quorum of voters has been reachable.
     quorate: Option<Since>,
     metrics: Arc<Mutex<Option<QuorumMetrics>>>,
 }
 
-/// What was seen last, for whoever asks for figures.
+/// The result of the last check, kept for scrapes.
 #[derive(Debug)]
 struct QuorumMetrics {
     /// The members by name, and whether each is reachable.
@@ -100,7 +100,7 @@ impl QuorumAlarms {
         let me = raft.id();
         let roster = raft.roster();
         if context.removal.get().is_some() || !roster.members.contains_key(&me) {
-            // It is no member any more, or none yet.
+            // This node was removed, or has not joined yet.
             *self.metrics.lock() = None;
             *self = Self { metrics: Arc::clone(&self.metrics), ..Self::default() };
             return Causes::new();
@@ -108,16 +108,16 @@ impl QuorumAlarms {
         let answering = prober.peer_latencies().into_iter().filter(|other| other.rtt.is_some()).map(|other| other.id);
         let reachable = answering.chain([me]).collect();
         let view = View { me, roster, reachable, leader: context.leader().map(|(id, _)| id) };
-        // By then it is known who is missing.
-        let mut found = self.judge(&view, probes::silence(context.timers));
-        // There is a leader then, and the disk has its own alarm.
+        // After this grace period, the probes have found out which members are unreachable.
+        let mut found = self.evaluate(&view, probes::silence(context.timers));
+        // A node that rejects entries does have a leader, and its full disk has its own alarm.
         found.retain(|(_, cause)| cause.name != "no_leader" || !raft.rejects_data());
-        found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), forgot(&one))));
+        found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), lost_entries_cause(&one))));
         found
     }
 
-    /// What a view gives cause for, where there may be no leader for as long as `patience`.
-    fn judge(&mut self, view: &View, patience: Duration) -> Causes {
+    /// The alarm causes in a view. The cluster may have no leader for `grace` without an alarm.
+    fn evaluate(&mut self, view: &View, grace: Duration) -> Causes {
         let others = view.roster.members.keys().filter(|id| **id != view.me);
         let missing: BTreeSet<NodeId> = others.copied().filter(|id| !view.reachable.contains(id)).collect();
         self.silent.retain(|id, _| missing.contains(id));
@@ -131,9 +131,9 @@ impl QuorumAlarms {
         self.quorate = has_quorum.then(|| self.quorate.unwrap_or_else(Since::now));
         if view.leader.is_none() {
             let Since(begun, since) = *self.leaderless.get_or_insert_with(Since::now);
-            // Members that have just come back are given the time to elect somebody.
+            // Members that have just come back get time to elect a leader.
             let begun = self.quorate.map_or(begun, |Since(quorate, _)| begun.max(quorate));
-            let overdue = begun.elapsed() >= patience;
+            let overdue = begun.elapsed() >= grace;
             return overdue.then(|| (CLUSTER.to_owned(), leaderless(view, since))).into_iter().collect();
         }
         self.leaderless = None;
@@ -143,7 +143,7 @@ impl QuorumAlarms {
     }
 }
 
-/// Why nobody leads, as far as that can be told.
+/// The alarm for a missing leader: either elections fail, or the quorum is lost.
 fn leaderless(view: &View, since: WallTime) -> Cause {
     if view.has_quorum() {
         return Cause {
@@ -168,7 +168,7 @@ fn leaderless(view: &View, since: WallTime) -> Cause {
     }
 }
 
-/// A member that does not answer the leader.
+/// The alarm for a member that does not respond to the leader.
 fn silence(view: &View, id: NodeId, since: WallTime) -> Cause {
     Cause {
         name: "member_unreachable",
@@ -179,8 +179,8 @@ fn silence(view: &View, id: NodeId, since: WallTime) -> Cause {
     }
 }
 
-/// A member whose disk is not to be trusted.
-fn forgot(one: &LostEntries) -> Cause {
+/// The alarm for a member whose disk has lost acknowledged entries.
+fn lost_entries_cause(one: &LostEntries) -> Cause {
     Cause {
         name: "member_forgot",
         since: Some(one.since),
@@ -194,7 +194,7 @@ fn forgot(one: &LostEntries) -> Cause {
     }
 }
 
-/// Tells at each scrape what was seen last; nothing before that.
+/// Reports the result of the last check at each scrape, and nothing before the first check.
 #[derive(Debug)]
 struct QuorumCollector(Arc<Mutex<Option<QuorumMetrics>>>);
 
@@ -222,12 +222,12 @@ mod tests {
     use super::*;
     use crate::types::Member;
 
-    /// For so long there may be no leader.
-    const PATIENCE: Duration = Duration::from_secs(6);
+    /// How long there may be no leader without an alarm.
+    const GRACE: Duration = Duration::from_secs(6);
 
     const ID: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
-    /// As the first of three sees it.
+    /// The view of the first of three members.
     fn view(reachable: &[NodeId], leader: Option<NodeId>) -> View {
         let member = |id: NodeId| (id, Member { name: format!("n{id}"), ..Member::default() });
         let roster = Roster {
@@ -240,42 +240,42 @@ mod tests {
         View { me: ID[0], roster, reachable: reachable.iter().copied().collect(), leader }
     }
 
-    fn told(group: &mut QuorumAlarms, view: &View) -> Vec<(String, &'static str)> {
-        let found = group.judge(view, PATIENCE);
+    fn alarms(group: &mut QuorumAlarms, view: &View) -> Vec<(String, &'static str)> {
+        let found = group.evaluate(view, GRACE);
         found.into_iter().map(|(subject, cause)| (subject, cause.name)).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_is_missed_by_the_leader_once_it_was_gone_for_longer_than_a_restart() {
+    async fn the_leader_reports_a_member_that_is_unreachable_for_longer_than_a_restart() {
         let (mut leader, mut follower) = (QuorumAlarms::default(), QuorumAlarms::default());
         let (whole, without) = (view(&ID, Some(ID[0])), view(&ID[..2], Some(ID[0])));
         let led = view(&ID[..2], Some(ID[1]));
-        assert_eq!(told(&mut leader, &without), []);
-        assert_eq!(told(&mut follower, &led), []);
+        assert_eq!(alarms(&mut leader, &without), []);
+        assert_eq!(alarms(&mut follower, &led), []);
         tokio::time::advance(SILENT_MAX / 2).await;
-        assert_eq!(told(&mut leader, &whole), [], "it was restarted");
-        assert_eq!(told(&mut leader, &without), []);
+        assert_eq!(alarms(&mut leader, &whole), [], "it was restarted");
+        assert_eq!(alarms(&mut leader, &without), []);
         tokio::time::advance(SILENT_MAX).await;
-        assert_eq!(told(&mut leader, &without), [("n3".to_owned(), "member_unreachable")]);
-        assert_eq!(told(&mut follower, &led), [], "one tells it, not all");
-        assert_eq!(told(&mut leader, &whole), []);
+        assert_eq!(alarms(&mut leader, &without), [("n3".to_owned(), "member_unreachable")]);
+        assert_eq!(alarms(&mut follower, &led), [], "only the leader reports it");
+        assert_eq!(alarms(&mut leader, &whole), []);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_quorum_that_is_lost_is_told_soon_with_who_is_missing_and_an_election_is_not() {
+    async fn a_lost_quorum_raises_an_alarm_naming_the_missing_members_and_an_election_raises_none() {
         let mut group = QuorumAlarms::default();
         let alone = view(&ID[..1], None);
-        assert_eq!(told(&mut group, &alone), []);
-        tokio::time::advance(PATIENCE).await;
-        let (subject, cause) = group.judge(&alone, PATIENCE).remove(0);
+        assert_eq!(alarms(&mut group, &alone), []);
+        tokio::time::advance(GRACE).await;
+        let (subject, cause) = group.evaluate(&alone, GRACE).remove(0);
         assert_eq!((subject.as_str(), cause.name), ("cluster", "quorum_lost"));
         assert!(cause.detail.contains("1 of 3 voters are reachable, and a quorum needs 2"), "{}", cause.detail);
         assert!(cause.detail.ends_with("no response from n2, n3"), "{}", cause.detail);
-        assert_eq!(told(&mut group, &view(&ID, None)), [], "they are back, and elect somebody");
-        tokio::time::advance(PATIENCE).await;
-        assert_eq!(told(&mut group, &view(&ID, None)), [("cluster".to_owned(), "no_leader")]);
-        assert_eq!(told(&mut group, &view(&ID, Some(ID[1]))), []);
-        assert_eq!(told(&mut group, &view(&ID, None)), [], "the next election");
+        assert_eq!(alarms(&mut group, &view(&ID, None)), [], "the members are back, and get time for an election");
+        tokio::time::advance(GRACE).await;
+        assert_eq!(alarms(&mut group, &view(&ID, None)), [("cluster".to_owned(), "no_leader")]);
+        assert_eq!(alarms(&mut group, &view(&ID, Some(ID[1]))), []);
+        assert_eq!(alarms(&mut group, &view(&ID, None)), [], "the next election");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Detects the conditions for the backup alarms.
 //!
-//! Each condition is reported for as long as it holds, with the action to take. `node::alarms` raises and clears the alarms;
-//! `status_exchange` and `api` report them.
+//! Each condition is reported for as long as it holds, with the action to take. `node::alarms` raises and clears the
+//! alarms; `status_exchange` and `api` report them.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::clock;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::types::WallTime;
 
-/// A store that fails for less than this is no news.
+/// A store that fails for less than this raises no alarm.
 const FAILING_GRACE: Duration = Duration::from_secs(3);
 
-/// A store that says nothing at all for so long is taken for one that hangs.
+/// A store that does not respond at all for this long counts as hung.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
 /// How long the alarm for a gap stays active.
@@ -27,11 +27,11 @@ const GAP_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// How long the alarm for lost objects stays active.
 const LOST_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// Entries may stand on the nodes' disks alone for this long, and ten flush intervals, before that is an alarm.
+/// The alarm is raised once entries have been unarchived for this long, and for ten flush intervals.
 const BEHIND_MAX: Duration = Duration::from_secs(60);
 const BEHIND_FLUSHES_MAX: u32 = 10;
 
-/// Verifications are due each night where nothing else is said, drills each week. Two times of a rarer schedule may pass.
+/// By default, verifications run nightly and drills weekly. A rarer verification schedule gets two scheduled runs.
 const UNVERIFIED_MAX: Duration = Duration::from_secs(3 * 24 * 3_600);
 const UNDRILLED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 
@@ -45,18 +45,18 @@ pub(super) fn detect<'a>(
         let causes = causes(target, rpo, &others).into_iter();
         causes.map(|cause| (target.settings.name.clone(), cause))
     });
-    let unused = idle.iter().map(|(name, idle)| (name.clone(), unused(idle)));
-    of_targets.chain(unused).collect()
+    let idle_cause = idle.iter().map(|(name, idle)| (name.clone(), idle_cause(idle)));
+    of_targets.chain(idle_cause).collect()
 }
 
 fn age(since: WallTime) -> Duration {
     Duration::from_millis(clock::wall().get().saturating_sub(since.get()))
 }
 
-/// What a store gives cause for that does not do what this node asks of it.
+/// The alarm for a store whose requests fail or hang.
 fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
     let trouble = target.failure(status);
-    // That it is broken is told as such.
+    // A broken archive has its own alarm.
     let is_broken = |error: &String| status.broken.as_ref().is_some_and(|broken| broken.error == *error);
     if let Some(ArchivingFailure { since, error }) = &trouble
         && age(*since) >= FAILING_GRACE
@@ -146,7 +146,7 @@ fn broken_or_lost(broken: Option<&ArchiverFailure>, lost: Option<&ArchiveLoss>, 
     })
 }
 
-/// What is to be removed from an archive, and is not.
+/// The alarm for obsolete objects that can't be deleted.
 fn unpruned(health: &ArchiveHealth, url: &str) -> Option<Cause> {
     let (since, why) = health.unpruned.as_ref()?;
     Some(Cause {
@@ -164,8 +164,8 @@ fn unverified_max(schedule: &Schedule, since: WallTime) -> Duration {
     UNVERIFIED_MAX.max(Duration::from_millis(span))
 }
 
-/// What a declared target gives cause for that is none for this node.
-fn unused(idle: &IdleTarget) -> Cause {
+/// The alarm for a declared target that this node does not archive to.
+fn idle_cause(idle: &IdleTarget) -> Cause {
     let (name, action) = match idle.why {
         IdleReason::Suspended(_) => (
             "backup_suspended",
@@ -231,49 +231,49 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_chain_is_told_as_one_that_nobody_begins_anew() {
+    fn a_broken_manifest_chain_raises_backup_broken_instead_of_backup_lost() {
         let failing = ArchiverFailure { since: days_ago(9), error: "manifest 7 is missing".to_owned() };
         let lost = ArchiveLoss { since: days_ago(0), what: "manifest 7 is missing".to_owned(), upto: None };
-        let told = |broken, lost| {
+        let alarm = |broken, lost| {
             broken_or_lost(broken, lost, "file:///b").map(|cause| (cause.name, cause.since, cause.action))
         };
-        let (name, since, action) = told(Some(&failing), Some(&lost)).unwrap();
-        assert_eq!((name, since), ("backup_broken", Some(failing.since)), "as long as it is");
+        let (name, since, action) = alarm(Some(&failing), Some(&lost)).unwrap();
+        assert_eq!((name, since), ("backup_broken", Some(failing.since)), "active for as long as the chain is broken");
         assert!(action.contains("put that manifest back") && action.contains("another prefix"), "{action}");
-        assert_eq!(told(None, Some(&lost)).unwrap().0, "backup_lost");
-        assert_eq!(told(None, Some(&ArchiveLoss { since: days_ago(2), ..lost.clone() })), None);
+        assert_eq!(alarm(None, Some(&lost)).unwrap().0, "backup_lost");
+        assert_eq!(alarm(None, Some(&ArchiveLoss { since: days_ago(2), ..lost.clone() })), None);
     }
 
     #[test]
-    fn an_archive_that_nobody_proves_is_an_alarm_in_time() {
+    fn overdue_or_failed_checks_of_an_archive_raise_alarms() {
         let nightly: Schedule = "0 5 * * *".parse().unwrap();
         let name = |health: &ArchiveHealth| {
             failed_or_overdue_check(health, &nightly, "file:///b", false).map(|cause| cause.name)
         };
         let fresh = ArchiveHealth { since: days_ago(0), ..ArchiveHealth::default() };
-        assert_eq!(name(&fresh), None, "there was no time yet");
-        let proven = ArchiveHealth {
+        assert_eq!(name(&fresh), None, "no check is due yet");
+        let verified = ArchiveHealth {
             since: days_ago(90),
             verified: Some(days_ago(1)),
             drilled: Some(days_ago(6)),
             ..fresh.clone()
         };
-        assert_eq!(name(&proven), None);
+        assert_eq!(name(&verified), None);
         assert_eq!(name(&ArchiveHealth { since: days_ago(4), ..fresh.clone() }), Some("backup_unverified"));
-        assert_eq!(name(&ArchiveHealth { verified: Some(days_ago(4)), ..proven.clone() }), Some("backup_unverified"));
-        assert_eq!(name(&ArchiveHealth { drilled: Some(days_ago(9)), ..proven.clone() }), Some("backup_undrilled"));
-        assert_eq!(name(&ArchiveHealth { drilled: None, ..proven.clone() }), Some("backup_undrilled"));
+        assert_eq!(name(&ArchiveHealth { verified: Some(days_ago(4)), ..verified.clone() }), Some("backup_unverified"));
+        assert_eq!(name(&ArchiveHealth { drilled: Some(days_ago(9)), ..verified.clone() }), Some("backup_undrilled"));
+        assert_eq!(name(&ArchiveHealth { drilled: None, ..verified.clone() }), Some("backup_undrilled"));
         let monthly: Schedule = "0 5 1 * *".parse().unwrap();
-        let old = |days| ArchiveHealth { verified: Some(days_ago(days)), ..proven.clone() };
+        let old = |days| ArchiveHealth { verified: Some(days_ago(days)), ..verified.clone() };
         let name_monthly = |health: &ArchiveHealth| {
             failed_or_overdue_check(health, &monthly, "file:///b", false).map(|cause| cause.name)
         };
         assert_eq!((name_monthly(&old(27)), name_monthly(&old(63))), (None, Some("backup_unverified")));
         let failed = Some((days_ago(1), "verify: x is missing".to_owned()));
-        assert_eq!(name(&ArchiveHealth { failed, ..proven.clone() }), Some("backup_damaged"));
-        let refused = ArchiveHealth { unpruned: Some((days_ago(2), "AccessDenied".to_owned())), ..proven };
-        assert_eq!(name(&refused), None, "it is proven all the same");
-        let told = unpruned(&refused, "file:///b").unwrap();
-        assert!(told.name == "backup_unpruned" && told.detail.contains("AccessDenied"), "{}", told.detail);
+        assert_eq!(name(&ArchiveHealth { failed, ..verified.clone() }), Some("backup_damaged"));
+        let refused = ArchiveHealth { unpruned: Some((days_ago(2), "AccessDenied".to_owned())), ..verified };
+        assert_eq!(name(&refused), None, "a failed prune does not affect verification");
+        let alarm = unpruned(&refused, "file:///b").unwrap();
+        assert!(alarm.name == "backup_unpruned" && alarm.detail.contains("AccessDenied"), "{}", alarm.detail);
     }
 }

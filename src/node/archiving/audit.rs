@@ -17,16 +17,16 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::{Recipients, SealWriter};
 use crate::host;
 
-/// How often is looked whether there is something new.
+/// How often new records are copied.
 const INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// How often while nothing could be copied.
+/// The pause after an attempt that could not copy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// An object begins anew behind so many bytes of records.
+/// A new object is started after this many bytes of records.
 const OBJECT_BYTES: usize = 8 * 1024 * 1024;
 
-/// Copies what there is and what comes, for ever.
+/// Copies existing and future records until it is dropped.
 pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository: &Repository) {
     let Some(log) = &context.audit else { return pending().await };
     let (folder, mut copied) = (Layout::new(context.cluster).audit(&context.name, log.id()), None);
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository
     }
 }
 
-/// Copies all that is new. `copied` is the last record that is there, once that is known.
+/// Copies all new records. `copied` is the number of the last record in the store, if known.
 async fn copy(
     log: &AuditLog,
     folder: &str,
@@ -57,17 +57,17 @@ async fn copy(
     copied: &mut Option<u64>,
 ) -> Result<(), String> {
     let to_text = |error: &dyn std::fmt::Display| error.to_string();
-    // Behind an error it is looked again what is there: the answer may have been lost alone.
+    // After an error, list the store again: the upload may have succeeded although its response was lost.
     let mut last = match copied.take() {
         Some(last) => last,
         None => {
             match marker::check(repository).await {
-                // The archiver is about to make it one.
+                // The archiver is about to initialize the repository.
                 Err(MarkerError::Empty { .. }) => return Ok(()),
                 checked => checked.map_err(|error| to_text(&error))?,
             }
-            let there = repository.list(folder, None).await.map_err(|error| to_text(&error))?;
-            there.iter().filter_map(|object| Layout::audited(&object.name)).max().unwrap_or_default()
+            let stored = repository.list(folder, None).await.map_err(|error| to_text(&error))?;
+            stored.iter().filter_map(|object| Layout::audited(&object.name)).max().unwrap_or_default()
         }
     };
     let mut cursor = log.position_after(last).await.map_err(|error| to_text(&error))?;
@@ -86,9 +86,9 @@ async fn copy(
             *copied = Some(last);
             return Ok(());
         }
-        // Older ones may be gone.
+        // Older records may have been deleted.
         let first = crate::audit::first_seq(&text).unwrap_or(last + 1);
-        // So may some in between, if a file was removed.
+        // Records in between may be missing too, if a file was removed.
         let last_line = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         last = last_line.and_then(crate::audit::first_seq).unwrap_or(first + count - 1);
         let keys_of = keys.clone();
@@ -113,15 +113,15 @@ mod tests {
     use crate::backup::target::{self, Options};
 
     #[tokio::test]
-    async fn each_record_is_copied_once_and_the_copies_hang_together() {
+    async fn each_record_is_copied_once_and_the_copies_form_a_valid_chain() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let store = tempfile::tempdir().unwrap();
         let repository = target::open(&format!("file://{}", store.path().display()), &Options::new()).unwrap();
-        let ((opens, public), folder) = (Identities::generate(), "00000000000000ab/audit/n1/0000000000000001");
+        let ((identities, public), folder) = (Identities::generate(), "00000000000000ab/audit/n1/0000000000000001");
         let (keys, mut copied) = (Recipients::parse(&[public]).unwrap(), None);
         copy(&log, folder, &keys, &repository, &mut copied).await.unwrap();
-        assert_eq!(repository.top().await.unwrap(), (vec![], vec![]), "it is no repository yet");
+        assert_eq!(repository.top().await.unwrap(), (vec![], vec![]), "the repository is not initialized yet");
         marker::ensure(&repository).await.unwrap();
         for request in ["one", "two"] {
             log.append(Record { request: request.into(), ..Record::default() }, true).await;
@@ -131,13 +131,13 @@ mod tests {
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
         log.close().await;
         copy(&log, folder, &keys, &repository, &mut None).await.unwrap();
-        let (mut chain, mut told) = (ChainVerifier::default(), Vec::new());
+        let (mut chain, mut requests) = (ChainVerifier::default(), Vec::new());
         for object in repository.list(folder, None).await.unwrap() {
             let (sealed, mut text) = (repository.get(&object.name, 1 << 20).await.unwrap(), String::new());
-            OpenReader::new(&sealed[..], true, &opens).unwrap().read_to_string(&mut text).unwrap();
-            told.extend(text.lines().map(|line| chain.read(line).unwrap().request));
+            OpenReader::new(&sealed[..], true, &identities).unwrap().read_to_string(&mut text).unwrap();
+            requests.extend(text.lines().map(|line| chain.read(line).unwrap().request));
         }
-        assert_eq!(told[1..], ["one", "two", "stopped"]);
+        assert_eq!(requests[1..], ["one", "two", "stopped"]);
     }
 
     #[tokio::test]

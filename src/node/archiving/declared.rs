@@ -1,12 +1,13 @@
 //! Backup targets that are declared to the cluster through the API of any node.
 //!
-//! Declarations are part of the replicated state. Every member archives to the target, or is ready to, once it has applied the
-//! admin request, and after each restart. A declaration names the cluster in which it was made. A cluster created from the same
-//! state by a restore, a recovery or a drill does not archive to it, because the old cluster may still be running.
+//! Declarations are part of the replicated state. Every member archives to the target, or is ready to, once it has
+//! applied the admin request, and after each restart. A declaration names the cluster in which it was made. A cluster
+//! created from the same state by a restore, a recovery or a drill does not archive to it, because the old cluster may
+//! still be running.
 //!
-//! The store is tested before it is declared. Concurrent requests for one name are serialized by `state`. If concurrent requests
-//! declare one store twice, every node uses the target whose name sorts first and reports the other as idle. A declaration
-//! contains no secrets. `config` supplies the parser for target settings ([`DeclarationParser`]).
+//! The store is tested before it is declared. Concurrent requests for one name are serialized by `state`. If concurrent
+//! requests declare one store twice, every node uses the target whose name sorts first and reports the other as idle. A
+//! declaration contains no secrets. `config` supplies the parser for target settings ([`DeclarationParser`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ use crate::node::kv::submit::Submitter;
 use crate::node::request::WriteError;
 use crate::state::{Operation, TargetChange, Targets};
 
-/// The newest form of what is declared.
+/// The newest format of a declaration.
 const FORMAT: u32 = 1;
 
 /// The time limit for testing a store.
@@ -39,8 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The part of a request's deadline that is reserved for committing the change.
 const COMMIT_RESERVE: Duration = Duration::from_secs(1);
 
-/// After an order was carried out, this node may take so long to see it before it answers all the same.
-const SEEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long this node waits to apply a committed change. After that it responds anyway.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses the JSON form of a `[[backup]]` block.
 #[derive(Debug, Clone)]
@@ -58,7 +59,7 @@ impl DeclarationParser {
 }
 
 impl Default for DeclarationParser {
-    /// For nodes that shall archive nowhere but where their configuration says.
+    /// Rejects every declaration, so the node archives only to the targets in its configuration.
     fn default() -> Self {
         Self {
             read: |_, _| Err("this node accepts backup targets only from its configuration".to_owned()),
@@ -68,7 +69,7 @@ impl Default for DeclarationParser {
 }
 
 impl PartialEq for DeclarationParser {
-    /// Who reads it is no setting.
+    /// The parser function is not a setting, so it is not compared.
     fn eq(&self, other: &Self) -> bool {
         self.allow == other.allow
     }
@@ -79,30 +80,30 @@ impl Eq for DeclarationParser {}
 /// Where a backup target comes from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BackupOrigin {
-    /// It stands in the configuration of nodes.
+    /// The target is in the configuration of one or more nodes.
     #[default]
     Config,
-    /// It was declared to the cluster.
+    /// The target was declared through the API.
     Api,
 }
 
-/// A change of what is declared.
+/// A change to the declared backup targets.
 #[derive(Debug, Clone, PartialEq)]
 pub enum BackupChange {
     /// Declares a target.
     Add(Map<String, Value>),
-    /// Changes a target: fields that are given replace those that are there, `null` takes one out.
+    /// Changes a target. The given fields replace the existing ones, and `null` removes a field.
     Update(String, Map<String, Value>),
-    /// Forgets a target; what is archived there stays.
+    /// Removes a target. Its archive is not deleted.
     Remove(String),
 }
 
-/// How a change is made.
+/// The options of a [`BackupChange`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BackupChangeOptions {
-    /// Try everything, and change nothing.
+    /// Run all checks, but change nothing.
     pub dry_run: bool,
-    /// Also where the store can't be used, or where a member does not answer.
+    /// Make the change even if the store is unusable or a member does not respond.
     pub force: bool,
 }
 
@@ -119,11 +120,11 @@ pub struct BackupChangeResult {
     pub warnings: Vec<String>,
 }
 
-/// What stands in the state.
+/// A declaration as it is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Declaration {
     format: u32,
-    /// The cluster in which it was made, as folders are named.
+    /// The cluster in which the target was declared, spelled like its folder in the archive.
     cluster: String,
     block: Map<String, Value>,
 }
@@ -177,11 +178,11 @@ pub(super) struct IdleTarget {
 }
 
 impl Archiving {
-    /// Takes over what is declared: targets that are new are archived to, those that are gone are not any more.
-    pub(super) fn adopt(&self) {
-        let mut adopted = self.0.adopted.lock();
+    /// Applies the current declarations: starts archiving to new targets, and stops archiving to removed ones.
+    pub(super) fn apply_declarations(&self) {
+        let mut applied_declarations = self.0.applied_declarations.lock();
         let declarations: Targets = self.0.raft.targets().borrow().clone();
-        if adopted.as_ref() == Some(&declarations) {
+        if applied_declarations.as_ref() == Some(&declarations) {
             return;
         }
         let before = self.list();
@@ -205,11 +206,11 @@ impl Archiving {
         }
         *self.0.idle.lock() = idle;
         self.0.targets.send_replace(Arc::new(targets));
-        *adopted = Some(declarations);
+        *applied_declarations = Some(declarations);
     }
 
-    /// What a declaration means to this node. `earlier` are the declared targets whose names come before this one: where two were
-    /// declared for one store at the same time, the first one counts, on every node.
+    /// Parses a declaration, or returns why this node can't use it. `earlier` holds the declared targets whose names
+    /// sort before this one. If two were declared concurrently for one store, every node uses the first.
     fn read(
         &self,
         name: &str,
@@ -257,7 +258,7 @@ impl Archiving {
         all.extend(self.0.idle.lock().values().map(|idle| BackupTargetStatus::clone(&idle.status)));
     }
 
-    /// The command for a change, and what is declared then.
+    /// The command for a change, and the resulting declaration.
     fn command(&self, change: BackupChange) -> Result<(TargetChange, Option<Declaration>), BackupError> {
         let declarations = self.0.raft.targets().borrow().clone();
         let of_this_cluster = |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.cluster), block };
@@ -281,7 +282,7 @@ impl Archiving {
             BackupChange::Remove(name) if declarations.get(&name).is_none() => return Err(self.not_declared(&name)),
             BackupChange::Remove(name) => (TargetChange::Remove { name }, None),
         };
-        // Before a store is tried, and in a dry run as well.
+        // Checked here so that it fails before the store is tested, and in a dry run too.
         declarations.check(&command).map_err(WriteError::Rejected)?;
         Ok((command, declaration))
     }
@@ -298,7 +299,7 @@ impl Archiving {
         BackupError::Unknown { name: name.to_owned(), known }
     }
 
-    /// Refuses what has the name or the store of another target.
+    /// Rejects a target that has the name or the store of another one.
     fn check_others(&self, settings: &TargetSettings) -> Result<(), BackupError> {
         let same_store = |url: &str| normal(url) == normal(&settings.url);
         for other in self.target_statuses() {
@@ -343,7 +344,7 @@ async fn probe_store(
     tokio::time::timeout(time, trying).await.map_err(|_| late())?
 }
 
-/// What an operator should know of a target that can be used.
+/// The warnings for the operator about an accepted target.
 fn warnings(settings: &TargetSettings, probed: Option<&ProbeResult>) -> Vec<String> {
     let mut warnings = Vec::new();
     if settings.recipients.is_empty() {
@@ -362,7 +363,7 @@ fn warnings(settings: &TargetSettings, probed: Option<&ProbeResult>) -> Vec<Stri
     warnings
 }
 
-/// Lays a patch over an object: RFC 7396.
+/// Applies a JSON merge patch (RFC 7396).
 fn merge(object: &mut Map<String, Value>, patch: Map<String, Value>) {
     for (name, value) in patch {
         match (value, object.get_mut(&name)) {
@@ -388,9 +389,9 @@ impl Archiving {
         options: BackupChangeOptions,
         deadline: Instant,
     ) -> Result<BackupChangeResult, BackupError> {
-        // What others have in their configuration, and whether they know of declarations at all.
+        // Learn the targets in the peers' configurations, and whether the peers support declarations at all.
         let silent = status_exchange::poll_peers(self).await;
-        // What was declared through another node a moment ago.
+        // Catch up with declarations that were just made through another node.
         self.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
         let (command, declaration) = self.command(change)?;
         let mut changed = BackupChangeResult {
@@ -419,9 +420,9 @@ impl Archiving {
         }
         if !options.dry_run {
             submitter.command(Operation::Target(command), deadline).await?;
-            // Who asks this node next shall see it.
-            let _ = self.0.raft.read_barrier(deadline.min(clock::now() + SEEN_TIMEOUT)).await;
-            self.adopt();
+            // The next request to this node should see the change.
+            let _ = self.0.raft.read_barrier(deadline.min(clock::now() + APPLY_TIMEOUT)).await;
+            self.apply_declarations();
             if let Some(IdleTarget { why: why @ IdleReason::SameStore(_), .. }) = self.0.idle.lock().get(&changed.name)
             {
                 changed.warnings.push(format!("{why}; remove this target"));
@@ -444,7 +445,7 @@ mod tests {
     use crate::types::ClusterId;
 
     #[test]
-    fn a_patch_replaces_what_it_names_and_takes_out_what_it_says_is_null() {
+    fn a_merge_patch_replaces_given_fields_and_removes_null_fields() {
         let object = |value: Value| if let Value::Object(object) = value { object } else { Map::new() };
         let mut block = object(json!({"name": "a", "full": "x", "keep": {"hourly": 1, "daily": 2}, "durable": true}));
         merge(&mut block, object(json!({"full": null, "keep": {"daily": 3, "weekly": 4}, "options": {"region": "y"}})));
@@ -453,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_declaration_stay_readable_and_newer_ones_are_told() {
+    fn the_declaration_format_is_stable_and_a_newer_format_is_reported() {
         let block = Map::from_iter([("name".to_owned(), json!("main"))]);
         let declaration = Declaration { format: 1, cluster: cluster_name(ClusterId::new(7)), block };
         let bytes = br#"{"format":1,"cluster":"0000000000000007","block":{"name":"main"}}"#;

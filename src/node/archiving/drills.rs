@@ -1,12 +1,14 @@
-//! Scheduled restore drills: restore a point of the archive, start it and read from it, if this node can decrypt the archive.
+//! Scheduled restore drills: restore a point of the archive, start it and read from it, if this node can decrypt the
+//! archive.
 //!
-//! Each drill runs this program's `backup drill` as a child process, at low priority, on loopback, in a temporary directory.
-//! That command (`cli`) checks for free disk space first. It stores its report next to the archive, where the next archiving
-//! node finds it too.
+//! Each drill runs this program's `backup drill` as a child process, at low priority, on loopback, in a temporary
+//! directory. That command (`cli`) checks for free disk space first. It stores its report next to the archive, where
+//! the next archiving node finds it too.
 //!
-//! Only the archiving node runs drills, one at a time. A drill ends within [`TIME_MAX`], when the node stops, or when another
-//! node starts archiving. No secret is passed on the command line or in a file. Archiving never waits for the process to exit
-//! or for its directory to be removed. A drill that was due while no node was running waits for its next scheduled time.
+//! Only the archiving node runs drills, one at a time. A drill ends within [`TIME_MAX`], when the node stops, or when
+//! another node starts archiving. No secret is passed on the command line or in a file. Archiving never waits for the
+//! process to exit or for its directory to be removed. A drill that was due while no node was running waits for its
+//! next scheduled time.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -37,23 +39,23 @@ const TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// How often the schedule is checked. The clock may be set, and another machine may have run a drill.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How often it is looked whether the process has ended.
+/// How often the node checks whether the drill process has exited.
 const WAIT_EVERY: Duration = Duration::from_millis(250);
 
 /// How much of the end of a failed drill's standard error is read, in bytes.
 const STDERR_BYTES_MAX: u64 = 2_048;
 
-/// The folder of drills, beside that of verifications.
+/// The scratch directory of drills, next to that of verifications.
 const FOLDER: &str = "drill";
 
-/// Exit code 4: what was restored is not what it should be. That is a report, and no trouble of this node.
+/// The restored state failed the integrity check. That is the drill's result, not a failure of this node.
 const EXIT_INTEGRITY: i32 = 4;
 
 /// The settings that a node passes to its drill process. They are sent as JSON on standard input, because arguments and
 /// files could expose the credentials.
 #[derive(Serialize, Deserialize)]
 pub struct DrillSettings {
-    /// Settings of the store, credentials among them.
+    /// The options of the store, including credentials.
     pub options: Options,
     /// The download limit in bytes per second; `None` is unlimited.
     pub bandwidth: Option<u64>,
@@ -62,10 +64,10 @@ pub struct DrillSettings {
 }
 
 impl DrillSettings {
-    /// Reads one.
+    /// Parses the settings from JSON.
     ///
     /// # Errors
-    /// That it is none, without anything that it may hold.
+    /// The input is malformed. The message never quotes it, because it may contain secrets.
     pub fn read(input: impl io::Read) -> Result<Self, String> {
         serde_json::from_reader(input).map_err(|_| {
             "standard input does not contain the drill settings that a node sends; omit --by-node".to_owned()
@@ -73,13 +75,13 @@ impl DrillSettings {
     }
 }
 
-/// Makes drills of a target for ever, while this node archives; `turn` is for all targets together. Can be dropped at any
-/// point: a drill that is under way ends then, and what it leaves behind is removed behind its back.
+/// Runs a target's scheduled drills while this node archives to it. All targets share `slot`. Cancel-safe: a running
+/// drill is killed, and its files are removed in the background.
 pub(super) async fn run(
     target: &BackupTarget,
     context: &ArchiverContext,
     mut active: latest_value::Receiver<bool>,
-    turn: &Arc<Semaphore>,
+    slot: &Arc<Semaphore>,
     repository: &Repository,
 ) {
     let Some(schedule) = &target.settings.drill else { return std::future::pending().await };
@@ -93,42 +95,43 @@ pub(super) async fn run(
         if !is_due(last) {
             continue;
         }
-        // Made elsewhere, or by whoever archived before, whatever came of it. What others tell may be older than that.
-        match drilled(repository, context.cluster).await {
-            Ok(drilled) => last = last.max(drilled),
+        // A drill on another machine or by the previous archiving node counts, even if it failed. Read the store,
+        // because the peers' statuses may be older.
+        match last_drill_time(repository, context.cluster).await {
+            Ok(last_drill_time) => last = last.max(last_drill_time),
             Err(error) => {
                 tracing::debug!(backup = target.settings.name, %error, "cannot determine the time of the last restore drill");
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
         }
-        let Ok(turn) = Arc::clone(turn).acquire_owned().await else { return };
+        let Ok(slot) = Arc::clone(slot).acquire_owned().await else { return };
         if !is_due(last) || !*active.borrow() {
             continue;
         }
         let now = clock::wall();
-        let made = tokio::select! {
+        let result = tokio::select! {
             biased;
-            made = drill(&target.settings, context, turn) => made,
-            // Whoever archives from now on makes it.
+            result = drill(&target.settings, context, slot) => result,
+            // The new archiving node runs the drill.
             _ = active.wait_for(|active| !*active) => {
                 tracing::info!(backup = target.settings.name, "restore drill cancelled: another node archives now");
                 continue;
             }
         };
         last = now;
-        match &made {
+        match &result {
             Ok(()) => {
                 tracing::info!(backup = target.settings.name, "restore drill finished; the result is in its report");
             }
             Err(error) => tracing::warn!(backup = target.settings.name, %error, "restore drill could not run"),
         }
-        target.set_drill_failure(made.err());
+        target.set_drill_failure(result.err());
     }
 }
 
-/// The end of the last drill of an archive, whoever made it and whatever came of it; zero if there was none.
-async fn drilled(repository: &Repository, cluster: ClusterId) -> Result<WallTime, StoreError> {
+/// When the last drill of an archive ended, on any machine and with any result; zero if there was none.
+async fn last_drill_time(repository: &Repository, cluster: ClusterId) -> Result<WallTime, StoreError> {
     let summaries = report::list(repository, cluster).await?;
     Ok(summaries
         .iter()
@@ -138,7 +141,7 @@ async fn drilled(repository: &Repository, cluster: ClusterId) -> Result<WallTime
         .unwrap_or_default())
 }
 
-/// How long nothing can be due.
+/// How long to sleep before the schedule is checked again.
 fn pause(schedule: &Schedule, last: WallTime, now: WallTime) -> Duration {
     let due = schedule
         .next_after(last)
@@ -146,24 +149,24 @@ fn pause(schedule: &Schedule, last: WallTime, now: WallTime) -> Duration {
     due.clamp(WAIT_EVERY, POLL_INTERVAL)
 }
 
-/// Makes one.
+/// Runs one drill.
 ///
 /// # Errors
-/// Why it says nothing about the archive.
-async fn drill(settings: &TargetSettings, context: &ArchiverContext, turn: OwnedSemaphorePermit) -> Result<(), String> {
+/// The drill could not run to its end, so it says nothing about the archive.
+async fn drill(settings: &TargetSettings, context: &ArchiverContext, slot: OwnedSemaphorePermit) -> Result<(), String> {
     let options = target::options(settings).await?;
     let drill_settings = DrillSettings { options, bandwidth: settings.bandwidth, parent: std::process::id() };
     let command = command(settings, context).map_err(|error| format!("cannot find the quorate executable: {error}"))?;
-    let made = tokio::time::timeout(TIME_MAX, supervise(command, drill_settings, folder(context), turn)).await;
-    made.map_err(|_| format!("the drill did not finish within {}", humantime::format_duration(TIME_MAX)))?
+    let result = tokio::time::timeout(TIME_MAX, supervise(command, drill_settings, folder(context), slot)).await;
+    result.map_err(|_| format!("the drill did not finish within {}", humantime::format_duration(TIME_MAX)))?
 }
 
-/// Where drills work.
+/// The scratch directory of drills.
 pub(super) fn folder(context: &ArchiverContext) -> PathBuf {
     context.scratch.with_file_name(FOLDER)
 }
 
-/// Removes what a drill has left behind.
+/// Removes the files of a drill.
 pub(super) fn clear(folder: &Path) {
     if let Some(error) = std::fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         tracing::warn!(%error, folder = %folder.display(), "cannot remove the drill directory");
@@ -171,7 +174,7 @@ pub(super) fn clear(folder: &Path) {
 }
 
 fn command(settings: &TargetSettings, context: &ArchiverContext) -> io::Result<Command> {
-    // This program, also where its file was replaced meanwhile.
+    // This path is the running program even if its file has been replaced.
     let own = PathBuf::from("/proc/self/exe");
     let mut command = Command::new(if own.exists() { own } else { std::env::current_exe()? });
     command.args(["backup", "drill", &settings.url, "--cluster", &cluster_name(context.cluster)]);
@@ -179,7 +182,7 @@ fn command(settings: &TargetSettings, context: &ArchiverContext) -> io::Result<C
     if let Some(file) = settings.care.identity_file.as_ref().filter(|_| !settings.recipients.is_empty()) {
         command.arg("--identity").arg(file);
     }
-    // Settings of this node are none of the other.
+    // The child process must not inherit this node's settings.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
     }
@@ -187,41 +190,43 @@ fn command(settings: &TargetSettings, context: &ArchiverContext) -> io::Result<C
     Ok(command)
 }
 
-/// Runs the process until it ends or this is dropped. A thread sees to it, as the process may hang on a disk and the folder be
-/// large; the next drill has its turn once both are gone.
+/// Runs the process until it exits or this future is dropped. A blocking thread does the work, because the process may
+/// hang on a disk and its directory may be large. `slot` is released once both are gone.
 async fn supervise(
     command: Command,
     drill_settings: DrillSettings,
     folder: PathBuf,
-    turn: OwnedSemaphorePermit,
+    slot: OwnedSemaphorePermit,
 ) -> Result<(), String> {
-    let (_wants, wanted) = mpsc::sync_channel(0);
-    let made = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        let made = begin(command, &drill_settings, &folder).and_then(|(child, stderr)| ended(child, stderr, &wanted));
+    let (_cancel_on_drop, cancelled) = mpsc::sync_channel(0);
+    let result = tokio::task::spawn_blocking(move || {
+        let _slot = slot;
+        let result = start_process(command, &drill_settings, &folder)
+            .and_then(|(child, stderr)| wait_for_exit(child, stderr, &cancelled));
         clear(&folder);
-        made
+        result
     });
-    made.await.map_err(|error| error.to_string())?
+    result.await.map_err(|error| error.to_string())?
 }
 
-/// Starts the process; gives it, and the file that holds what it says.
-fn begin(mut command: Command, drill_settings: &DrillSettings, folder: &Path) -> Result<(Child, File), String> {
+/// Starts the process, and returns it with the file that receives its standard error.
+fn start_process(mut command: Command, drill_settings: &DrillSettings, folder: &Path) -> Result<(Child, File), String> {
     let stderr = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder));
     let stderr = stderr.map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     let child =
         stderr.try_clone().and_then(|same| command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(same).spawn());
     let mut child = child.map_err(|error| format!("cannot start the drill process: {error}"))?;
     if let Some(input) = child.stdin.take() {
-        // A process that does not get it ends, and says why.
+        // If this fails, the process exits and reports the reason.
         let _ = serde_json::to_writer(input, drill_settings);
     }
     Ok((child, stderr))
 }
 
-/// Waits for the end, and brings it about once the sender of `wanted` is gone.
-fn ended(mut child: Child, stderr: File, wanted: &Receiver<()>) -> Result<(), String> {
-    while matches!(child.try_wait(), Ok(None)) && wanted.recv_timeout(WAIT_EVERY) == Err(RecvTimeoutError::Timeout) {}
+/// Waits for the process to exit. Kills it once the sender of `cancelled` is dropped.
+fn wait_for_exit(mut child: Child, stderr: File, cancelled: &Receiver<()>) -> Result<(), String> {
+    while matches!(child.try_wait(), Ok(None)) && cancelled.recv_timeout(WAIT_EVERY) == Err(RecvTimeoutError::Timeout) {
+    }
     let status = child.kill().and_then(|()| child.wait()).map_err(|error| error.to_string())?;
     match status.code() {
         Some(0 | EXIT_INTEGRITY) => Ok(()),
@@ -248,7 +253,7 @@ mod tests {
     const MINUTE: u64 = 60_000;
 
     #[test]
-    fn nothing_is_slept_through_that_is_due() {
+    fn the_pause_ends_when_a_drill_is_due() {
         let schedule: Schedule = "*/10 * * * *".parse().unwrap();
         let at = |minutes: u64| WallTime::new(minutes * MINUTE);
         assert_eq!(pause(&schedule, at(1), at(2)), POLL_INTERVAL, "clocks may be set");
@@ -257,17 +262,17 @@ mod tests {
     }
 
     /// A drill whose process is a script.
-    async fn scripted(script: &str, turns: &Arc<Semaphore>, folder: &Path) -> Result<(), String> {
+    async fn scripted(script: &str, slots: &Arc<Semaphore>, folder: &Path) -> Result<(), String> {
         let mut command = Command::new("sh");
         command.args(["-c", script]).current_dir(folder);
         let drill_settings = DrillSettings { options: Options::new(), bandwidth: None, parent: 3 };
-        supervise(command, drill_settings, folder.to_owned(), Arc::clone(turns).acquire_owned().await.unwrap()).await
+        supervise(command, drill_settings, folder.to_owned(), Arc::clone(slots).acquire_owned().await.unwrap()).await
     }
 
     #[tokio::test]
-    async fn what_a_process_says_last_is_told_and_damage_is_no_trouble_of_this_node() {
-        let (turns, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
-        let end = async |script: &str| scripted(script, &turns, folder.path()).await;
+    async fn a_failed_process_reports_its_last_error_line_but_a_corrupt_archive_is_not_an_error() {
+        let (slots, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
+        let end = async |script: &str| scripted(script, &slots, folder.path()).await;
         assert_eq!(end("exit 0").await, Ok(()));
         assert_eq!(end("echo 'error: damaged' >&2; exit 4").await, Ok(()));
         let error = end("echo first >&2; echo 'error: no room on the disk' >&2; exit 2").await.unwrap_err();
@@ -276,8 +281,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_drill_ends_when_nobody_waits_for_it_and_the_next_has_its_turn_once_nothing_is_left() {
-        let (turns, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
+    async fn a_cancelled_drill_is_killed_and_cleaned_up_before_the_next_starts() {
+        let (slots, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
         let begun = async {
             loop {
                 let text = tokio::fs::read_to_string(folder.path().join("pid")).await.unwrap_or_default();
@@ -288,37 +293,37 @@ mod tests {
         };
         let pid = tokio::select! {
             biased;
-            made = scripted("echo $$ >pid; exec sleep 600", &turns, folder.path()) => panic!("{made:?}"),
+            result = scripted("echo $$ >pid; exec sleep 600", &slots, folder.path()) => panic!("{result:?}"),
             pid = begun => pid,
         };
-        let _next = tokio::time::timeout(Duration::from_secs(60), turns.acquire()).await.unwrap();
+        let _next = tokio::time::timeout(Duration::from_secs(60), slots.acquire()).await.unwrap();
         assert!(rustix::process::test_kill_process(pid).is_err() && !folder.path().exists());
     }
 
     #[test]
-    fn an_order_comes_back_whatever_credentials_hold_and_what_is_none_is_not_shown() {
+    fn drill_settings_round_trip_and_errors_do_not_quote_the_input() {
         let options = Options::from([("google_service_account_key".into(), "{\n\"private_key\": \"a'b\"\n}\n".into())]);
         let drill_settings = DrillSettings { options: options.clone(), bandwidth: Some(7), parent: 3 };
         let read = DrillSettings::read(&serde_json::to_vec(&drill_settings).unwrap()[..]).unwrap();
         assert_eq!((read.options, read.bandwidth, read.parent), (options, Some(7), 3));
-        for none in ["", "{\"options\": \"hunter2\"}", "token='hunter2'\n"] {
-            let error = DrillSettings::read(none.as_bytes()).err().unwrap();
+        for malformed in ["", "{\"options\": \"hunter2\"}", "token='hunter2'\n"] {
+            let error = DrillSettings::read(malformed.as_bytes()).err().unwrap();
             assert!(!error.contains("hunter2"), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn a_drill_that_failed_counts_as_made_as_one_that_passed_does() {
+    async fn a_failed_drill_counts_as_the_last_drill() {
         let folder = tempfile::tempdir().unwrap();
         let store = target::open(&format!("file://{}", folder.path().display()), &Options::new()).unwrap();
         let cluster = ClusterId::new(7);
-        assert_eq!(drilled(&store, cluster).await.unwrap(), WallTime::ZERO);
+        assert_eq!(last_drill_time(&store, cluster).await.unwrap(), WallTime::ZERO);
         for (kind, passed, at) in
             [(ReportKind::Drill, true, 5), (ReportKind::Drill, false, 8), (ReportKind::Verify, true, 9)]
         {
             let at = WallTime::new(at);
             report::write(&store, cluster, &report::StoredReport::new(kind, "n1", passed, at, at)).await.unwrap();
         }
-        assert_eq!(drilled(&store, cluster).await.unwrap(), WallTime::new(8));
+        assert_eq!(last_drill_time(&store, cluster).await.unwrap(), WallTime::new(8));
     }
 }

@@ -4,8 +4,8 @@
 //! 0xF4 | version (2) | postcard of Envelope or Response
 //! ```
 //!
-//! One request and its response give both nodes each other's full status. Anything reported as archived is in the archive.
-//! `status_exchange` sends these messages; `selection` and `offsite` act on them.
+//! One request and its response give both nodes each other's full status. Anything reported as archived is in the
+//! archive. `status_exchange` sends these messages; `selection` and `offsite` act on them.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -49,7 +49,7 @@ pub(super) enum Response {
 /// The archiving status that a node sends to its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerStatus {
-    /// Whether it leads.
+    /// Whether the node is the leader.
     pub(super) leads: bool,
     /// The last entry it has applied.
     pub(super) applied: u64,
@@ -73,10 +73,10 @@ pub(super) struct PeerTargetStatus {
     pub(super) encrypted: bool,
     pub(super) healthy: bool,
     pub(super) active: bool,
-    /// Whether its log reaches back to the end of the log that is archived.
+    /// Whether the node's log reaches back to the last archived entry.
     pub(super) continues: bool,
     pub(super) archived: Option<ArchivedPosition>,
-    /// Everything that was applied there so long ago is archived, in milliseconds.
+    /// Everything that the node applied at least this many milliseconds ago is archived.
     pub(super) behind_ms: Option<u64>,
     pub(super) full: Option<ArchivedSnapshot>,
     pub(super) full_under_way: bool,
@@ -111,19 +111,19 @@ pub struct VerificationStatus {
 }
 
 impl VerificationStatus {
-    /// When the newest of them was made.
+    /// The time of the most recent verification or drill.
     pub(super) fn newest(&self) -> WallTime {
         let failed = self.failed.as_ref().map(|(at, _)| *at);
         [self.verified, self.read, self.drilled, failed].into_iter().flatten().max().unwrap_or_default()
     }
 }
 
-/// Up to where everything is archived.
+/// The position up to which everything is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivedPosition {
     /// The last entry.
     pub position: LogPosition,
-    /// The revision that is surely archived.
+    /// The highest revision known to be archived.
     pub revision: Revision,
 }
 
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_and_foreign_bytes_are_none() {
+    fn messages_round_trip_and_foreign_bytes_are_rejected() {
         assert_eq!(decode::<Envelope>(&encode(&message())), Some(message()));
         let targets = vec![PeerTargetStatus {
             name: "main".into(),

@@ -19,7 +19,7 @@ use crate::backup::archiver::{ArchiverStatus, EXPOSURE_BUCKETS, UploadStats};
 use crate::clock;
 use crate::types::{LogIndex, WallTime};
 
-/// Reads the figures at each scrape.
+/// Collects the backup metrics at each scrape.
 pub(super) struct ArchiveCollector(pub(super) Archiving);
 
 impl fmt::Debug for ArchiveCollector {
@@ -34,7 +34,7 @@ pub(super) struct TargetLabel {
     target: String,
 }
 
-/// For how long entries stood on the nodes' disks alone, one series a target.
+/// How long entries existed only on the nodes' disks. One histogram per target.
 #[derive(Clone)]
 pub(super) struct Exposure(Family<TargetLabel, Histogram, fn() -> Histogram>);
 
@@ -52,7 +52,7 @@ impl Exposure {
     }
 }
 
-/// A gauge by name and help, and what it is of one target.
+/// A gauge's name, its help text, and the function that gives its value for a target.
 type Gauge = (&'static str, &'static str, fn(&Archiving, &BackupTarget, &ArchiverStatus) -> Option<f64>);
 
 const GAUGES: &[Gauge] = &[
@@ -102,7 +102,7 @@ fn seconds_since(at: WallTime) -> f64 {
     clock::wall().get().saturating_sub(at.get()) as f64 / 1e3
 }
 
-/// A counter by name and help, and what it is of what was sent.
+/// A counter's name, its help text, and the function that reads its value from the upload statistics.
 type Counter = (&'static str, &'static str, fn(&UploadStats) -> u64);
 
 const COUNTERS: &[Counter] = &[

@@ -1,11 +1,13 @@
-//! This node's part in off-site backups: choosing the archiving node, sharing status, and waiting for writes to be archived.
+//! This node's part in off-site backups: choosing the archiving node, sharing status, and waiting for writes to be
+//! archived.
 //!
-//! A node can archive to the backup targets in its configuration and to those declared to the cluster. Nodes exchange their
-//! status once a second and whenever something is archived, and each works out by itself which node archives (`selection`).
-//! `backup::archiver` does the work on a dedicated thread (`thread`). `backup` defines the archive itself.
+//! A node can archive to the backup targets in its configuration and to those declared to the cluster. Nodes exchange
+//! their status once a second and whenever something is archived, and each works out by itself which node archives
+//! (`selection`). `backup::archiver` does the work on a dedicated thread (`thread`). `backup` defines the archive
+//! itself.
 //!
-//! Consensus never waits for an object store. A write that asks to be off-site is reported as such only once it is in the
-//! archive. The log is kept until it is archived, up to a limit (`raft::retention`).
+//! Consensus never waits for an object store. A write that asks to be off-site is reported as such only once it is in
+//! the archive. The log is kept until it is archived, up to a limit (`raft::retention`).
 
 mod alarms;
 mod audit;
@@ -79,11 +81,11 @@ pub struct ArchiveConfig {
     pub stores: StoreProvider,
 }
 
-/// Off-site copies of one node: a cheap handle.
+/// The off-site backups of one node. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Archiving(Arc<Shared>);
+pub(super) struct Archiving(Arc<ArchivingState>);
 
-struct Shared {
+struct ArchivingState {
     cluster: ClusterId,
     raft: RaftNode,
     transport: Arc<dyn Transport>,
@@ -95,7 +97,7 @@ struct Shared {
     /// The declared targets that this node does not archive to.
     idle: Mutex<BTreeMap<String, IdleTarget>>,
     /// The declarations that `targets` was built from. Locked while it is rebuilt.
-    adopted: Mutex<Option<Targets>>,
+    applied_declarations: Mutex<Option<Targets>>,
     declare: DeclarationParser,
     stores: StoreProvider,
     exposure: Exposure,
@@ -133,21 +135,21 @@ pub struct BackupTargetStatus {
     pub active: Option<NodeId>,
     /// The nodes that could archive.
     pub candidates: Vec<NodeId>,
-    /// Up to where everything is archived.
+    /// The position up to which everything is archived.
     pub archived: Option<ArchivedPosition>,
     /// The recovery point objective: writes of this period may not be archived yet. `None` if unknown.
     pub behind: Option<Duration>,
     /// The newest full snapshot.
     pub full: Option<ArchivedSnapshot>,
-    /// Whether one is on its way.
+    /// Whether a full snapshot is being uploaded, or has been requested.
     pub full_under_way: bool,
-    /// Objects in the archive, and their length.
+    /// The number of objects in the archive, and their total size in bytes.
     pub objects: (u64, u64),
     /// The ongoing failures, by node.
     pub troubles: Vec<(NodeId, ArchivingFailure)>,
-    /// Where it comes from.
+    /// Whether the target is configured or declared.
     pub origin: BackupOrigin,
-    /// What is declared, as JSON; `None` where it stands in the configuration.
+    /// The declaration as JSON; `None` for a target from the configuration.
     pub declared: Option<String>,
     /// Why no node archives to the target.
     pub idle: Option<String>,
@@ -155,11 +157,12 @@ pub struct BackupTargetStatus {
     pub proofs: Option<VerificationStatus>,
     /// Failed archiving attempts on all reporting nodes, since each started.
     pub errors: u64,
-    /// Entries of the log that the node that archives keeps until they are archived; `None` where the log is not archived.
+    /// The number of log entries that the archiving node keeps until they are archived; `None` if the log is not
+    /// archived.
     pub held_entries: Option<u64>,
 }
 
-/// Why what was asked of backups is not done.
+/// Why a backup request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// This node is not ready.
@@ -168,26 +171,26 @@ pub enum BackupError {
     /// There is no such target.
     #[error("no backup target is named {name}; known targets: {known}")]
     Unknown {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// Those that are known.
+        /// The names of the known targets.
         known: String,
     },
-    /// Nobody archives there at present.
+    /// No node archives to the target at present.
     #[error("no node can archive to {name} at present: {why}")]
     Nobody {
         /// The target.
         name: String,
-        /// What is known of the reason.
+        /// The reason, as far as it is known.
         why: String,
     },
-    /// What is declared is malformed, or not allowed.
+    /// The declaration is malformed or not allowed.
     #[error("{0}")]
     Invalid(String),
-    /// It does not go with what there is.
+    /// The request conflicts with the existing targets or the state of the cluster.
     #[error("{0}")]
     Conflict(String),
-    /// The store can't be used, as this node finds.
+    /// The store failed this node's test.
     #[error("{0}; nothing was changed. Use force to declare the target anyway; the nodes then keep retrying it")]
     Unusable(String),
     /// The change was not carried out, or it is not known whether it was.
@@ -208,7 +211,7 @@ impl Archiving {
         let exposure = metrics.register(Exposure::register);
         let target = |settings: &TargetSettings| BackupTarget::new(settings.clone(), exposure.of(&settings.name));
         let configured: Vec<_> = config.places.iter().map(|settings| Arc::new(target(settings))).collect();
-        let archiving = Self(Arc::new(Shared {
+        let archiving = Self(Arc::new(ArchivingState {
             cluster,
             raft,
             transport,
@@ -216,7 +219,7 @@ impl Archiving {
             targets: latest_value::Sender::new(Arc::new(configured.clone())),
             configured,
             idle: Mutex::default(),
-            adopted: Mutex::default(),
+            applied_declarations: Mutex::default(),
             declare: config.declare.clone(),
             stores: config.stores.clone(),
             exposure,
@@ -228,9 +231,9 @@ impl Archiving {
             board,
             settled: AtomicBool::new(false),
         }));
-        archiving.adopt();
+        archiving.apply_declarations();
         if !archiving.list().iter().any(|target| target.settings.log) {
-            // Where the log is archived it is kept as a whole until it is known how far it was.
+            // If a target archives the log, the whole log is kept until the archived position is known.
             archiving.0.raft.retain_log_after(None);
         }
         let collector = ArchiveCollector(archiving.clone());
@@ -238,8 +241,8 @@ impl Archiving {
         archiving
     }
 
-    /// Begins to archive, with the audit log if there is one, and to talk with the others, until the node stops.
-    /// `scratch` is a folder that may be made and removed.
+    /// Starts the archivers and the status exchange, which run until the node stops. The audit log, if any, is archived
+    /// too. `scratch` is a directory that the archivers may create and remove.
     pub(super) fn spawn(
         &self,
         (name, audit): (&str, Option<AuditLog>),
@@ -263,7 +266,7 @@ impl Archiving {
         Arc::clone(&self.0.targets.borrow())
     }
 
-    /// Answers another node; `None` for what is no message to this one.
+    /// Answers another node; `None` if the message is malformed or not addressed to this node.
     pub(super) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let Envelope { cluster, from, to, request } = messages::decode(message)?;
         if cluster != self.0.cluster || to != self.0.raft.id() {
@@ -281,7 +284,7 @@ impl Archiving {
 
     /// Records a peer's status, and selects the archiving nodes again.
     fn receive_status(&self, from: NodeId, mut reported: PeerStatus) {
-        // Older programs tell stores apart by how their URLs are spelled.
+        // Earlier releases hash the URL without normalizing it.
         for target in &mut reported.targets {
             target.url_hash = target::url_hash(&target.url);
         }
@@ -304,8 +307,8 @@ impl Archiving {
 
     /// The status that this node sends to its peers.
     fn own_status(&self) -> PeerStatus {
-        // What it tells to be applied shows in the targets that it tells.
-        self.adopt();
+        // The reported targets must include every declaration up to the reported applied index.
+        self.apply_declarations();
         let purged = self.0.raft.log_starts_after();
         let applied = self.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
         let mut targets: Vec<_> = self
@@ -333,7 +336,7 @@ impl Archiving {
         live.filter_map(of_target).collect()
     }
 
-    /// The farthest that anybody knows to be archived at a target.
+    /// The highest archived position that any node has reported for a target.
     fn archived(&self, target: &BackupTarget) -> Option<ArchivedPosition> {
         let own = target.handle.status().borrow().archived;
         let own = own.map(|own| ArchivedPosition { position: own.position, revision: own.revision });
@@ -363,8 +366,8 @@ impl Archiving {
         let targets = self.list();
         let needs =
             targets.iter().map(|target| LogNeed { log: target.settings.log, done: self.log_archived_until(target) });
-        raft.retain_log_after(selection::hold(needs));
-        // They are the same but where the list has just changed, and then this is done again at once.
+        raft.retain_log_after(selection::purgeable_until(needs));
+        // The two lists differ only if the targets have just changed, and that triggers another selection.
         let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
         for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {
             let candidate = |id, leads, applied, reported: &PeerTargetStatus| Candidate {
@@ -382,14 +385,15 @@ impl Archiving {
                 ..candidate(*id, *leads, *applied, peer)
             }));
             let settled = self.0.settled.load(Ordering::Relaxed) && self.is_settled(target, received.len());
-            // Before the first election nothing is applied. A node chosen then may become the leader, and hand over in
-            // the middle of its first upload.
+            // Before the first election nothing is applied. A node chosen then may become the leader, and lose the
+            // archiving role in the middle of its first upload.
             let active = settled && own.applied > 0 && selection::choose(&candidates) == Some(raft.id());
             target.active.send_if_modified(|before| std::mem::replace(before, active) != active);
         }
     }
 
-    /// Whether this node knows enough of the others to see who archives. `reporting` is how many have told of the target.
+    /// Whether this node has enough peer statuses to choose the archiving node. `reporting` is the number of peers that
+    /// have reported on the target.
     fn is_settled(&self, target: &BackupTarget, reporting: usize) -> bool {
         let received = self.0.received.lock();
         let live = received.values().filter(|received| received.at.elapsed() < PEER_TIMEOUT).count();
@@ -443,7 +447,7 @@ impl Archiving {
         let own = own.targets.iter().map(|one| (me, Duration::ZERO, one));
         for (id, age, reported) in own.chain(others) {
             let status = all.entry((reported.name.clone(), reported.url_hash)).or_default();
-            status.take(id, age, reported);
+            status.merge(id, age, reported);
         }
         drop(received);
         let mut all: Vec<_> = all.into_values().collect();
@@ -463,9 +467,9 @@ impl Archiving {
         }
     }
 
-    /// Has whoever archives to a target send a full snapshot; returns who that is.
+    /// Asks the target's archiving node to upload a full snapshot, and returns that node's id.
     pub(super) async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
-        let nobody = |why: String| BackupError::Nobody { name: name.to_owned(), why };
+        let no_archiver = |why: String| BackupError::Nobody { name: name.to_owned(), why };
         let mut changes = self.0.changed.subscribe();
         let active = loop {
             changes.borrow_and_update();
@@ -477,28 +481,28 @@ impl Archiving {
             };
             match (target.active, target.troubles.first(), &target.idle) {
                 (Some(active), ..) => break active,
-                (None, Some((_, trouble)), _) => return Err(nobody(trouble.error.clone())),
-                (None, None, Some(why)) => return Err(nobody(why.clone())),
+                (None, Some((_, trouble)), _) => return Err(no_archiver(trouble.error.clone())),
+                (None, None, Some(why)) => return Err(no_archiver(why.clone())),
                 (None, None, None) => {}
             }
             if clock::now() >= deadline {
-                return Err(nobody("the nodes have not yet chosen which of them archives; try again".to_owned()));
+                return Err(no_archiver("the nodes have not yet chosen which of them archives; try again".to_owned()));
             }
-            // Of a target that was declared just now the nodes tell each other first.
+            // For a newly declared target, the nodes must exchange their statuses first.
             let _ = tokio::time::timeout_at(deadline.min(clock::now() + SELECTION_POLL), changes.changed()).await;
         };
         if active == self.0.raft.id() {
-            return self.send_full_here(name).map(|()| active).map_err(nobody);
+            return self.send_full_here(name).map(|()| active).map_err(no_archiver);
         }
         match self.call(active, Request::SendFull(name.to_owned()), deadline).await {
-            Some(Response::SendFull(answer)) => answer.map(|()| active).map_err(nobody),
-            _ => Err(nobody(format!("the archiving node {active} does not respond"))),
+            Some(Response::SendFull(answer)) => answer.map(|()| active).map_err(no_archiver),
+            _ => Err(no_archiver(format!("the archiving node {active} does not respond"))),
         }
     }
 
-    /// Says something to another node.
+    /// Sends a request to another node.
     async fn call(&self, to: NodeId, request: Request, deadline: Instant) -> Option<Response> {
-        let Shared { cluster, raft, transport, .. } = &*self.0;
+        let ArchivingState { cluster, raft, transport, .. } = &*self.0;
         let peer = raft.roster().members.get(&to)?.peer_addr.clone();
         let message = Envelope { cluster: *cluster, from: raft.id(), to, request };
         let answer = transport.call(&peer, Channel::Control, messages::encode(&message), deadline).await;
@@ -509,8 +513,8 @@ impl Archiving {
 }
 
 impl BackupTargetStatus {
-    /// Adds what one node knows, which it said so long ago.
-    fn take(&mut self, id: NodeId, age: Duration, reported: &PeerTargetStatus) {
+    /// Merges in the status that one node reported `age` ago.
+    fn merge(&mut self, id: NodeId, age: Duration, reported: &PeerTargetStatus) {
         self.name.clone_from(&reported.name);
         self.url.clone_from(&reported.url);
         self.encrypted = reported.encrypted;
@@ -522,14 +526,14 @@ impl BackupTargetStatus {
         }
         let behind = reported.behind_ms.map(|ms| Duration::from_millis(ms).saturating_add(age));
         self.behind = [self.behind, behind].into_iter().flatten().min();
-        // Of the archive whoever continues it knows most.
+        // The archiving node has the most recent view of the archive.
         if reported.active || self.full.is_none() {
             self.full = reported.full;
             self.objects = (reported.objects, reported.object_bytes);
             self.held_entries = reported.held_entries;
         }
         self.errors = self.errors.saturating_add(reported.errors);
-        // All read the same reports, some later than others.
+        // All nodes read the same reports, but at different times.
         let newest = |proofs: &Option<VerificationStatus>| proofs.as_ref().map(VerificationStatus::newest);
         if newest(&reported.proofs) > newest(&self.proofs) {
             self.proofs.clone_from(&reported.proofs);

@@ -18,10 +18,10 @@ use crate::types::{LogIndex, NodeId, Revision, Selector};
 /// The pause before a failed read barrier is repeated.
 const BARRIER_PAUSE: Duration = Duration::from_millis(50);
 
-/// Which writes wait until they are off-site, and what that means.
+/// Which writes wait until they are off-site, and how many copies they need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsiteRule {
-    /// So many archives must have a write.
+    /// The number of archives that must contain a write.
     pub min_copies: usize,
     /// Writes to keys with one of these prefixes always wait.
     pub prefixes: Vec<Bytes>,
@@ -34,7 +34,7 @@ impl Default for OffsiteRule {
 }
 
 impl OffsiteRule {
-    /// Whether a transaction may write a key that the rule is about.
+    /// Whether a transaction may write a key under one of the prefixes.
     pub(super) fn covers(&self, txn: &Txn) -> bool {
         let touches = |op: &TxnOp| match op {
             TxnOp::Put { key, .. }
@@ -44,15 +44,15 @@ impl OffsiteRule {
             | TxnOp::Take { selector: Selector::Key(key) } => {
                 self.prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix))
             }
-            // The keys of a prefix lie between it and the first that is greater and does not begin with it.
+            // The keys under a prefix form a range: from the prefix to the first greater key without that prefix.
             TxnOp::Delete { selector: Selector::Range(range) } | TxnOp::Take { selector: Selector::Range(range) } => {
                 self.prefixes.iter().any(|prefix| {
                     let ends_before = range.end().is_some_and(|end| end <= prefix);
-                    let begins_behind = &range.start()[..] > prefix && !range.start().starts_with(prefix);
-                    !ends_before && !begins_behind
+                    let begins_after = &range.start()[..] > prefix && !range.start().starts_with(prefix);
+                    !ends_before && !begins_after
                 })
             }
-            // Those inside a transaction are asked about one by one. Which keys a lease has is not known here.
+            // The operations of a nested transaction are visited separately. A lease's keys are not known here.
             TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Txn(_) | TxnOp::Grant { .. } | TxnOp::Revoke { .. } => false,
         };
         !self.prefixes.is_empty() && txn.has(&touches)
@@ -76,9 +76,9 @@ impl Archiving {
         self.copies_of(None)
     }
 
-    /// How many archives have this entry; without one, how many there are.
+    /// The number of archives that contain the entry at `index`. With `None`, the number of archives.
     fn copies_of(&self, index: Option<LogIndex>) -> usize {
-        // By store alone: two names for one are one copy.
+        // Keyed by store, because two targets with the same store are only one copy.
         let mut targets: BTreeMap<u64, Option<LogIndex>> = BTreeMap::new();
         let list = self.list();
         let own = list.iter().filter(|target| target.settings.durable).map(|target| {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_target_that_only_a_node_that_is_gone_has_lets_no_write_through() {
+    async fn a_target_known_only_to_a_dead_peer_does_not_count_for_new_writes() {
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
         let archived = Some(ArchivedPosition { position, revision: Revision::new(5) });
         let targets = vec![PeerTargetStatus { durable: true, url_hash: 7, archived, ..PeerTargetStatus::default() }];
@@ -184,11 +184,11 @@ mod tests {
         assert_eq!(peer_progress(&received, None).collect::<Vec<_>>(), [known]);
         tokio::time::sleep(PEER_TIMEOUT).await;
         assert_eq!(peer_progress(&received, None).count(), 0);
-        assert_eq!(peer_progress(&received, reached).collect::<Vec<_>>(), [known], "what is archived stays so");
+        assert_eq!(peer_progress(&received, reached).collect::<Vec<_>>(), [known], "its archived entries still count");
     }
 
     #[test]
-    fn a_rule_covers_whatever_may_write_below_its_prefixes() {
+    fn a_rule_covers_every_operation_that_may_write_under_its_prefixes() {
         let rule = OffsiteRule { min_copies: 1, prefixes: vec![Bytes::from_static(b"money/")] };
         let covers = |op: TxnOp| rule.covers(&Txn { failure: vec![op], ..Txn::default() });
         let put = |key: &str| TxnOp::Put {

@@ -1,9 +1,9 @@
 //! Chooses the node that archives to a backup target, and the index up to which the log may be purged.
 //!
-//! Nodes with the same information make the same choice. The archiving node keeps its role until another one is better suited.
-//! A peer that is still testing a new target counts as able to archive.
-//! A node whose requests to the store fail is never chosen. It is safe for two nodes to disagree for a while (see `backup`).
-//! Log entries are kept until they are known to be archived, up to the limit that `raft::retention` sets.
+//! Nodes with the same information make the same choice. The archiving node keeps its role until another one is better
+//! suited. A peer that is still testing a new target counts as able to archive. A node whose requests to the store fail
+//! is never chosen. It is safe for two nodes to disagree for a while (see `backup`). Log entries are kept until they
+//! are known to be archived, up to the limit that `raft::retention` sets.
 
 use std::time::Duration;
 
@@ -11,17 +11,16 @@ use super::PEER_TIMEOUT;
 use super::messages::PeerTargetStatus;
 use crate::types::{LogIndex, NodeId};
 
-/// A node that lacks more entries than this of those another candidate has applied is passed over for it: what it archives
-/// would be late.
+/// A node that lags another candidate by more entries than this is passed over, because it would archive late.
 const LAG_ENTRIES_MAX: u64 = 5_000;
 
 /// A node that could archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Candidate {
     pub(super) id: NodeId,
-    /// Whether the store did what it asked of it last.
+    /// Whether its last request to the store succeeded.
     pub(super) healthy: bool,
-    /// Whether its log reaches back to what is archived.
+    /// Whether its log reaches back to the last archived entry.
     pub(super) continues: bool,
     pub(super) leads: bool,
     pub(super) active: bool,
@@ -29,12 +28,12 @@ pub(super) struct Candidate {
     pub(super) applied: u64,
 }
 
-/// Who archives; `None` while no store can be used.
+/// Chooses the archiving node; `None` while no candidate can use the store.
 pub(super) fn choose(candidates: &[Candidate]) -> Option<NodeId> {
     let farthest = candidates.iter().map(|one| one.applied).max().unwrap_or(0);
     let rank = |one: &&Candidate| {
         let late = farthest.saturating_sub(one.applied) > LAG_ENTRIES_MAX;
-        // The leader has enough to do.
+        // Followers are preferred, to keep load off the leader.
         (!one.continues, late, one.leads, !one.active, one.id)
     };
     candidates.iter().filter(|one| one.healthy).min_by_key(rank).map(|one| one.id)
@@ -49,14 +48,16 @@ pub(super) struct LogNeed {
     pub(super) done: Option<LogIndex>,
 }
 
-/// Up to where no target needs the log any more; `None` if none ever does.
-pub(super) fn hold(targets: impl Iterator<Item = LogNeed>) -> Option<LogIndex> {
+/// The last entry that no target needs any more; `None` if no target archives the log.
+pub(super) fn purgeable_until(targets: impl Iterator<Item = LogNeed>) -> Option<LogIndex> {
     targets.filter(|target| target.log).map(|target| target.done.unwrap_or(LogIndex::ZERO)).min()
 }
 
-/// Whether a node knows enough of others to choose: `reporting` of `live` ones that were heard from lately have told how they stand
-/// with a target that this node has known for `known`. Of one that was declared just now they may not have told yet, and each
-/// would think that it is alone; one of the configuration may be this node's alone.
+/// Whether a node has enough peer statuses to choose. Of `live` peers, `reporting` have reported on a target that this
+/// node has known for `known`.
+///
+/// Peers may not have reported on a newly declared target yet, and each would then think that it is the only candidate.
+/// A configured target may exist on this node only, so there is nothing to wait for.
 pub(super) fn is_settled(declared: bool, reporting: usize, live: usize, known: Duration) -> bool {
     !declared || reporting >= live || known >= PEER_TIMEOUT
 }
@@ -76,7 +77,7 @@ mod tests {
 
     fn held(targets: &[(bool, Option<u64>)]) -> Option<u64> {
         let need = |(log, done): &(bool, Option<u64>)| LogNeed { log: *log, done: done.map(LogIndex::new) };
-        hold(targets.iter().map(need)).map(LogIndex::get)
+        purgeable_until(targets.iter().map(need)).map(LogIndex::get)
     }
 
     #[test]
@@ -87,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_removed_before_it_is_known_what_is_archived() {
+    fn no_entry_is_purged_until_the_archived_position_is_known() {
         assert_eq!(held(&[(true, None)]), Some(0), "as after a start");
         assert_eq!(held(&[(true, Some(90)), (true, None)]), Some(0));
     }
 
     #[test]
-    fn without_a_target_for_the_log_none_is_kept() {
+    fn no_log_is_retained_if_no_target_archives_it() {
         assert_eq!(held(&[]), None);
         assert_eq!(held(&[(false, None), (false, Some(3))]), None);
     }
@@ -117,27 +118,31 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_with_log_and_store_archives_and_goes_on_doing_so() {
+    fn followers_are_preferred_and_the_archiving_node_keeps_its_role() {
         let leader = Candidate { leads: true, ..candidate(1) };
         assert_eq!(chosen(&[]), None);
-        assert_eq!(chosen(&[leader]), Some(1), "better the leader than nobody");
+        assert_eq!(chosen(&[leader]), Some(1), "the leader is the only candidate");
         assert_eq!(chosen(&[leader, candidate(2), candidate(3)]), Some(2));
         let busy = Candidate { active: true, ..candidate(3) };
         assert_eq!(chosen(&[leader, candidate(2), busy]), Some(3));
-        assert_eq!(chosen(&[candidate(2), Candidate { leads: true, ..busy }]), Some(2), "it came to lead");
+        assert_eq!(
+            chosen(&[candidate(2), Candidate { leads: true, ..busy }]),
+            Some(2),
+            "the archiving node became the leader"
+        );
     }
 
     #[test]
-    fn of_a_target_that_was_declared_just_now_the_others_are_heard_first() {
+    fn selection_for_a_newly_declared_target_waits_for_the_peers() {
         let soon = Duration::from_millis(100);
         assert!(!is_settled(true, 1, 2, soon));
-        assert!(is_settled(true, 2, 2, soon) && is_settled(true, 0, 0, soon), "nobody else is there");
-        assert!(is_settled(true, 1, 2, PEER_TIMEOUT), "one that never tells holds up nobody");
+        assert!(is_settled(true, 2, 2, soon) && is_settled(true, 0, 0, soon), "no status is missing");
+        assert!(is_settled(true, 1, 2, PEER_TIMEOUT), "the wait for a peer times out");
         assert!(is_settled(false, 0, 2, soon), "others need not have it in their configuration");
     }
 
     #[test]
-    fn who_would_archive_nothing_or_late_is_passed_over() {
+    fn a_candidate_that_is_unhealthy_lagging_or_missing_entries_is_passed_over() {
         let busy = Candidate { active: true, ..candidate(2) };
         assert_eq!(chosen(&[Candidate { healthy: false, ..busy }, candidate(3)]), Some(3));
         assert_eq!(chosen(&[Candidate { healthy: false, ..busy }]), None);

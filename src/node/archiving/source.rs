@@ -16,14 +16,14 @@ use crate::raft::{CommittedError, RaftNode};
 use crate::state::LogEntry;
 use crate::types::{LogIndex, LogPosition};
 
-/// How long a snapshot may take to be made.
+/// The timeout for creating a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How long a snapshot waits for a majority, and the pause between two attempts.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 
-/// This node.
+/// This node's log and snapshots, as the source of an archiver.
 #[derive(Clone)]
 pub(super) struct RaftSource {
     raft: RaftNode,

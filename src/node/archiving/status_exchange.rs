@@ -1,8 +1,8 @@
 //! Exchanges archiving status (`messages`) with the other members.
 //!
-//! Each node that could archive sends its status to all others every [`INTERVAL`]. It also sends it immediately when it has
-//! archived something or a write waits for the archive, but at most once per [`PAUSE`]. A node that does not respond delays
-//! no other.
+//! Each node that could archive sends its status to all others every [`INTERVAL`]. It also sends it immediately when it
+//! has archived something or a write waits for the archive, but at most once per [`PAUSE`]. A node that does not
+//! respond delays no other.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -14,23 +14,23 @@ use futures::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
 use super::messages::{Request, Response};
-use super::{Archiving, PEER_TIMEOUT, Shared};
+use super::{Archiving, ArchivingState, PEER_TIMEOUT};
 use crate::backup::archiver::ArchiverStatus;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::{Leader, Timers};
 use crate::types::{NodeId, Revision};
 
-/// How often a node tells how it stands.
+/// How often a node sends its status.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The least time between two rounds.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long an answer may take where elections are quicker than this.
+/// The minimum response timeout. The election timeout is used if it is longer.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// Tells and hears until it is dropped.
+/// Exchanges statuses until it is dropped.
 pub(super) async fn run(archiving: Archiving) {
     let shared = &archiving.0;
     let mut ticks = tokio::time::interval(INTERVAL);
@@ -38,46 +38,46 @@ pub(super) async fn run(archiving: Archiving) {
     let (mut declarations, mut targets) = (shared.raft.targets(), shared.targets.subscribe());
     let mut statuses = subscribe_statuses(&archiving);
     let mut last_sent: Vec<_> = vec![Revision::ZERO; statuses.len()];
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
     let mut again = BTreeSet::new();
     let began = clock::now();
     loop {
-        let asks: bool;
+        let should_send: bool;
         tokio::select! {
             biased;
             _ = ticks.tick() => {
-                asks = !statuses.is_empty();
+                should_send = !statuses.is_empty();
             }
-            () = shared.send_now.notified() => asks = true,
+            () = shared.send_now.notified() => should_send = true,
             Ok(()) = declarations.changed() => {
                 declarations.borrow_and_update();
-                archiving.adopt();
-                asks = true;
+                archiving.apply_declarations();
+                should_send = true;
             }
             Ok(()) = targets.changed() => {
                 targets.borrow_and_update();
                 statuses = subscribe_statuses(&archiving);
                 last_sent = vec![Revision::ZERO; statuses.len()];
-                asks = true;
+                should_send = true;
             }
             () = status_changed(&mut statuses) => {
                 let archived: Vec<_> = statuses.iter_mut().map(|status| {
                     status.borrow_and_update().archived.map_or(Revision::ZERO, |archived| archived.revision)
                 }).collect();
-                asks = archived != last_sent;
+                should_send = archived != last_sent;
                 last_sent = archived;
                 shared.changed.send_modify(|changes| *changes += 1);
             }
-            Some((id, answer)) = under_way.next() => {
+            Some((id, answer)) = in_flight.next() => {
                 busy.remove(&id);
-                asks = false;
+                should_send = false;
                 if let Some(Response::Status(reported)) = answer {
                     archiving.receive_status(id, reported);
                 }
                 if again.remove(&id) {
                     busy.insert(id);
-                    under_way.push(exchange(&archiving, id));
+                    in_flight.push(exchange(&archiving, id));
                 }
             }
         }
@@ -86,13 +86,13 @@ pub(super) async fn run(archiving: Archiving) {
         let wanted = *shared.wanted.lock();
         archiving.request_upload(wanted);
         archiving.update_alarms();
-        if !asks {
+        if !should_send {
             continue;
         }
         let others = others(&archiving);
         for id in others {
             if busy.insert(id) {
-                under_way.push(exchange(&archiving, id));
+                in_flight.push(exchange(&archiving, id));
             } else {
                 again.insert(id);
             }
@@ -101,8 +101,8 @@ pub(super) async fn run(archiving: Archiving) {
     }
 }
 
-/// Lets this node archive once it has heard from all others, or waited long enough for that: before, each node of a group
-/// that starts would think that it is alone.
+/// Lets this node archive once it has every peer's status, or has waited long enough. Otherwise each node of a starting
+/// cluster would think that it is the only candidate.
 fn settle(archiving: &Archiving, began: Instant) {
     if archiving.0.settled.load(Ordering::Relaxed) {
         return;
@@ -137,7 +137,7 @@ fn answer_timeout(timers: Timers) -> Duration {
     timers.election_min.max(ANSWER_TIMEOUT_MIN)
 }
 
-/// Tells one node, and hears from it.
+/// Sends this node's status to one peer, and returns the response.
 async fn exchange(archiving: &Archiving, id: NodeId) -> (NodeId, Option<Response>) {
     let deadline = clock::now() + answer_timeout(archiving.0.timers);
     (id, archiving.call(id, Request::Status(archiving.own_status()), deadline).await)
@@ -146,9 +146,9 @@ async fn exchange(archiving: &Archiving, id: NodeId) -> (NodeId, Option<Response
 /// Polls the peers until each one that responds has applied everything acknowledged before this call, or until the
 /// response timeout.
 pub(super) async fn refresh_statuses(archiving: &Archiving) {
-    let Shared { raft, timers, .. } = &*archiving.0;
+    let ArchivingState { raft, timers, .. } = &*archiving.0;
     let deadline = clock::now() + answer_timeout(*timers);
-    // Without a leader nobody knows what was acknowledged.
+    // A read barrier can't succeed without a leader.
     if !matches!(raft.leader_heard(timers.leader_silence()), Leader::None)
         && let Err(error) = raft.read_barrier(deadline).await
     {

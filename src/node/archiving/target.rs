@@ -22,8 +22,8 @@ use crate::clock::{self, Instant};
 use crate::types::{LogIndex, LogPosition, WallTime};
 use crate::{host, latest_value};
 
-/// How often it is looked whether the credentials of a store that fails were renewed.
-const RENEWED_EVERY: Duration = Duration::from_secs(15);
+/// How often the credentials of a failing store are checked for changes.
+const CREDENTIALS_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A backup target that this node can archive to, and this node's status for it.
 pub(super) struct BackupTarget {
@@ -39,7 +39,7 @@ pub(super) struct BackupTarget {
     /// The results of verifications and drills; `None` until the reports were read.
     pub(super) health: latest_value::Sender<Option<ArchiveHealth>>,
     /// Since when the store can't be opened, and why.
-    refused: Mutex<Option<(WallTime, String)>>,
+    open_error: Mutex<Option<(WallTime, String)>>,
     /// The declaration in the replicated state; `None` for a target from the configuration.
     pub(super) declared: Option<Bytes>,
     /// Why the last drill could not run on this node.
@@ -48,7 +48,7 @@ pub(super) struct BackupTarget {
 }
 
 impl BackupTarget {
-    /// `exposure` is where its archiver notes how late it archives.
+    /// The archiver records in `exposure` how long entries stayed unarchived.
     pub(super) fn new(settings: TargetSettings, exposure: Histogram) -> Self {
         Self {
             url_hash: url_hash(&settings.url),
@@ -58,14 +58,14 @@ impl BackupTarget {
             active: latest_value::Sender::new(false),
             began: clock::now(),
             health: latest_value::Sender::new(None),
-            refused: Mutex::new(None),
+            open_error: Mutex::new(None),
             declared: None,
             drill_trouble: Mutex::new(None),
             window_requests: WindowRequests::default(),
         }
     }
 
-    /// One that was declared to the cluster.
+    /// Creates a target that was declared through the API.
     pub(super) fn declared(settings: TargetSettings, exposure: Histogram, declaration: Bytes) -> Self {
         Self { declared: Some(declaration), ..Self::new(settings, exposure) }
     }
@@ -107,21 +107,21 @@ impl BackupTarget {
         self.handle.status().borrow().clone()
     }
 
-    pub(super) fn set_refused(&self, why: Option<String>) {
-        let mut refused = self.refused.lock();
-        *refused = why.map(|why| (refused.as_ref().map_or_else(clock::wall, |(since, _)| *since), why));
+    pub(super) fn set_open_error(&self, why: Option<String>) {
+        let mut open_error = self.open_error.lock();
+        *open_error = why.map(|why| (open_error.as_ref().map_or_else(clock::wall, |(since, _)| *since), why));
     }
 
     /// Why this node can't open the store, while that is so.
     pub(super) fn open_error(&self) -> Option<String> {
-        self.refused.lock().as_ref().map(|(_, why)| why.clone())
+        self.open_error.lock().as_ref().map(|(_, why)| why.clone())
     }
 
     /// The ongoing failure, if any.
     pub(super) fn failure(&self, status: &ArchiverStatus) -> Option<ArchivingFailure> {
-        let refused = self.refused.lock().clone().map(|(since, error)| ArchivingFailure { since, error });
+        let open_error = self.open_error.lock().clone().map(|(since, error)| ArchivingFailure { since, error });
         let failing = status.failing.as_ref();
-        refused
+        open_error
             .or_else(|| failing.map(|failing| ArchivingFailure { since: failing.since, error: failing.error.clone() }))
     }
 
@@ -134,7 +134,7 @@ impl BackupTarget {
         applied: u64,
     ) -> PeerTargetStatus {
         let status = self.status();
-        let archived = of_status(&status);
+        let archived = archived_position(&status);
         let continues = needed.zip(purged).is_none_or(|(needed, purged)| purged.index <= needed);
         let age = status.covered_at.map(|at| clock::now().saturating_duration_since(at));
         PeerTargetStatus {
@@ -143,7 +143,7 @@ impl BackupTarget {
             url: self.url.clone(),
             durable: self.settings.durable,
             encrypted: !self.settings.recipients.is_empty(),
-            healthy: status.healthy && self.refused.lock().is_none(),
+            healthy: status.healthy && self.open_error.lock().is_none(),
             active: *self.active.borrow(),
             continues,
             archived,
@@ -161,13 +161,13 @@ impl BackupTarget {
     }
 }
 
-/// The options of a store, with the credentials that are to be had now.
+/// The options of a store, with its current credentials.
 ///
 /// # Errors
-/// Why some are not to be had on this node.
+/// A credential can't be resolved on this node.
 pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String> {
     let (mut options, credentials) = (settings.options.clone(), settings.credentials.clone());
-    // A file may lie on a disk that is slow.
+    // A credentials file may be on a slow disk.
     let resolving = host::blocking(move || {
         options.extend(credentials.resolve()?);
         Ok(options)
@@ -178,22 +178,22 @@ pub(super) async fn options(settings: &TargetSettings) -> Result<Options, String
 /// Opens the store of a target.
 ///
 /// # Errors
-/// Why that is not possible on this node.
+/// The reason why this node can't open it.
 pub(super) async fn open(
     stores: &StoreProvider,
     settings: &TargetSettings,
     options: Options,
 ) -> Result<Repository, String> {
     let (stores, url) = (stores.clone(), settings.url.clone());
-    // So may the folder of a file:// URL.
+    // The directory of a file:// URL may be on a slow disk.
     let opening = host::blocking(move || stores.open_existing(&url, &options));
     opening.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Returns once a store fails and its credentials are others than those in use: somebody has renewed them.
+/// Returns once the store is failing and its credentials have changed from those in use.
 pub(super) async fn renewed(target: &BackupTarget, in_use: &Options) {
     loop {
-        tokio::time::sleep(RENEWED_EVERY).await;
+        tokio::time::sleep(CREDENTIALS_CHECK_INTERVAL).await;
         let fails = target.failure(&target.status()).is_some();
         if fails && options(&target.settings).await.is_ok_and(|options| options != *in_use) {
             return;
@@ -201,12 +201,12 @@ pub(super) async fn renewed(target: &BackupTarget, in_use: &Options) {
     }
 }
 
-/// Stands for the store that a URL means.
+/// Identifies the store of a URL, however the URL is spelled.
 pub(super) fn url_hash(url: &str) -> u64 {
     xxh3_64(address::normal(&target::redacted(url)).as_bytes())
 }
 
-fn of_status(status: &ArchiverStatus) -> Option<ArchivedPosition> {
+fn archived_position(status: &ArchiverStatus) -> Option<ArchivedPosition> {
     status.archived.map(|archived| ArchivedPosition { position: archived.position, revision: archived.revision })
 }
 
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_spell_one_store_in_two_ways_have_one_copy() {
+    fn two_spellings_of_one_store_have_the_same_hash() {
         assert_eq!(url_hash("s3://bucket/te am"), url_hash("S3://bucket//te%20am/"));
         assert_ne!(url_hash("s3://bucket/team"), url_hash("s3://bucket/te%20am"));
     }
@@ -244,12 +244,12 @@ mod tests {
             Histogram::new(EXPOSURE_BUCKETS),
         );
         let in_use = options(&target.settings).await.unwrap();
-        let noticed = || tokio::time::timeout(3 * RENEWED_EVERY, renewed(&target, &in_use));
-        target.set_refused(Some("expired".into()));
-        assert!(noticed().await.is_err(), "they are the same");
+        let noticed = || tokio::time::timeout(3 * CREDENTIALS_CHECK_INTERVAL, renewed(&target, &in_use));
+        target.set_open_error(Some("expired".into()));
+        assert!(noticed().await.is_err(), "the credentials are unchanged");
         std::fs::write(&file, "AWS_SESSION_TOKEN=new\n").unwrap();
         assert!(noticed().await.is_ok());
-        target.set_refused(None);
-        assert!(noticed().await.is_err(), "what works is left alone");
+        target.set_open_error(None);
+        assert!(noticed().await.is_err(), "a working store is not reopened");
     }
 }

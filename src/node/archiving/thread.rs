@@ -1,7 +1,8 @@
 //! The archiver threads of this node, one per backup target.
 //!
-//! Each has its own runtime and runs at low priority, as do the threads on which it compresses. Requests and consensus never
-//! wait for archiving. One target never waits for another, even if a network mount hangs and blocks one thread after another.
+//! Each has its own runtime and runs at low priority, as do the threads on which it compresses. Requests and consensus
+//! never wait for archiving. One target never waits for another, even if a network mount hangs and blocks one thread
+//! after another.
 //!
 //! The threads end when the node stops. Unfinished uploads are then aborted, if the store responds in time.
 
@@ -27,8 +28,8 @@ use crate::raft::lower_thread_priority;
 use crate::types::ClusterId;
 use crate::{host, latest_value};
 
-/// How long a request to a store that does not answer may hold up the end.
-const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unresponsive store may delay shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pause before a store that can't be set up is tried again.
 const SETUP_PAUSE: Duration = Duration::from_secs(2);
@@ -50,7 +51,7 @@ pub(super) struct ArchiverContext {
     pub(super) audit: Option<AuditLog>,
 }
 
-/// Archives to each target for as long as it is in the list, until told to stop. Returns once the threads have ended.
+/// Archives to each target while it is in the list, until `stopping` is cancelled. Returns once the threads have ended.
 pub(super) async fn run(
     source: RaftSource,
     context: ArchiverContext,
@@ -58,11 +59,11 @@ pub(super) async fn run(
     stopping: CancellationToken,
 ) {
     let left = drills::folder(&context);
-    // It can be a full snapshot, on a disk that is slow.
+    // An interrupted drill may have left a full snapshot on a slow disk.
     let _ = host::blocking(move || drills::clear(&left)).await;
     let drill_slot = Arc::new(Semaphore::new(1));
     let mut running: Vec<(Arc<BackupTarget>, CancellationToken)> = Vec::new();
-    let mut at_work = FuturesUnordered::new();
+    let mut threads = FuturesUnordered::new();
     while !stopping.is_cancelled() {
         let wanted = Arc::clone(&targets.borrow_and_update());
         running.retain(|(target, stop)| {
@@ -85,7 +86,7 @@ pub(super) async fn run(
                     context: context.clone(),
                     drill_slot: Arc::clone(&drill_slot),
                 };
-                at_work.extend(work.begin(source.clone(), stop));
+                threads.extend(work.start(source.clone(), stop));
             }
         }
         loop {
@@ -96,11 +97,11 @@ pub(super) async fn run(
                     Ok(()) => break,
                     Err(_) => stopping.cancelled().await,
                 },
-                Some(_) = at_work.next(), if !at_work.is_empty() => {}
+                Some(_) = threads.next(), if !threads.is_empty() => {}
             }
         }
     }
-    while at_work.next().await.is_some() {}
+    while threads.next().await.is_some() {}
 }
 
 /// The inputs of one backup target's archiver thread.
@@ -112,14 +113,14 @@ struct TargetThread {
 }
 
 impl TargetThread {
-    /// Begins it, on a thread of its own. What comes back ends with that.
-    fn begin(self, source: RaftSource, stop: CancellationToken) -> Option<oneshot::Receiver<()>> {
+    /// Starts the thread. The returned receiver closes when the thread ends.
+    fn start(self, source: RaftSource, stop: CancellationToken) -> Option<oneshot::Receiver<()>> {
         let (ended, end) = oneshot::channel::<()>();
         if host::is_simulated() {
             host::begin_simulated_thread(Box::new(move || {
                 Box::pin(async move {
                     let _ended = ended;
-                    self.until(&Arc::new(source), &stop).await;
+                    self.archive_until(&Arc::new(source), &stop).await;
                 })
             }));
             return Some(end);
@@ -146,17 +147,17 @@ impl TargetThread {
                 return tracing::error!(%error, "cannot start the archiver runtime; nothing is archived to its target");
             }
         };
-        runtime.block_on(self.until(source, stop));
-        runtime.shutdown_timeout(END_TIMEOUT);
+        runtime.block_on(self.archive_until(source, stop));
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     }
 
-    async fn until(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
+    async fn archive_until(&self, source: &Arc<RaftSource>, stop: &CancellationToken) {
         let aborts = TaskTracker::new();
         let archiving = Box::pin(archive(&self.target, &self.context, source, &self.drill_slot, &aborts));
         stop.run_until_cancelled(archiving).await;
         aborts.close();
-        // What is not taken back in time stays in the store, as after a crash.
-        let _ = tokio::time::timeout(END_TIMEOUT, aborts.wait()).await;
+        // An upload that is not aborted in time stays in the store, as after a crash.
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, aborts.wait()).await;
     }
 }
 
@@ -178,13 +179,13 @@ async fn archive(
     loop {
         let Ok((repository, options)) = set_up(target, &context.stores).await.inspect_err(|error| {
             tracing::warn!(backup = target.settings.name, error, "cannot open the backup target; retrying");
-            target.set_refused(Some(error.clone()));
+            target.set_open_error(Some(error.clone()));
         }) else {
             tokio::time::sleep(SETUP_PAUSE.min(PAUSE_MAX)).await;
             continue;
         };
         let repository = repository.tracked(aborts.clone());
-        target.set_refused(None);
+        target.set_open_error(None);
         let (settings, handle) = (target.settings.clone(), Arc::clone(&target.handle));
         let maintainer = Maintainer {
             cluster: context.cluster,
@@ -217,7 +218,7 @@ async fn archive(
     }
 }
 
-/// Opens the store with the credentials that are to be had now.
+/// Opens the store with its current credentials.
 async fn set_up(target: &BackupTarget, stores: &StoreProvider) -> Result<(Repository, Options), String> {
     let options = target::options(&target.settings).await?;
     let repository = target::open(stores, &target.settings, options.clone()).await?;

@@ -5,9 +5,10 @@
 //! admin-recovery-<token id>.result    written by the node
 //! ```
 //!
-//! No route leads here. The node accepts only a file that its own user owns, and in an encrypted directory only one that was encrypted
-//! with its key. It removes the request before it acts, so a command that removes the request first knows that nothing was changed.
-//! The token is added through the log, as the cluster's own command, between two audit records.
+//! No route leads here. The node accepts only a file that its own user owns, and in an encrypted directory only one
+//! that was encrypted with its key. It removes the request before it acts, so a command that removes the request first
+//! knows that nothing was changed. The token is added through the log, as the cluster's own command, between two audit
+//! records.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -45,7 +46,7 @@ const REQUEST_BYTES_MAX: u64 = 4 * 1024;
 /// The longest time for which a request is valid.
 pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// What the operator asks for.
+/// The operator's request for a token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Request {
     /// The id of the new token.
@@ -103,7 +104,7 @@ impl RequestFiles {
         Ok(fs::metadata(self.data_dir.join("identity"))?.uid())
     }
 
-    /// Hands a request to the node. Takes the node's user, or root.
+    /// Submits a request to the node. The process must run as the node's user, or as root.
     pub(crate) fn submit(&self, request: &Request) -> io::Result<()> {
         let temporary = self.path("tmp");
         let submit = || {

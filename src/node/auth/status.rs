@@ -1,8 +1,8 @@
 //! Whether authentication is enabled, and whether this node's permissions are recent enough to serve reads.
 //!
-//! "Disabled" is a fact that the node must have learned. It is unknown while the node starts, until it has caught up or found that
-//! no quorum is reachable, and while its log holds an entry that enables authentication and is not applied yet. While authentication
-//! is enabled the node catches up regularly, so that the age of its permissions is known.
+//! "Disabled" is a fact that the node must have learned. It is unknown while the node starts, until it has caught up or
+//! found that no quorum is reachable, and while its log holds an entry that enables authentication and is not applied
+//! yet. While authentication is enabled the node catches up regularly, so that the age of its permissions is known.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +137,8 @@ impl AuthState {
         }
     }
 
-    /// Refuses unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
+    /// Refuses unless this node's permissions are recent enough to authorize a read that does not ask the leader.
+    /// Cheap.
     pub(in crate::node) fn check_permissions_current(&self) -> Result<(), ReadError> {
         match self.auth_status() {
             AuthStatus::Disabled => Ok(()),
@@ -172,9 +173,9 @@ impl AuthState {
     pub(in crate::node) fn spawn_refresh(self: &Arc<Self>, raft: &RaftNode) {
         let (auth, raft) = (Arc::clone(self), raft.clone());
         let work = async move {
-            let patience = auth.context.timers.leader_silence();
+            let timeout = auth.context.timers.leader_silence();
             loop {
-                match raft.read_barrier(clock::now() + patience).await {
+                match raft.read_barrier(clock::now() + timeout).await {
                     Ok(()) => break,
                     // Stale reads must work without a quorum, so the node's own log decides then.
                     Err(BarrierError::NoLeader | BarrierError::NoQuorum) if has_joined(&raft) => break,
@@ -188,7 +189,7 @@ impl AuthState {
             while users.wait_for(crate::state::Users::auth_enabled).await.is_ok() {
                 if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
                     // A failure shows as a growing age.
-                    let _ = raft.read_barrier(clock::now() + patience).await;
+                    let _ = raft.read_barrier(clock::now() + timeout).await;
                 }
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }

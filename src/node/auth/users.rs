@@ -18,7 +18,8 @@ impl AuthState {
         self.context.started().map_or_else(Users::default, |raft| raft.reader().applied().users.clone())
     }
 
-    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide access.
+    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide
+    /// access.
     pub(in crate::node) fn is_enabled_locally(&self) -> bool {
         self.context.started().is_some_and(|raft| raft.users().borrow().auth_enabled())
     }
@@ -64,13 +65,13 @@ impl AuthState {
         if enables_auth {
             return self.persist_enabling(raft, deadline).await;
         }
-        // Where this fails it is done all the same.
+        // The change is committed even if this fails.
         let _ = raft.read_barrier(deadline).await;
         Ok(())
     }
 
-    /// Returns once this node would know after a crash that authentication is enabled. The entry may have been committed by the
-    /// other members before it arrived here, or before this node's fsync.
+    /// Returns once this node would know after a crash that authentication is enabled. The entry may have been
+    /// committed by the other members before it arrived here, or before this node's fsync.
     async fn persist_enabling(&self, raft: &RaftNode, deadline: Instant) -> Result<(), WriteError> {
         let unknown = |why: String| {
             WriteError::OutcomeUnknown(format!(

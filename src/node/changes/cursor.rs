@@ -1,4 +1,5 @@
-//! The position of one watcher, which the dispatcher shares: it offers revisions, and the watcher reads them.
+//! The position of one watcher, shared with the dispatcher. The dispatcher offers revisions, and the watcher reads
+//! them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,13 +27,13 @@ pub(super) struct ReadyQueue {
 struct Position {
     /// The watcher has all its changes up to here.
     delivered: Revision,
-    /// It may have more up to here. It has none between this and the dispatcher's revision.
+    /// The watcher may have unread changes up to here. It has none between this and the dispatcher's revision.
     offered: Revision,
     /// When the oldest unread changes were offered, and the revision up to which that time counts.
     oldest_offer: (Instant, Revision),
     /// When the first offer after that revision was made.
     next_offer_at: Option<Instant>,
-    /// Whether it waits for its turn in a set, or has it.
+    /// Whether the watcher is in its set's queue, or is being read.
     is_queued: bool,
 }
 
@@ -122,7 +123,7 @@ impl Cursor {
         position.delivered
     }
 
-    /// Since when the watcher's oldest unread changes wait, if it may have any up to this revision.
+    /// When the watcher's oldest unread changes were offered, if it may have any up to this revision.
     pub(super) fn behind_since(&self, revision: Revision) -> Option<Instant> {
         let position = self.position.lock();
         (position.has_unread() && position.delivered < revision).then_some(position.oldest_offer.0)

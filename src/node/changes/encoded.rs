@@ -76,7 +76,8 @@ impl ChangeBatch {
         self.once(format.slot(), |encoding| &encoding.encoded, encode).await
     }
 
-    /// The value of a cell. For a large selection it is computed on a blocking thread, one at a time for the whole node.
+    /// The value of a cell. For a large selection it is computed on a blocking thread, one at a time for the whole
+    /// node.
     async fn once<T: Clone + Send + Sync + 'static>(
         &self,
         slot: FormatSlot,

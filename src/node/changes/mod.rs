@@ -1,9 +1,9 @@
 //! The ordered stream of key changes that watches and feeds consume.
 //!
-//! A watcher is a position in the history (`cursor`), not a queue, so a slow watcher buffers nothing. The dispatcher reads
-//! new changes once (`segment`), and offers them to the watchers of their keys (`index`). Watchers with the same range and
-//! options share the selected changes (`selection`) and their encoding (`encoded`). Work that grows with the size of a
-//! revision runs on a blocking thread, and the results are kept in caches of a fixed size.
+//! A watcher is a position in the history (`cursor`), not a queue, so a slow watcher buffers nothing. The dispatcher
+//! reads new changes once (`segment`), and offers them to the watchers of their keys (`index`). Watchers with the same
+//! range and options share the selected changes (`selection`) and their encoding (`encoded`). Work that grows with the
+//! size of a revision runs on a blocking thread, and the results are kept in caches of a fixed size.
 //!
 //! A watcher receives every change of its keys after its start revision exactly once, in order and in whole revisions,
 //! or an error if that history was compacted (`retention`). Nothing is read while there are no watchers.
@@ -87,9 +87,9 @@ struct Inner {
     selections: Arc<Selections>,
     /// Counts the times that everything read so far was discarded. Changes only under the lock of `dispatch`.
     resets: AtomicU64,
-    /// The first watcher was added.
+    /// Notified when the first watcher is added.
     began: Notify,
-    /// [`Dispatch::to`] has advanced.
+    /// Notified when [`Dispatch::to`] advances.
     dispatched: Notify,
     /// Held while an older segment is read and selected from.
     reading: tokio::sync::Mutex<()>,
@@ -229,7 +229,8 @@ impl Changes {
                 let bytes = segment.bytes;
                 dispatch.newest.insert(after, Arc::new(segment), bytes);
             }
-            // A snapshot has replaced the state. Any watcher may have missed a change, and finds that out when it reads.
+            // A snapshot has replaced the state. Any watcher may have missed a change, and finds that out when it
+            // reads.
             Err(WatchError::Compacted { oldest }) => {
                 let (to, now) = (oldest.max(after), clock::now());
                 dispatch.watchers.cursors().for_each(|cursor| cursor.offer(after, to, now));
@@ -248,7 +249,7 @@ impl Changes {
         candidates.into_iter().flatten().find(|segment| segment.to > after).cloned()
     }
 
-    /// A selection that is in the cache, or is little work.
+    /// Returns a selection if it is cached, or cheap to build.
     fn select_cached(&self, range: &KeyRange, key: SelectionKey) -> Option<ChangeBatch> {
         let selections = Arc::clone(&self.0.selections);
         let selection = match selections.find(key) {
@@ -258,7 +259,8 @@ impl Changes {
         Some(ChangeBatch { selection, selections })
     }
 
-    /// Puts a selection into the cache, unless its watcher is gone. Holds no segment while it waits behind other watchers.
+    /// Puts a selection into the cache, unless its watcher is gone. Holds no segment while it waits behind other
+    /// watchers.
     async fn load(self, range: KeyRange, key: SelectionKey, cursor: Weak<Cursor>) -> Result<(), WatchError> {
         let is_done = || cursor.strong_count() == 0 || self.0.selections.find(key).is_some();
         // A live watcher does not wait behind those that read the disk.

@@ -1,7 +1,7 @@
 //! An interval tree: a map from key ranges to values, which finds the ranges that contain any of some sorted keys.
 //!
-//! It is a treap, ordered by the start of the range. Each node has the greatest end in its subtree. A search narrows the
-//! keys as it descends, so it visits no node twice, and skips each subtree that no key can match.
+//! It is a treap, ordered by the start of the range. Each node has the greatest end in its subtree. A search narrows
+//! the keys as it descends, so it visits no node twice, and skips each subtree that no key can match.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};
@@ -144,7 +144,8 @@ impl<V> RangeTree<V> {
         self.root = remove(self.root.take(), range);
     }
 
-    /// Visits each range that contains any of the keys, with the ranks of those keys, in the order of the ranges' starts.
+    /// Visits each range that contains any of the keys, with the ranks of those keys, in the order of the ranges'
+    /// starts.
     pub(super) fn for_each_match(&self, keys: &impl SortedKeys, mut visit: impl FnMut(&V, Range<usize>)) {
         search(&self.root, keys, keys.ranks(), &mut visit);
     }

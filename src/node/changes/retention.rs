@@ -1,7 +1,8 @@
-//! Keeps compacted history on this replica until the open watchers have had it.
+//! Keeps compacted history on this replica until the open watchers have read it.
 //!
-//! A member can apply changes and their compaction in one step. So the history is always held, and the hold follows the
-//! compaction revision: once the dispatcher has offered the changes, and the watchers that keep up have read them.
+//! A member can apply changes and their compaction in one step. So the history is always held, and the hold advances to
+//! the compaction revision only after the dispatcher has offered the changes and the watchers that keep up have read
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl Changes {
     pub(super) fn release_history(&self, compacted: Revision) {
         let held = self.history();
         let advanced = Arc::new(held.advanced_to(compacted));
-        // Both are dropped after the lock is released.
+        // The old and the new hold are both dropped after the lock is released.
         let mut history = self.0.history.lock();
         if Arc::ptr_eq(&history, &held) {
             *history = Arc::clone(&advanced);

@@ -21,15 +21,15 @@ pub(super) const BYTES_MAX: usize = 1024 * 1024;
 /// The most bytes of previous values that are read ahead with a segment. All watchers wait for that.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The memory of a record beside its key and value, by estimate.
+/// The estimated memory of a record, without its key and value.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 200;
 
-/// What a key was before a change.
+/// The record of a key before a change.
 #[derive(Debug, Clone)]
 pub(super) enum Previous {
     Absent,
     Value(Box<Record>),
-    /// It is compacted, or over the limit for one revision.
+    /// The record is compacted, or exceeds the size limit for one revision.
     Missing,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Segment {
     by_key: Vec<usize>,
     /// The previous values that were read ahead, by position.
     pub(super) previous: BTreeMap<usize, Previous>,
-    /// Its memory, by estimate.
+    /// The estimated memory of the segment.
     pub(super) bytes: usize,
 }
 
@@ -92,7 +92,8 @@ impl Segment {
         Ok(Self { after, to, changes, by_key, previous: BTreeMap::new(), bytes: bytes + RECORD_OVERHEAD_BYTES })
     }
 
-    /// Reads the previous values of the keys with these ranks, so that live watchers need no second read. Blocks on the disk.
+    /// Reads the previous values of the keys with these ranks, so that live watchers need no second read. Blocks on the
+    /// disk.
     pub(super) fn read_ahead(&mut self, history: &HistoryHold, wanted: Vec<Range<usize>>) -> Result<(), ReadError> {
         let bytes_max = self.bytes + READ_AHEAD_BYTES_MAX;
         for rank in wanted.into_iter().flatten().take(CHANGES_MAX) {

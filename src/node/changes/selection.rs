@@ -30,7 +30,7 @@ const INLINE_BYTES_MAX: usize = 256 * 1024;
 /// The serving thread filters at most this many changes at a time.
 const INLINE_CANDIDATES_MAX: usize = 1_024;
 
-/// The memory of an empty selection, by estimate.
+/// The estimated memory of an empty selection.
 const OVERHEAD_BYTES: usize = 512;
 
 /// The limits of the three caches. They are separate, so that many small selections do not evict one that was costly.
@@ -47,7 +47,7 @@ pub(super) const LARGE_IDLE_TIME: Duration = Duration::from_secs(10);
 /// A change of a key.
 #[derive(Debug)]
 pub struct KeyChange {
-    /// What it was changed to.
+    /// The record of the key after the change.
     pub record: VersionedRecord,
     /// A place for the caller to keep an encoding of the change. Watchers that share the batch share it.
     pub form: OnceLock<Bytes>,
@@ -56,7 +56,7 @@ pub struct KeyChange {
 /// What watchers must have in common to share selections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Audience {
-    /// How often the state had been reset when they began.
+    /// How often the state had been reset when the watchers were created.
     pub(super) resets: u64,
     /// The id of their range in the index.
     pub(super) group: u64,
@@ -107,7 +107,7 @@ impl Selection {
         Self::of_positions(segment, &positions(segment, segment.positions_in(range), &key), key, read_previous)
     }
 
-    /// As [`Self::new`], if that is little work and needs no disk.
+    /// As [`Self::new`], but only if the selection is cheap to build and needs no disk read.
     pub(super) fn inline(segment: &Segment, range: &KeyRange, key: SelectionKey) -> Option<Self> {
         let candidates = Some(segment.positions_in(range)).filter(|all| all.len() <= INLINE_CANDIDATES_MAX)?;
         let positions = Some(positions(segment, candidates, &key)).filter(|all| all.len() <= INLINE_CHANGES_MAX)?;
@@ -161,7 +161,7 @@ impl Selection {
         self.changes.len() <= INLINE_CHANGES_MAX && self.payload_bytes <= INLINE_BYTES_MAX
     }
 
-    /// Its memory without encodings, by estimate.
+    /// The estimated memory of the selection, without its encodings.
     fn memory(&self) -> usize {
         let records = self.changes.len() * (1 + usize::from(self.key.audience.previous));
         OVERHEAD_BYTES + self.payload_bytes + records * RECORD_OVERHEAD_BYTES
@@ -186,7 +186,8 @@ pub(super) struct Selections {
     caches: Mutex<Caches>,
     /// Held while a selection is measured or encoded on a blocking thread.
     pub(super) encoder: tokio::sync::Mutex<()>,
-    /// Work that takes a lock for all watchers runs in a task. A watcher's own future is not polled while its client does not read.
+    /// Work that takes a lock for all watchers runs in a task. A watcher's own future is not polled while its client
+    /// does not read.
     pub(super) tasks: TaskTracker,
 }
 
@@ -262,32 +263,32 @@ impl fmt::Debug for ChangeBatch {
 }
 
 impl ChangeBatch {
-    /// The changes, each with what the key was before: `None` if it was absent, was not asked for, or is missing
-    /// ([`Self::is_previous_missing`]).
+    /// The changes, each with the key's previous record: `None` if the key was absent, or the record was not requested
+    /// or is missing ([`Self::is_previous_missing`]).
     pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
         self.selection.changes.iter().map(|(change, previous)| (change, previous.record()))
     }
 
-    /// What keys and values take, in bytes.
+    /// The size of the keys and values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.selection.payload_bytes
     }
 
-    /// Whether the previous value of the change at this position of [`Self::iter`] was asked for and can't be delivered: it is
-    /// compacted, or those of its revision are too large.
+    /// Whether the previous value of the change at this position of [`Self::iter`] was requested and can't be
+    /// delivered: it is compacted, or the previous values of its revision are too large.
     #[must_use]
     pub fn is_previous_missing(&self, position: usize) -> bool {
         matches!(self.selection.changes.get(position), Some((_, Previous::Missing)))
     }
 
-    /// The first revision with an update or a delete whose previous value is missing. A start at the compaction revision
-    /// does not count.
+    /// The first revision with an update or a delete whose previous value is missing. A start at the compaction
+    /// revision does not count.
     pub(crate) fn first_missing_previous(&self) -> Option<Revision> {
         self.selection.first_missing_previous
     }
 
-    /// Its memory by estimate, which also measures the work of delivering it.
+    /// The estimated memory of the batch, which also measures the work of delivering it.
     pub(crate) fn memory(&self) -> usize {
         self.selection.memory()
     }

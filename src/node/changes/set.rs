@@ -1,8 +1,8 @@
 //! A set of watchers that one task reads, such as the watches of a gRPC stream.
 //!
-//! Watchers with new changes wait in a queue and take turns, so an idle watcher costs nothing. To report progress, the set
-//! fixes a revision and brings every watcher exactly to it. That ends even while writes go on, and the revision is neither
-//! ahead of a change that is still to come nor below one that was delivered.
+//! Watchers with new changes wait in a queue and take turns, so an idle watcher costs nothing. To report progress, the
+//! set fixes a revision and brings every watcher exactly to it. That ends even while writes go on, and the revision is
+//! neither ahead of a change that is still to come nor below one that was delivered.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ struct Turn {
     has_read: bool,
 }
 
-/// See the module.
+/// Watchers that one task reads in turns.
 pub(crate) struct WatchSet {
     changes: Changes,
     /// Each with the serial number of its ticket.
@@ -47,8 +47,8 @@ pub(crate) struct WatchSet {
     last_serial: u64,
     queue: Arc<ReadyQueue>,
     turn: Option<Turn>,
-    /// Watchers that still read the history from before their creation, up to this revision. A round would make the others
-    /// wait for them.
+    /// Watchers that still read the history from before their creation, up to this revision. A round would make the
+    /// others wait for them.
     replaying: HashMap<i64, Revision>,
     round: Option<Round>,
 }
@@ -69,8 +69,8 @@ impl WatchSet {
         self.add(id, spec, Start::AtCompaction);
     }
 
-    /// As [`Self::insert`], for a watcher that starts after the newest revision. No compaction can come too early for it.
-    /// Returns the revision after which it starts.
+    /// As [`Self::insert`], for a watcher that starts after the newest revision. A concurrent compaction can't make it
+    /// fail. Returns the revision after which it starts.
     pub(crate) fn insert_current(&mut self, id: i64, spec: WatchSpec) -> Revision {
         let newest = spec.behind;
         newest.max(self.add(id, spec, Start::Now))
@@ -107,8 +107,8 @@ impl WatchSet {
         self.watchers.get(&ticket.id).is_some_and(|(serial, _)| *serial == ticket.serial)
     }
 
-    /// The next update. With `sync`, a revision that this node has applied, [`SetUpdate::Synced`] follows soon with that
-    /// revision or a later one. Cancel-safe.
+    /// The next update. With `sync`, a revision that this node has applied, [`SetUpdate::Synced`] follows soon with
+    /// that revision or a later one. Cancel-safe.
     pub(crate) async fn next(&mut self, sync: Option<Revision>) -> SetUpdate {
         loop {
             if let Some(turn) = self.turn.take_if(|turn| turn.has_read) {
@@ -192,7 +192,7 @@ impl WatchSet {
             Some(round) if position < round.revision => round.tickets.push_back(ticket),
             _ => watcher.cursor.end_turn(),
         }
-        // A reset during the turn could not queue it.
+        // A reset during the turn could not queue the watcher.
         if watcher.check().is_err() {
             watcher.cursor.wake();
         }

@@ -20,12 +20,12 @@ use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Select
 enum Step {
     /// One revision: keys that are put, or deleted.
     Write(Vec<(u8, bool)>),
-    /// Somebody begins to follow, so many revisions back.
-    Follow { selector: Selector, back: u64, previous: bool, deletes: Option<bool> },
-    /// All take what there is.
-    Take,
-    /// One goes.
-    Leave(prop::sample::Index),
+    /// Starts a watch `back` revisions in the past.
+    Watch { selector: Selector, back: u64, previous: bool, deletes: Option<bool> },
+    /// Every watcher reads all its pending changes.
+    Read,
+    /// Cancels one watch.
+    Cancel(prop::sample::Index),
 }
 
 fn key(number: u8) -> Key {
@@ -45,9 +45,9 @@ fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => prop::collection::vec((0..9_u8, any::<bool>()), 1..4).prop_map(Step::Write),
         2 => (selectors(), 0..5_u64, any::<bool>(), any::<Option<bool>>())
-            .prop_map(|(selector, back, previous, deletes)| Step::Follow { selector, back, previous, deletes }),
-        2 => Just(Step::Take),
-        1 => any::<prop::sample::Index>().prop_map(Step::Leave),
+            .prop_map(|(selector, back, previous, deletes)| Step::Watch { selector, back, previous, deletes }),
+        2 => Just(Step::Read),
+        1 => any::<prop::sample::Index>().prop_map(Step::Cancel),
     ]
 }
 
@@ -84,32 +84,32 @@ impl Source {
     }
 }
 
-/// Takes all that there is for a watcher.
-async fn take(watcher: &mut Watcher, newest: Revision) -> Vec<Taken> {
-    let mut taken = Vec::new();
+/// Reads a watcher's changes up to `newest`.
+async fn read_all(watcher: &mut Watcher, newest: Revision) -> Vec<Received> {
+    let mut received = Vec::new();
     while watcher.delivered() < newest {
         tokio::select! {
             biased;
             found = watcher.next() => {
                 let all = found.unwrap();
-                taken.extend(all.iter().map(|(change, previous)| (change.record.clone(), previous.cloned())));
+                received.extend(all.iter().map(|(change, previous)| (change.record.clone(), previous.cloned())));
             }
             () = tokio::time::sleep(Duration::from_millis(1)) => {}
         }
     }
-    taken
+    received
 }
 
-/// A change, and what was there before.
-type Taken = (VersionedRecord, Option<Record>);
+/// A change, and the key's previous record.
+type Received = (VersionedRecord, Option<Record>);
 
 async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
     let mut source = Source::new();
     let changes = source.changes();
-    let telling = tokio::spawn(changes.clone().dispatch());
-    // Each with what it began with and was given.
-    let mut watchers: Vec<(Watcher, WatchSpec, Vec<Taken>)> = Vec::new();
-    for step in script.into_iter().chain([Step::Take]) {
+    let dispatcher = tokio::spawn(changes.clone().dispatch());
+    // Each watcher with its spec and the changes that it has received.
+    let mut watchers: Vec<(Watcher, WatchSpec, Vec<Received>)> = Vec::new();
+    for step in script.into_iter().chain([Step::Read]) {
         match step {
             Step::Write(keys) => {
                 let op = |(number, is_put)| {
@@ -120,28 +120,28 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
                 let success = keys.into_iter().map(op).collect();
                 source.apply(Operation::Txn(Txn { success, ..Txn::default() }));
             }
-            Step::Follow { selector, back, previous, deletes } => {
+            Step::Watch { selector, back, previous, deletes } => {
                 let behind = Revision::new(source.revision().get().saturating_sub(back));
-                let wanted = WatchSpec { selector, behind, previous, deletes };
-                watchers.push((changes.watch(wanted.clone()), wanted, Vec::new()));
+                let spec = WatchSpec { selector, behind, previous, deletes };
+                watchers.push((changes.watch(spec.clone()), spec, Vec::new()));
             }
-            Step::Take => {
-                for (watcher, _, taken) in &mut watchers {
-                    taken.extend(take(watcher, source.revision()).await);
+            Step::Read => {
+                for (watcher, _, received) in &mut watchers {
+                    received.extend(read_all(watcher, source.revision()).await);
                 }
             }
-            Step::Leave(which) if !watchers.is_empty() => drop(watchers.swap_remove(which.index(watchers.len()))),
-            Step::Leave(_) => {}
+            Step::Cancel(which) if !watchers.is_empty() => drop(watchers.swap_remove(which.index(watchers.len()))),
+            Step::Cancel(_) => {}
         }
     }
-    telling.abort();
+    dispatcher.abort();
     let reader = source.machine.reader();
-    for (_, wanted, taken) in watchers {
-        let all = reader.changes(wanted.behind.next(), source.revision(), usize::MAX).unwrap();
-        let is_its = |record: &VersionedRecord| {
+    for (_, spec, received) in watchers {
+        let all = reader.changes(spec.behind.next(), source.revision(), usize::MAX).unwrap();
+        let is_watched = |record: &VersionedRecord| {
             let is_delete = record.change == Change::Delete;
-            wanted.deletes.is_none_or(|deletes| deletes == is_delete)
-                && match &wanted.selector {
+            spec.deletes.is_none_or(|deletes| deletes == is_delete)
+                && match &spec.selector {
                     Selector::Key(key) => *key == record.key,
                     Selector::Range(range) => range.contains(record.key.as_bytes()),
                 }
@@ -150,12 +150,12 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
             let view = reader.view_at(Revision::new(record.revision.get() - 1)).unwrap();
             view.get(&record.key).unwrap()
         };
-        let expected: Vec<_> = all.into_iter().filter(is_its).collect();
+        let expected: Vec<_> = all.into_iter().filter(is_watched).collect();
         prop_assert_eq!(
-            taken.iter().map(|(record, _)| record).collect::<Vec<_>>(),
+            received.iter().map(|(record, _)| record).collect::<Vec<_>>(),
             expected.iter().collect::<Vec<_>>()
         );
-        for (record, previous) in taken.iter().filter(|_| wanted.previous) {
+        for (record, previous) in received.iter().filter(|_| spec.previous) {
             prop_assert_eq!(previous, &before(record));
         }
     }
@@ -165,14 +165,14 @@ async fn run(script: Vec<Step>) -> Result<(), TestCaseError> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn each_follower_is_given_every_change_once_in_order(script in prop::collection::vec(steps(), 1..40)) {
+    fn each_watcher_receives_every_change_once_in_order(script in prop::collection::vec(steps(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(run(script))?;
     }
 }
 
 #[tokio::test]
-async fn who_comes_too_late_for_a_change_is_told_so() {
+async fn a_watch_that_starts_before_the_compaction_revision_fails() {
     let mut source = Source::new();
     for _ in 0..3 {
         let put = TxnOp::Put { key: key(0), value: Bytes::new(), lease: LeaseId::ZERO };
@@ -180,13 +180,13 @@ async fn who_comes_too_late_for_a_change_is_told_so() {
     }
     source.apply(Operation::Compact(Revision::new(2)));
     let changes = source.changes();
-    let wanted = |behind| {
+    let spec = |behind| {
         let selector = Selector::Key(key(0));
         WatchSpec { selector, behind: Revision::new(behind), previous: true, deletes: None }
     };
-    let lost = changes.watch(wanted(1)).next().await.unwrap_err();
+    let lost = changes.watch(spec(1)).next().await.unwrap_err();
     assert!(matches!(lost, WatchError::Compacted { oldest } if oldest == Revision::new(2)), "{lost}");
-    let mut rest = changes.watch(wanted(2));
+    let mut rest = changes.watch(spec(2));
     let found = rest.next().await.unwrap();
     let [(only, Some(previous))] = found.iter().collect::<Vec<_>>()[..] else { panic!("{found:?}") };
     assert_eq!((only.record.revision.get(), previous.meta.mod_revision.get()), (3, 2));
@@ -236,12 +236,12 @@ async fn a_live_watcher_gets_previous_values_although_a_compaction_follows_the_c
     let (mut slow, mut quick) = (changes.watch(everything(1, true)), changes.watch(everything(1, false)));
     source.write(vec![put(0, 2), put(1, 1)]);
     source.write(vec![put(0, 3)]);
-    let telling = tokio::spawn(changes.clone().dispatch());
+    let dispatcher = tokio::spawn(changes.clone().dispatch());
     quick.next().await.unwrap();
     source.apply(Operation::Compact(Revision::new(3)));
     changes.release_history(Revision::new(3));
     assert_eq!(previous_lengths(&slow.next().await.unwrap()), [(Some(1), false), (None, false), (Some(2), false)]);
-    telling.abort();
+    dispatcher.abort();
 }
 
 #[tokio::test]
@@ -267,7 +267,7 @@ async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() 
     assert_eq!(previous_lengths(&found), expected);
 }
 
-/// A watcher that comes or goes while a segment is read makes only some changes of a key wanted.
+/// If a watcher is added or removed while a segment is read, only some previous values of a key are read ahead.
 #[test]
 fn a_previous_value_does_not_depend_on_what_was_read_ahead() {
     let mut source = Source::new();
@@ -288,7 +288,7 @@ fn a_previous_value_does_not_depend_on_what_was_read_ahead() {
     }
 }
 
-/// What the watchers of a set were given, and the last progress.
+/// The changes that each watcher of a set has received, and the last progress notification.
 #[derive(Default)]
 struct SetLog {
     watchers: Vec<(WatchSpec, Vec<VersionedRecord>)>,
@@ -296,7 +296,7 @@ struct SetLog {
 }
 
 impl SetLog {
-    /// At each progress, every watcher must have exactly its changes up to that revision.
+    /// At each progress notification, every watcher must have exactly its changes up to that revision.
     fn note(&mut self, update: SetUpdate, source: &Source) {
         match update {
             SetUpdate::Changes { id, batches, .. } => {

@@ -34,7 +34,8 @@ pub(super) enum Start {
     AfterCompaction,
     /// Its first revision may be the compaction revision, as in etcd.
     AtCompaction,
-    /// It was given the newest revision. If a compaction has passed that since, it starts after the compaction.
+    /// The watcher starts after the newest revision. If a compaction has passed that since, it starts after the
+    /// compaction.
     Now,
 }
 
@@ -44,13 +45,15 @@ pub struct Watcher {
     registration: Registration,
     audience: Audience,
     pub(super) cursor: Arc<Cursor>,
-    /// The compaction revision when it began.
+    /// The compaction revision when the watcher was created.
     pub(super) compacted: Revision,
-    /// Whether it starts too far back. Caches and held history are only for the watchers that were open at the compaction.
+    /// Whether the start revision was already compacted. Caches and held history serve only the watchers that were open
+    /// at the compaction.
     pub(super) is_too_late: bool,
     /// The end of the changes that were put back.
     reread_until: Revision,
-    /// Its next selection is being built. That goes on without a waiter, so that a progress notification does not restart it.
+    /// The task that builds the next selection. It runs on without a waiter, so that a progress notification does not
+    /// restart it.
     loading: Option<JoinHandle<Result<(), WatchError>>>,
 }
 
@@ -113,13 +116,13 @@ impl Watcher {
 
     /// The revision up to which all changes were delivered to this watcher.
     pub fn delivered(&mut self) -> Revision {
-        // In this order: every change up to there has been offered to the cursor.
+        // Read this before the cursor, so that every change up to `dispatched` has been offered to the cursor.
         let dispatched = self.changes.0.dispatch.lock().to;
         self.cursor.delivered(if self.check().is_ok() { dispatched } else { Revision::ZERO })
     }
 
-    /// Undoes the last reads, so that a caller need not keep the changes in memory while it can't send them. The next read
-    /// returns no more than these.
+    /// Undoes the last reads, so that a caller need not keep the changes in memory while it can't send them. The next
+    /// read returns no more than these.
     pub(crate) fn put_back(&mut self, batches: Vec<ChangeBatch>) {
         if let (Some(first), Some(last)) = (batches.first(), batches.last()) {
             self.cursor.set_delivered(first.selection.key.after);
@@ -127,7 +130,8 @@ impl Watcher {
         }
     }
 
-    /// Fails if it starts too far back, or the replica was quarantined since: its position may mean something else by now.
+    /// Fails if the start revision was compacted, or if the replica was quarantined since the watcher was created.
+    /// After a repair, its position may refer to other changes.
     pub(super) fn check(&self) -> Result<(), WatchError> {
         if self.is_too_late {
             return Err(WatchError::Compacted { oldest: self.compacted });
@@ -138,7 +142,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// What it has to read next, if anything up to `limit`.
+    /// The selection that the watcher must read next, if there is one up to `limit`.
     pub(super) fn unread(&self, limit: Revision) -> Option<SelectionKey> {
         let (after, offered) = self.cursor.unread()?;
         let until = if after < self.reread_until { self.reread_until } else { offered }.min(limit);
@@ -146,7 +150,7 @@ impl Watcher {
         (after < until).then_some(key)
     }
 
-    /// Reads the next batch, which may be empty, if that is little work.
+    /// Reads the next batch, which may be empty, if it is cached or cheap to build.
     pub(super) fn read_cached(&mut self, key: SelectionKey) -> Option<ChangeBatch> {
         let batch = self.changes.select_cached(&self.registration.range, key)?;
         self.cursor.set_delivered(batch.selection.key.until);

@@ -2,7 +2,7 @@
 //!
 //! Members report their newest level in probe replies ([`super::probes`]); a member that reports none supports only the
 //! first. The level is raised on request, by a feature that needs it, or by the leader once all members have supported
-//! it for [`SETTLED`]. Until then every member can be downgraded. A new cluster whose members all support the level is
+//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. A new cluster whose members all support the level is
 //! raised at once. After a raise, each member marks its data directory, so that older versions refuse it.
 //!
 //! The level is never raised while a member does not support it or does not respond.
@@ -23,13 +23,13 @@ use crate::raft::RaftNode;
 use crate::state::{Level, Operation, Rejection};
 use crate::types::NodeId;
 
-/// A leader raises the level by itself once all members have known the next one for so long.
-const SETTLED: Duration = Duration::from_secs(24 * 60 * 60);
+/// The leader raises the level automatically once all members have supported the new one for this long.
+const AUTO_RAISE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long raising may take that nobody waits for.
+/// The timeout of an automatic raise.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Before members that were silent are asked again.
+/// The pause before members that did not respond are probed again.
 pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The format level of the cluster, and the members that block a raise.
@@ -47,7 +47,7 @@ impl FormatLevels {
     /// One sentence for each member that blocks a raise.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
-        let reason = |(name, knows): &(String, Option<Level>)| match knows {
+        let reason = |(name, supported): &(String, Option<Level>)| match supported {
             Some(level) => format!("{name} runs a version that supports level {level} at most"),
             None => format!("{name} does not answer"),
         };
@@ -65,7 +65,8 @@ pub(in crate::node) struct FormatLevel {
 
 impl FormatLevel {
     pub(in crate::node) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
-        // An identity without a log may have been left by an older version, so only a node without identity counts as new.
+        // An identity without a log may have been left by an older version, so only a node without identity counts as
+        // new.
         let is_new = AtomicBool::new(context.local.identity().is_none());
         Self { context, prober, is_new }
     }
@@ -91,13 +92,13 @@ impl FormatLevel {
         if level < needed { Err(Rejection::LevelTooLow { level, needed }.into()) } else { Ok(()) }
     }
 
-    fn levels_by(&self, newest: Level, known_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {
+    fn levels_by(&self, newest: Level, supported_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {
         let Some(raft) = self.context.started() else { return FormatLevels { newest, ..FormatLevels::default() } };
         let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
-        let known = others.map(|(id, member)| (member.name, known_by(id)));
+        let known = others.map(|(id, member)| (member.name, supported_by(id)));
         let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
         let level = raft.reader().applied().level;
-        let held_back_by = known.filter(|(_, knows)| level < newest && *knows < Some(newest)).collect();
+        let held_back_by = known.filter(|(_, supported)| level < newest && *supported < Some(newest)).collect();
         FormatLevels { level, newest, held_back_by }
     }
 
@@ -110,18 +111,18 @@ impl FormatLevel {
     ) -> Result<Level, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         let levels = loop {
-            // Whoever has reply so before may be down by now, and come back with an older program.
+            // Earlier replies do not count: a member may have stopped since, and may come back with an older version.
             let replies = self.prober.probe_all(raft, Some(deadline)).await;
-            let known_by = |id: NodeId| replies.get(&id).map(|reply| reply.level);
-            let mut levels = self.levels_by(to, known_by);
+            let supported_by = |id: NodeId| replies.get(&id).map(|reply| reply.level);
+            let mut levels = self.levels_by(to, supported_by);
             if levels.level < to && levels.held_back_by.is_empty() {
                 // A node that has just started, or is behind, does not know all members.
                 raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
-                levels = self.levels_by(to, known_by);
+                levels = self.levels_by(to, supported_by);
             }
-            // Who was silent may have been busy, but who has answered will say the same again.
-            let is_sure = levels.level >= to || levels.held_back_by.iter().all(|(_, knows)| knows.is_some());
-            if is_sure || clock::now() + RETRY_PAUSE * 2 >= deadline {
+            // Retry only for members that did not respond, which may have been busy. A reply would not change.
+            let is_final = levels.level >= to || levels.held_back_by.iter().all(|(_, supported)| supported.is_some());
+            if is_final || clock::now() + RETRY_PAUSE * 2 >= deadline {
                 break levels;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -138,9 +139,10 @@ impl FormatLevel {
         Ok(to)
     }
 
-    /// A member with an older program has a way back to keep, and so has the cluster.
+    /// Returns whether a member runs an older version. If so, the cluster no longer counts as new, so that it can still
+    /// be downgraded.
     fn note_older(&self, levels: &FormatLevels) -> bool {
-        let is_any_older = levels.held_back_by.iter().any(|(_, knows)| knows.is_some());
+        let is_any_older = levels.held_back_by.iter().any(|(_, supported)| supported.is_some());
         if is_any_older {
             self.mark_established();
         }
@@ -154,7 +156,7 @@ impl FormatLevel {
         raft: &RaftNode,
         supported_since: &mut Option<Instant>,
     ) {
-        // Before it has heard who the members are, nobody seems to hold the level back.
+        // Until this node knows the membership, no member would seem to block the raise.
         if !raft.roster().members.contains_key(&raft.id()) {
             return;
         }
@@ -166,9 +168,9 @@ impl FormatLevel {
             *supported_since = None;
             return;
         }
-        // One that is silent for a while changes nothing, but all must be there when it counts.
+        // A member that is unreachable for a while does not restart the wait, but all must respond for the raise.
         if held_back_by.is_empty()
-            && (supported_since.get_or_insert_with(clock::now).elapsed() >= SETTLED || self.is_new_cluster())
+            && (supported_since.get_or_insert_with(clock::now).elapsed() >= AUTO_RAISE_DELAY || self.is_new_cluster())
             && raft.leads()
             && let Err(error) = self.raise(submitter, newest, clock::now() + TIMEOUT).await
         {
@@ -177,7 +179,8 @@ impl FormatLevel {
     }
 }
 
-/// Records the applied format level in the identity file whenever it rises, so that older versions refuse the directory.
+/// Records the applied format level in the identity file whenever it rises, so that older versions refuse the
+/// directory.
 pub(in crate::node) fn spawn_level_marker(tasks: &Tasks, raft: &RaftNode, local: Arc<LocalIdentity>) {
     let mut levels = raft.levels();
     let work = async move {

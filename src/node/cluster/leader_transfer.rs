@@ -31,33 +31,33 @@ pub(in crate::node) const TRANSFER: u8 = 0xF2;
 /// The newest format of these messages.
 const VERSION: u8 = 1;
 
-/// A target may lack this many entries of the leader's log: those on their way to it under load, and a few more.
+/// The most entries by which a target may lag the leader. This covers the entries in flight under load, and a few more.
 pub(crate) const LAG_ENTRIES_MAX: u64 = 64;
 
-/// Pause before another look for a leader.
+/// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a node that passes a request on keeps of its caller's time for the way back, as a part of what is left ...
+/// A node that forwards a request reserves the remaining time divided by this for the response.
 const RETURN_PART: u32 = 8;
 
-/// ... and at most.
+/// The upper limit of the time reserved for the response.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A caller that asks for longer is given this long.
+/// The upper limit for the timeout of a forwarded request.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
-/// The leadership is where it was wanted.
+/// The result of a successful leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferOutcome {
-    /// Who leads.
+    /// The leader after the transfer.
     pub leader: NodeId,
     /// The term.
     pub term: Term,
-    /// Whether anything was done; `false` where the member led already.
+    /// `false` if the target was the leader already.
     pub moved: bool,
 }
 
-/// Why the leadership is not where it was wanted.
+/// Why a leadership transfer failed, or why its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TransferError {
     /// This node is not ready.
@@ -66,15 +66,15 @@ pub enum TransferError {
     /// No leader was known within the deadline.
     #[error("there is no leader at present, so leadership can't be transferred")]
     NoLeader,
-    /// The leader has lost its quorum, so that none could be elected.
+    /// The leader has lost its quorum, so no other member could be elected.
     #[error("the leader can't reach a quorum; leadership was not transferred")]
     NoQuorum,
-    /// Nobody has this id.
+    /// No member has this id.
     #[error("there is no member {id}; the voters are {voters}")]
     UnknownMember {
-        /// What was asked for.
+        /// The requested id.
         id: NodeId,
-        /// Who could lead, as `id (name)`.
+        /// The voters, each as `id (name)`.
         voters: String,
     },
     /// The member has no vote.
@@ -82,7 +82,7 @@ pub enum TransferError {
     Learner {
         /// Its name.
         name: String,
-        /// Who could lead, as `id (name)`.
+        /// The voters, each as `id (name)`.
         voters: String,
     },
     /// The leader got no answer from the member.
@@ -99,29 +99,29 @@ pub enum TransferError {
     Behind {
         /// Its name.
         name: String,
-        /// How many.
+        /// The lag in log entries.
         entries: u64,
     },
     /// Another transfer has not ended.
     #[error("another leadership transfer is in progress; wait for it to finish")]
     Busy,
-    /// The voters elected another one.
+    /// The voters elected a member other than the target.
     #[error("the target of the transfer was {wanted}, but {leader} was elected")]
     Missed {
-        /// Who was meant.
+        /// The name of the target.
         wanted: String,
-        /// Who leads.
+        /// The name of the elected leader.
         leader: String,
     },
-    /// Nobody knows yet whether it was moved.
+    /// The outcome of the transfer is not known yet.
     #[error("the outcome of the leadership transfer is not known: {0}; check GET /v1/cluster")]
     Unknown(String),
-    /// The node that was asked to move it does not lead.
+    /// The node that received the request is not the leader.
     #[error("the node that received the request is not the leader")]
     NotLeader,
 }
 
-/// Move the leadership to this member.
+/// Asks the leader to transfer the leadership to `target`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TransferRequest {
     cluster: ClusterId,
@@ -141,7 +141,7 @@ pub(in crate::node) struct Transfers {
 }
 
 impl Transfers {
-    /// Answers a request of another member; `None` for what is none to this one.
+    /// Answers another member; `None` if the message is malformed or not addressed to this node.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let request: TransferRequest = decode(message)?;
         if (request.cluster, request.to) != (self.cluster, self.raft.id()) {
@@ -151,7 +151,7 @@ impl Transfers {
         Some(encode(&self.as_leader(request.target, deadline).await))
     }
 
-    /// Moves the leadership away from this node, if it leads.
+    /// Transfers the leadership to `target`, if this node is the leader.
     pub(super) async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<TransferOutcome, TransferError> {
         if self.raft.leader() != Leader::Me {
             return Err(TransferError::NotLeader);
@@ -173,7 +173,7 @@ impl Transfers {
         if lag > LAG_ENTRIES_MAX {
             return Err(TransferError::Behind { name, entries: lag });
         }
-        let leader = self.raft.transfer_leadership(target, deadline).await.map_err(move_error)?;
+        let leader = self.raft.transfer_leadership(target, deadline).await.map_err(transfer_error)?;
         let term = self.raft.term();
         if leader != target {
             return Err(TransferError::Missed { wanted: name, leader: name_of(&status, leader) });
@@ -183,7 +183,7 @@ impl Transfers {
     }
 }
 
-/// How many entries a log that ends there lacks of this node's.
+/// By how many entries a log that ends at `last` lags this node's log.
 pub(super) fn lag(status: &RaftStatus, last: u64) -> u64 {
     status.last_log_index().unwrap_or(0).saturating_sub(last)
 }
@@ -193,7 +193,7 @@ pub(in crate::node) fn name_of(status: &RaftStatus, id: NodeId) -> String {
     found.map_or_else(|| format!("member {}", id.get()), |(_, member, _)| member.name)
 }
 
-/// The member, if it may lead.
+/// Returns the target's entry in the membership, if it is a voter.
 pub(super) fn eligible(members: &[(NodeId, Member, bool)], target: NodeId) -> Result<Member, TransferError> {
     let voters = || {
         let voters = members.iter().filter(|(.., voter)| *voter);
@@ -206,7 +206,7 @@ pub(super) fn eligible(members: &[(NodeId, Member, bool)], target: NodeId) -> Re
     }
 }
 
-fn move_error(error: LeaderTransferError) -> TransferError {
+fn transfer_error(error: LeaderTransferError) -> TransferError {
     match error {
         LeaderTransferError::NotLeader(_) => TransferError::NotLeader,
         LeaderTransferError::Busy => TransferError::Busy,
@@ -242,7 +242,7 @@ impl Transfers {
                 Leader::None => Err(TransferError::NotLeader),
             };
             match result {
-                // It has changed meanwhile, or there is none yet.
+                // The leader has changed meanwhile, or none is elected yet.
                 Err(TransferError::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !self.raft.is_cut_off() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -265,7 +265,7 @@ impl Transfers {
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let request = TransferRequest { cluster: self.cluster, to: leader, target, timeout_ms };
         let (address, unresponsive) = (&member.peer_addr, self.raft.leader_unresponsive(leader, &member.peer_addr));
-        // Not where votes travel: they may be asked for while this waits for its answer.
+        // Not on the channel for votes, because the election runs while this call waits for its response.
         let call = self.transport.call_until(address, Channel::Forward, encode(&request), deadline, unresponsive);
         match call.await {
             Ok(answer) => decode(&answer).unwrap_or_else(|| {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_voter_may_lead_and_a_refusal_names_them() {
+    fn only_a_voter_is_eligible_and_the_error_lists_the_voters() {
         let member =
             |id, name: &str, voter| (NodeId::new(id), Member { name: name.into(), ..Member::default() }, voter);
         let members = [member(1, "n1", true), member(2, "n2", true), member(3, "n3", false)];
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_are_no_order() {
+    fn foreign_bytes_are_rejected() {
         for foreign in
             [&b""[..], &[TRANSFER], &[TRANSFER, VERSION], &[TRANSFER, VERSION + 1, 7, 1, 2, 1], &[0xF1, 1, 7, 1]]
         {

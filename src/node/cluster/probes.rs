@@ -5,10 +5,11 @@
 //! are too short for it; they can't be changed at run time.
 //!
 //! ```text
-//! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's newest
-//!                                         format level (1), whether its disk is nearly full (1), whether the cluster's
-//!                                         data is most of it (1), its spare bytes (8), and if authentication is enabled
-//!                                         its cluster (8) and applied index (8), or else zeros; more may follow
+//! 0xF8 | version (1) | eight zero bytes   the reply has the time instead (milliseconds, little-endian), the member's
+//!                                         newest format level (1), whether its disk is nearly full (1), whether the
+//!                                         cluster's data is most of it (1), its spare bytes (8), and if authentication
+//!                                         is enabled its cluster (8) and applied index (8), or else zeros; more may
+//!                                         follow
 //! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
 //!
@@ -31,29 +32,29 @@ use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, LogPosition, NodeId, WallTime};
 
-/// The first byte of these messages. (The ones below it are free for questions that mean something.)
+/// The first byte of these messages.
 pub(in crate::node) const ECHO: u8 = 0xF8;
 
 /// The newest format.
 const VERSION: u8 = 1;
 
-/// Asks for the time.
-pub(in crate::node) const TIME_QUESTION: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
+/// The probe request.
+pub(in crate::node) const PROBE_REQUEST: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// The most bytes that are sent back.
+/// The longest message that is echoed, in bytes.
 const ECHO_BYTES_MAX: usize = 64;
 
-/// How often every member is asked. It also keeps the connections for heartbeats open that a read at a follower needs.
+/// How often each member is probed. The probes also keep the heartbeat connections open, which follower reads need.
 pub(in crate::node) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The weight of the newest time of a sync in the smoothed one, as a divisor. A look every two seconds that finds syncs
-/// forgets a slow start within half a minute.
-const SYNC_SMOOTHING: u32 = 4;
+/// The newest fsync latency has a weight of 1/N in the moving average. With a sample every two seconds, a slow start
+/// fades within half a minute.
+const FSYNC_SMOOTHING: u32 = 4;
 
-/// A `--rtt` that is advised is a multiple of this.
+/// The advised `--rtt` is a multiple of this.
 const ADVISED_STEP_MS: u64 = 10;
 
-/// Another member, as far away as this node has measured.
+/// The round-trip time to another member, as measured by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerLatency {
     /// Its id.
@@ -62,7 +63,7 @@ pub struct PeerLatency {
     pub rtt: Option<Duration>,
 }
 
-/// How long the log's syncs take, of late.
+/// The moving average of the log's fsync latency.
 #[derive(Debug, Default)]
 struct FsyncLatency(Mutex<FsyncTotals>);
 
@@ -74,8 +75,8 @@ struct FsyncTotals {
 }
 
 impl FsyncLatency {
-    /// Takes note of all syncs so far, their number and the time they took.
-    fn note(&self, (count, total): (u64, Duration)) {
+    /// Updates the average from the cumulative count and duration of all fsyncs.
+    fn record(&self, (count, total): (u64, Duration)) {
         let mut seen = self.0.lock();
         let (more, took) = (count.saturating_sub(seen.count), total.saturating_sub(seen.total));
         (seen.count, seen.total) = (count, total);
@@ -83,7 +84,7 @@ impl FsyncLatency {
             let mean = took / u32::try_from(more).unwrap_or(u32::MAX);
             seen.smoothed = Some(match seen.smoothed {
                 None => mean,
-                Some(old) => old - old / SYNC_SMOOTHING + mean / SYNC_SMOOTHING,
+                Some(old) => old - old / FSYNC_SMOOTHING + mean / FSYNC_SMOOTHING,
             });
         }
     }
@@ -101,21 +102,21 @@ pub(in crate::node) struct AuthMark {
     pub(in crate::node) index: u64,
 }
 
-/// What a member says of itself when it is asked for the time.
+/// A member's reply to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) struct ProbeReply {
-    /// What its clock shows; `None` from the first version.
+    /// The member's wall clock; `None` if it runs the first release.
     wall: Option<WallTime>,
-    /// The newest format level that it knows.
+    /// The newest format level that the member supports.
     pub(in crate::node) level: Level,
     pub(in crate::node) disk: DiskReport,
     auth: AuthMark,
 }
 
 impl ProbeReply {
-    /// Reads an answer. The first version sends the question back. `added` is for [`DiskReport::measured_at`].
+    /// Decodes a reply. The first release echoes the request. `added` is for [`DiskReport::measured_at`].
     fn read(answer: &[u8], added: u64) -> Self {
-        let said = |answer: &[u8]| {
+        let reported = |answer: &[u8]| {
             let (time, rest) = answer.strip_prefix(&[ECHO, VERSION])?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
             let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
@@ -127,7 +128,7 @@ impl ProbeReply {
             let auth = AuthMark { cluster: ClusterId::new(number(9)), index: number(17) };
             Some(Self { wall: Some(WallTime::new(u64::from_le_bytes(*time))), level: Level::new(level), disk, auth })
         };
-        said(answer).unwrap_or(Self {
+        reported(answer).unwrap_or(Self {
             wall: None,
             level: Level::FIRST,
             disk: DiskReport::UNKNOWN,
@@ -136,33 +137,33 @@ impl ProbeReply {
     }
 }
 
-/// What other members have said last, and when.
+/// The last reply of each other member, and when it arrived.
 #[derive(Debug, Default)]
 struct ProbeReplies(Mutex<BTreeMap<NodeId, (ProbeReply, Instant)>>);
 
 impl ProbeReplies {
-    /// Takes note of what was said; forgets those that are no `others` any more.
-    fn note(&self, others: &BTreeSet<NodeId>, said: &BTreeMap<NodeId, ProbeReply>) {
-        let (now, mut told) = (clock::now(), self.0.lock());
-        told.retain(|id, _| others.contains(id));
-        told.extend(said.iter().map(|(id, said)| (*id, (*said, now))));
+    /// Records the replies, and forgets members that are no longer in `others`.
+    fn record(&self, others: &BTreeSet<NodeId>, reported: &BTreeMap<NodeId, ProbeReply>) {
+        let (now, mut replies) = (clock::now(), self.0.lock());
+        replies.retain(|id, _| others.contains(id));
+        replies.extend(reported.iter().map(|(id, reported)| (*id, (*reported, now))));
     }
 
     /// The reply of a member, unless it is older than `silence`.
     fn recent(&self, id: NodeId, silence: Duration) -> Option<ProbeReply> {
-        let (said, at) = *self.0.lock().get(&id)?;
-        (at.elapsed() < silence).then_some(said)
+        let (reported, at) = *self.0.lock().get(&id)?;
+        (at.elapsed() < silence).then_some(reported)
     }
 
     /// What each member reported about its disk when it was last heard from.
     fn disks(&self) -> Vec<DiskReport> {
-        self.0.lock().values().map(|(said, _)| said.disk).collect()
+        self.0.lock().values().map(|(reported, _)| reported.disk).collect()
     }
 }
 
-/// The answer to an echo; `None` for what is none.
+/// The reply to a probe or an echo request; `None` for any other message.
 pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark) -> Option<Bytes> {
-    if message == TIME_QUESTION {
+    if message == PROBE_REQUEST {
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
@@ -171,9 +172,9 @@ pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark) -
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
 }
 
-/// The newest format level that a node knows, whether it is a member or not; `None` if it does not answer.
+/// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
 pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
-    let answer = transport.call(peer, Channel::Control, Bytes::from_static(TIME_QUESTION), deadline).await.ok()?;
+    let answer = transport.call(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
     Some(ProbeReply::read(&answer, 0).level)
 }
 
@@ -228,7 +229,7 @@ impl Prober {
     }
 
     pub(super) fn measure_fsyncs(&self, raft: &RaftNode) {
-        self.fsyncs.note(raft.fsync_totals());
+        self.fsyncs.record(raft.fsync_totals());
     }
 
     /// Probes all other members once. Waits for one election timeout, or until `deadline` if that is earlier.
@@ -240,23 +241,23 @@ impl Prober {
         others.remove(&raft.id());
         let asked = others.iter().map(|(id, member)| async move {
             let (asked, added) = (clock::now(), raft.added_bytes());
-            let question = Bytes::from_static(TIME_QUESTION);
-            // How far away it is shows in what the transport keeps.
-            let answer = transport.call(&member.peer_addr, Channel::Heartbeat, question, deadline).await.ok()?;
+            let request = Bytes::from_static(PROBE_REQUEST);
+            // The transport records the round-trip time of this call.
+            let answer = transport.call(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
             Some((*id, ProbeReply::read(&answer, added), asked, clock::now()))
         });
         let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
-        let readings = replies.iter().filter_map(|(id, said, asked, answered)| {
-            Some((*id, ClockReading { wall: said.wall?, asked: *asked, answered: *answered }))
+        let readings = replies.iter().filter_map(|(id, reported, asked, answered)| {
+            Some((*id, ClockReading { wall: reported.wall?, asked: *asked, answered: *answered }))
         });
         raft.clocks().note(&others, readings);
-        let said = replies.iter().map(|(id, said, ..)| (*id, *said)).collect();
-        self.replies.note(&others, &said);
+        let reported = replies.iter().map(|(id, reported, ..)| (*id, *reported)).collect();
+        self.replies.record(&others, &reported);
         for (_, reply, ..) in replies.iter().filter(|(_, reply, ..)| reply.auth.cluster == self.context.cluster_id()) {
             self.auth_index.fetch_max(reply.auth.index, Ordering::Relaxed);
         }
-        said
+        reported
     }
 
     /// Logs a warning if the Raft timers have become too short for the network. Returns whether they are too short.
@@ -264,7 +265,7 @@ impl Prober {
         let farthest = self.peer_latencies().into_iter().filter_map(|other| Some((other.rtt?, other.id))).max();
         let allowed = self.context.timers.rtt_max();
         let Some((rtt, id)) = farthest else { return warned };
-        // Once warned, only what is clearly below ends it: a time about the limit must not fill the log.
+        // Hysteresis, so that a round-trip time near the limit does not flood the log.
         let too_far = rtt > if warned { allowed / 2 } else { allowed };
         if too_far && !warned {
             let (to, advised) = (self.context.find_member(id).name, humantime::format_duration(advised_rtt(rtt)));
@@ -280,12 +281,12 @@ impl Prober {
     }
 }
 
-/// Who was silent for so long is not as far away as it last was; nobody knows how far.
+/// After this time without a reply, a member counts as unreachable, and its round-trip time as unknown.
 pub(in crate::node) fn silence(timers: Timers) -> Duration {
     INTERVAL * 2 + timers.leader_silence()
 }
 
-/// What `--rtt` should be for members that are so far from each other.
+/// The `--rtt` setting to advise for a measured round-trip time.
 #[must_use]
 pub fn advised_rtt(rtt: Duration) -> Duration {
     let ms = u64::try_from(rtt.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
@@ -297,20 +298,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_syncs_is_that_of_late() {
+    fn the_fsync_latency_is_a_moving_average() {
         let syncs = FsyncLatency::default();
-        syncs.note((0, Duration::ZERO));
+        syncs.record((0, Duration::ZERO));
         assert_eq!(syncs.mean(), None);
-        syncs.note((2, Duration::from_millis(8)));
+        syncs.record((2, Duration::from_millis(8)));
         assert_eq!(syncs.mean(), Some(Duration::from_millis(4)));
-        // Nothing new, then ten quick ones.
-        syncs.note((2, Duration::from_millis(8)));
-        syncs.note((12, Duration::from_millis(8)));
+        // No new fsyncs, then ten fast ones.
+        syncs.record((2, Duration::from_millis(8)));
+        syncs.record((12, Duration::from_millis(8)));
         assert_eq!(syncs.mean(), Some(Duration::from_millis(3)));
     }
 
     #[test]
-    fn an_echo_comes_back_and_nothing_else() {
+    fn only_echo_requests_are_echoed() {
         let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default());
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
@@ -320,20 +321,20 @@ mod tests {
     }
 
     #[test]
-    fn who_is_asked_for_the_time_tells_more_and_the_first_version_nothing() {
+    fn probe_replies_of_all_releases_are_decoded() {
         let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };
-            let answer = echo(&Bytes::from_static(TIME_QUESTION), disk, auth).unwrap();
-            let said = ProbeReply::read(&answer, 7);
-            assert!((before..=clock::wall()).contains(&said.wall.unwrap()));
-            assert_eq!((said.level, said.disk, said.auth), (Level::NEWEST, disk, auth));
-            // 0.2.0 says less.
+            let answer = echo(&Bytes::from_static(PROBE_REQUEST), disk, auth).unwrap();
+            let reported = ProbeReply::read(&answer, 7);
+            assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
+            assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));
+            // The reply of 0.2.0 is shorter.
             assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
-            // A later version may say more.
-            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 7), said);
+            // A later release may append fields.
+            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 7), reported);
         }
-        for other in [TIME_QUESTION, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
+        for other in [PROBE_REQUEST, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
             assert_eq!(
                 ProbeReply::read(other, 0),
                 ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth: AuthMark::default() },
@@ -343,29 +344,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_member_knows_counts_for_as_long_as_it_is_heard_from() {
-        let (told, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
-        let said = |level, is_short| ProbeReply {
+    async fn a_reported_level_expires_but_a_disk_report_does_not() {
+        let (replies, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
+        let reported = |level, is_short| ProbeReply {
             wall: None,
             level,
             disk: DiskReport { is_short, ..DiskReport::UNKNOWN },
             auth: AuthMark::default(),
         };
-        let level = || told.recent(id, silence).map(|said| said.level);
+        let level = || replies.recent(id, silence).map(|reported| reported.level);
         assert_eq!(level(), None);
-        told.note(&[id].into(), &[(id, said(Level::COMPACTION, true))].into());
-        assert_eq!((level(), told.disks()[0].is_short), (Some(Level::COMPACTION), true));
+        replies.record(&[id].into(), &[(id, reported(Level::COMPACTION, true))].into());
+        assert_eq!((level(), replies.disks()[0].is_short), (Some(Level::COMPACTION), true));
         tokio::time::advance(silence).await;
-        assert_eq!((level(), told.disks()[0].is_short), (None, true), "a full disk is still full");
-        // It may have gone back to an older program.
-        told.note(&[id].into(), &[(id, said(Level::FIRST, false))].into());
-        assert_eq!((level(), told.disks()[0].is_short), (Some(Level::FIRST), false));
-        told.note(&BTreeSet::new(), &BTreeMap::new());
+        assert_eq!((level(), replies.disks()[0].is_short), (None, true), "a full disk is still full");
+        // The member may have been downgraded.
+        replies.record(&[id].into(), &[(id, reported(Level::FIRST, false))].into());
+        assert_eq!((level(), replies.disks()[0].is_short), (Some(Level::FIRST), false));
+        replies.record(&BTreeSet::new(), &BTreeMap::new());
         assert_eq!(level(), None);
     }
 
     #[test]
-    fn the_advised_round_trip_time_is_a_round_one_that_suffices() {
+    fn the_advised_round_trip_time_is_rounded_up() {
         for (measured_us, advised_ms) in
             [(0, 10), (9_900, 10), (10_001, 20), (80_000, 80), (81_500, 90), (9_000_000, 2_000)]
         {

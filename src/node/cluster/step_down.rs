@@ -18,25 +18,25 @@ use crate::clock::{self, Instant};
 use crate::raft::{Leader, LeaderTransferError};
 use crate::types::{Member, NodeId, Term};
 
-/// How long the transfer may take where elections are quicker than this.
+/// The minimum timeout of the transfer, for clusters with short election timeouts.
 const TRANSFER_TIME_MIN: Duration = Duration::from_secs(2);
 
-/// Pause before the others are asked again whether they know of the election.
+/// The pause before the other members are asked again whether they know the new term.
 const ASK_PAUSE: Duration = Duration::from_millis(20);
 
-/// A voter that answered when it was asked.
+/// A voter that responded to the status request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TransferTarget {
     id: NodeId,
-    /// How much it is preferred.
+    /// Its leadership priority.
     priority: u8,
-    /// Entries of the leader's log that it lacks.
+    /// By how many entries it lags the leader.
     lag: u64,
     lacks_space: bool,
 }
 
-/// The voter of the greatest priority, among equals the one that lacks least, then the one with the lowest id; `None` if all
-/// lack too much. Voters with a nearly full disk come last.
+/// Chooses the voter with the highest priority, then the least lag, then the lowest id; `None` if all lag too much.
+/// Voters with a nearly full disk come last.
 fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
     let able = targets.into_iter().filter(|target| target.lag <= LAG_ENTRIES_MAX);
     able.min_by_key(|target| (target.lacks_space, Reverse(target.priority), target.lag, target.id))
@@ -70,7 +70,7 @@ impl Transfers {
                 tracing::info!(to, term = term.get(), "leadership transferred");
                 self.await_others(&others, term).await;
             }
-            // Somebody else's transfer will do as well.
+            // A transfer that is already in progress serves the same purpose.
             Err(LeaderTransferError::Busy | LeaderTransferError::NotLeader(_)) => {
                 while self.raft.leader() == Leader::Me {
                     tokio::time::sleep(ASK_PAUSE).await;
@@ -82,7 +82,7 @@ impl Transfers {
         }
     }
 
-    /// The voter that is best to lead instead of this node; `None` if there is none that could.
+    /// The best voter to transfer the leadership to; `None` if no voter qualifies.
     pub(in crate::node) async fn best_target(&self) -> Option<NodeId> {
         let me = self.raft.id();
         let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
@@ -100,7 +100,7 @@ impl Transfers {
         view::ask(&*self.transport, self.cluster, self.timers, id, &member.peer_addr).await.is_some()
     }
 
-    /// Asks the voters how far they are, and chooses.
+    /// Asks the voters for their last log index, and chooses the target.
     async fn choose_target(&self, others: &[(NodeId, Member, bool)]) -> Option<NodeId> {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
             let report = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
@@ -110,7 +110,8 @@ impl Transfers {
         choose(join_all(asked).await.into_iter().flatten())
     }
 
-    /// Returns once every other member that answers is of this term or a later one, and what they had sent before is done.
+    /// Returns once every reachable member has reached `term`, and the requests that they forwarded earlier have
+    /// finished.
     async fn await_others(&self, others: &[(NodeId, Member, bool)], term: Term) {
         let knows = others.iter().map(|(id, member, _)| async move {
             let ask = || view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr);
@@ -120,7 +121,7 @@ impl Transfers {
         });
         join_all(knows).await;
         self.raft.forwarded_done().await;
-        // Messages that were sent before their senders knew may still be on their way: a heartbeat interval spans
+        // Requests sent before their senders learned the new term may still be in flight. A heartbeat interval spans
         // several round trips.
         tokio::time::sleep(self.timers.heartbeat).await;
         self.raft.forwarded_done().await;
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_heir_is_the_one_that_is_preferred_and_then_the_one_that_lacks_least() {
+    fn the_target_is_chosen_by_priority_and_then_by_lag() {
         let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, lacks_space: false };
         let full = TransferTarget { lacks_space: true, ..preferred(3, 0, 5) };
         let target = |id, lag| preferred(id, lag, 0);

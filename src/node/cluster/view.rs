@@ -8,9 +8,9 @@
 //! 0xF1 | version (1) | postcard of ViewRequest or MemberReport
 //! ```
 //!
-//! The leader's view ([`ViewSource::Leader`]) includes every membership and leadership change that was acknowledged before
-//! the call. A call takes at most a few times [`ASK_TIMEOUT_MIN`] or the minimum election timeout, whatever the other
-//! members do.
+//! The leader's view ([`ViewSource::Leader`]) includes every membership and leadership change that was acknowledged
+//! before the call. A call takes at most a few times [`ASK_TIMEOUT_MIN`] or the minimum election timeout, whatever the
+//! other members do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,27 +35,27 @@ pub(in crate::node) const GROUP: u8 = 0xF1;
 /// The newest format of these messages.
 const VERSION: u8 = 2;
 
-/// How long members may take to answer where elections are quicker than this.
+/// The minimum response timeout. The election timeout is used if it is longer.
 const ASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// How do you see the group?
+/// Asks a member for its view of the cluster.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ViewRequest {
     cluster: ClusterId,
     to: NodeId,
 }
 
-/// What one member knows.
+/// One member's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct MemberReport {
     pub(in crate::node) term: Term,
     pub(in crate::node) leads: bool,
     pub(in crate::node) last_log_index: Option<LogIndex>,
-    /// Of a leader: how it sees the others.
+    /// The replication status of the other members. Only a leader fills it in.
     pub(in crate::node) others: Vec<FollowerReport>,
     /// The newest membership that it knows to be committed.
     pub(in crate::node) roster: Option<KnownMembers>,
-    /// The version of its program.
+    /// The member's Quorate version.
     pub(in crate::node) version: String,
 }
 
@@ -75,7 +75,7 @@ pub(in crate::node) struct FollowerReport {
     rtt_us: Option<u64>,
 }
 
-/// Answers the questions of other members.
+/// Answers the status requests of other members.
 pub(in crate::node) struct ViewHandler {
     cluster: ClusterId,
     raft: RaftNode,
@@ -93,7 +93,7 @@ impl ViewHandler {
         Self { cluster, raft, transport, silence }
     }
 
-    /// The applied index, if authentication is enabled there.
+    /// The applied index, if authentication is enabled at that index.
     pub(in crate::node) fn auth_mark(&self) -> Option<AuthMark> {
         let applied = self.raft.reader().applied();
         applied
@@ -102,8 +102,8 @@ impl ViewHandler {
             .map(|position| AuthMark { cluster: self.cluster, index: position.index.get() })
     }
 
-    /// `None` for what is no question to this member. A quarantined member does not answer either, so that no leader,
-    /// of whatever release, transfers the leadership to it.
+    /// Returns `None` if the message is malformed or not addressed to this node. A quarantined member does not answer
+    /// either, so that no leader, of whatever release, transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let asked: ViewRequest = decode(message)?;
         let meant =
@@ -112,7 +112,7 @@ impl ViewHandler {
     }
 }
 
-/// What this member knows.
+/// This member's view of the cluster.
 fn local_report(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> MemberReport {
     let status = raft.status();
     let leads = raft.leads();
@@ -156,7 +156,7 @@ impl ClusterView {
         let raft = self.context.member_raft()?;
         let asked_at = clock::now();
         let mut last = self.last.lock().await;
-        // One that began earlier may have passed a member before the change that the caller has seen acknowledged.
+        // A round that began before this call may have missed a change that was acknowledged to the caller.
         if let Some((_, view)) = last.as_ref().filter(|(began, _)| *began > asked_at) {
             return Ok(view.clone());
         }
@@ -166,18 +166,18 @@ impl ClusterView {
         Ok(view)
     }
 
-    /// One round of questions.
+    /// Runs one round of status requests.
     async fn ask_members(&self, raft: &RaftNode) -> ClusterStatus {
         let timers = self.context.timers;
         let silence = timers.leader_silence();
-        // A change counts once most members have it, and this one may not be among them.
+        // A membership change commits on a majority, which may not include this node.
         if !matches!(raft.leader_heard(silence), Leader::None)
             && let Err(error) = raft.read_barrier(clock::now() + ask_timeout(timers)).await
         {
             tracing::debug!(%error, "read barrier failed; reporting the locally known members");
         }
         let mut reports = BTreeMap::from([(raft.id(), local_report(raft, &*self.context.transport, silence))]);
-        // Also by a leader: what program they run, they say themselves.
+        // The leader asks too, because only each member knows its own version.
         let cluster = self.context.cluster_id();
         let others = members(&raft.roster()).into_iter().filter(|(id, ..)| *id != raft.id());
         let asked = others.map(|(id, member, _)| async move {
@@ -188,10 +188,10 @@ impl ClusterView {
     }
 
     fn view_of(&self, reports: &BTreeMap<NodeId, MemberReport>, roster: &Roster) -> ClusterStatus {
-        // One that claims to lead in an older term does not know yet of the next leader.
+        // A member that claims to lead in an older term has not heard of the new leader yet.
         let term = reports.values().map(|report| report.term).max().unwrap_or(Term::ZERO);
         let leader = reports.iter().find(|(_, report)| report.leads && report.term == term);
-        // On a busy machine the barrier may fail, and the change that the leader knows of is not here yet.
+        // On a busy machine the barrier may fail, so the leader may know a newer membership than this node.
         let known = leader.and_then(|(_, report)| report.roster.as_ref()).map(|known| known.position);
         let last = reports.values().filter_map(|report| report.last_log_index).max();
         let member = |(id, member, voter): &(NodeId, Member, bool)| {
@@ -225,19 +225,19 @@ impl ClusterView {
     }
 }
 
-/// Every member: id, what is known of it, whether it votes.
+/// Each member's id, its entry in the membership, and whether it votes.
 fn members(roster: &Roster) -> Vec<(NodeId, Member, bool)> {
     let votes =
         |id: &NodeId| roster.voters.contains(id) || roster.leaving_voters.as_ref().is_some_and(|old| old.contains(id));
     roster.members.iter().map(|(id, member)| (*id, member.clone(), votes(id))).collect()
 }
 
-/// How long members may take to answer.
+/// The timeout of a status request.
 fn ask_timeout(timers: Timers) -> Duration {
     timers.election_min.max(ASK_TIMEOUT_MIN)
 }
 
-/// What another member knows; `None` if it does not answer.
+/// Asks another member for its view; `None` if it does not respond.
 pub(in crate::node) async fn ask(
     transport: &dyn Transport,
     cluster: ClusterId,
@@ -245,9 +245,9 @@ pub(in crate::node) async fn ask(
     id: NodeId,
     peer: &str,
 ) -> Option<MemberReport> {
-    let question = ViewRequest { cluster, to: id };
+    let request = ViewRequest { cluster, to: id };
     let deadline = clock::now() + ask_timeout(timers);
-    let answer = transport.call(peer, Channel::Control, encode(&question), deadline).await;
+    let answer = transport.call(peer, Channel::Control, encode(&request), deadline).await;
     decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member did not report its status")).ok()?)
 }
 
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_comes_back_and_foreign_bytes_are_none() {
+    fn a_report_round_trips_and_foreign_bytes_are_rejected() {
         assert_eq!(decode::<MemberReport>(&encode(&report())), Some(report()));
         for foreign in [&b""[..], &[GROUP], &[GROUP, VERSION], &[GROUP, VERSION + 1, 0, 0], &[0xF0, VERSION, 7, 1]] {
             assert_eq!(decode::<ViewRequest>(foreign), None, "{foreign:?}");
@@ -291,8 +291,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_format_two_stay_readable() {
-        let question = ViewRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
-        assert_eq!(&encode(&question)[..], b"\xF1\x02\x07\x02");
+        let request = ViewRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
+        assert_eq!(&encode(&request)[..], b"\xF1\x02\x07\x02");
         let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
         assert_eq!(decode::<MemberReport>(old), Some(report()));
     }

@@ -17,7 +17,6 @@ use crate::types::Member;
 const MAGIC: [u8; 4] = *b"QPLC";
 const VERSION: u8 = 1;
 
-/// What the file is called.
 const FILE: &str = "whereabouts";
 
 /// The addresses and zone that a node was started with.
@@ -31,12 +30,12 @@ pub struct AdvertisedLocation {
     pub zone: Option<String>,
 }
 
-/// An address.
+/// An advertised address, and the listen address that belongs to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvertisedAddress {
     /// The address to call.
     pub address: String,
-    /// Whether it was named as that, and does not only follow from where the node listens.
+    /// Whether the address was set explicitly, and not derived from the listen address.
     pub named: bool,
     /// Where the node listens.
     pub listener: String,
@@ -44,7 +43,7 @@ pub struct AdvertisedAddress {
 
 impl AdvertisedLocation {
     /// The settings that differ from the last start.
-    pub(in crate::node) fn news_since(&self, last: &Self) -> MemberPatch {
+    pub(in crate::node) fn changes_since(&self, last: &Self) -> MemberPatch {
         MemberPatch {
             peer_addr: changed_address(self.peer_addr.as_ref(), last.peer_addr.as_ref()),
             client_url: changed_address(self.client_url.as_ref(), last.client_url.as_ref()),
@@ -82,15 +81,15 @@ impl AdvertisedLocation {
         postcard::from_bytes(body).ok()
     }
 
-    /// Writes it into a node's directory.
+    /// Stores the settings in a data directory.
     pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
         let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
         write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))
     }
 }
 
-/// An address that only follows from where the node listens is none as long as it listens there in the same way: the setting that
-/// named another one may have been left out because the group knows it.
+/// The new address, if it has changed since the last start. An address derived from an unchanged listen address and
+/// scheme is not a change: the operator may have dropped the explicit setting because the membership already has it.
 fn changed_address(now: Option<&AdvertisedAddress>, last: Option<&AdvertisedAddress>) -> Option<String> {
     let scheme =
         |advertised: &AdvertisedAddress| advertised.address.split_once("://").map(|(scheme, _)| scheme.to_owned());
@@ -121,7 +120,7 @@ mod tests {
             (listens("b:1"), named("a:1"), Some("b:1")),
             (named("b:1"), None, Some("b:1")),
             (named("a:1"), listens("a:1"), None),
-            // The list of first members is not given any more, and had a name instead of a number.
+            // `--initial-cluster`, which gave a host name instead of the IP address, is no longer passed.
             (listens("10.0.0.1:1"), advertised("a:1", true, "10.0.0.1:1"), None),
             (None, named("a:1"), None),
             (advertised("https://a:1", false, "a:1"), advertised("http://a:1", false, "a:1"), Some("https://a:1")),
@@ -129,8 +128,8 @@ mod tests {
             assert_eq!(changed_address(now.as_ref(), last.as_ref()).as_deref(), expected, "{now:?} after {last:?}");
         }
         let zoned = |zone: &str| AdvertisedLocation { zone: Some(zone.into()), ..AdvertisedLocation::default() };
-        assert_eq!(zoned("dc2").news_since(&zoned("dc1")).zone.as_deref(), Some("dc2"));
-        assert_eq!(AdvertisedLocation::default().news_since(&zoned("dc1")), MemberPatch::default());
+        assert_eq!(zoned("dc2").changes_since(&zoned("dc1")).zone.as_deref(), Some("dc2"));
+        assert_eq!(AdvertisedLocation::default().changes_since(&zoned("dc1")), MemberPatch::default());
         assert_eq!(AdvertisedLocation::default().or(zoned("dc1")), zoned("dc1"));
     }
 

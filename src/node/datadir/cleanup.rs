@@ -8,8 +8,8 @@ use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
 use crate::types::DesiredRole;
 
-/// Frees the disk space of quarantined state. Runs at every start, because a crash may have interrupted it. Nothing waits for it,
-/// because the state may be large.
+/// Frees the disk space of quarantined state. Runs at every start, because a crash may have interrupted it. Nothing
+/// waits for it, because the state may be large.
 pub(in crate::node) fn remove_quarantined_state(tasks: &Tasks, dir: &Path) {
     let dir = dir.to_owned();
     tasks.spawn(async move {

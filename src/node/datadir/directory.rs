@@ -32,16 +32,18 @@ use crate::raft::LOG_CHUNK_EXTENSION;
 use crate::state::Level;
 use crate::types::{ClusterId, NodeId};
 
-/// The version of the frame is the format level that the data may be at: a program that does not know it leaves all as it is.
+/// The frame's version is the highest format level that the data may have. A release that does not support that level
+/// leaves the directory untouched.
 const MAGIC: [u8; 4] = *b"QIDN";
 
-/// Added to that version in an encrypted directory: a program without encryption would take all in there for damage.
+/// Added to the frame's version in an encrypted directory. A release without encryption would treat the data as
+/// corrupt.
 const ENCRYPTED: u8 = 0x80;
 
-/// The folder that takes what a restore reads. It goes once the new member is whole.
+/// The staging folder for the downloads of a restore. It is removed once the new member's data is complete.
 pub(in crate::node) const RESTORE_STAGE: &str = "restore-stage";
 
-/// Between two tries for a lock that somebody holds, and how many tries there are behind the first: a second in all.
+/// The pause between attempts to take a held lock, and the number of retries: one second in total.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_RETRIES: usize = 50;
 
@@ -61,21 +63,21 @@ pub struct Identity {
 /// Why a directory can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error("can't {action} {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation.
         action: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
-    /// Another process holds it.
+    /// Another process holds the directory's lock.
     #[error("{0} is in use by another process; stop that one, or name another directory with --data-dir")]
     InUse(PathBuf),
-    /// The identity file is corrupt or from a newer program.
+    /// The identity file is corrupt, or was written by a newer release.
     #[error("{path}: {source}")]
     Identity {
         /// The file.
@@ -84,10 +86,10 @@ pub enum DirectoryError {
         #[source]
         source: FrameError,
     },
-    /// It is encrypted, and was not unlocked.
+    /// The directory is encrypted, and was not unlocked.
     #[error("{0} is encrypted; give its key with --encryption-key-from")]
     Encrypted(PathBuf),
-    /// A key was given for data that has none.
+    /// An encryption key was given, but the directory has data and no keyring.
     #[error(
         "{0} holds data and no keyring: it is not encrypted, or has lost that file. Encryption can only be enabled on \
          an empty directory: move this one away and let the node rejoin, or omit --encryption-key-from"
@@ -96,7 +98,7 @@ pub enum DirectoryError {
     /// Its keyring can't be used.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
-    /// It belongs to a node of another name.
+    /// The directory belongs to a node with another name.
     #[error("{path} belongs to node {found}, not {expected}; give --name {found}, or another --data-dir")]
     OtherName {
         /// The directory.
@@ -126,7 +128,7 @@ pub enum DirectoryError {
         /// The directory.
         path: PathBuf,
     },
-    /// `quorate restore` was interrupted before it had made anything that could be started.
+    /// `quorate restore` was interrupted before the restored data was complete.
     #[error(
         "{path} holds a restore that was not finished; run the same 'quorate restore' again to resume it, or remove \
          the directory; after an interrupted 'quorate migrate', run that again"
@@ -138,7 +140,7 @@ pub enum DirectoryError {
 }
 
 impl DirectoryError {
-    /// Whether the data is corrupt, rather than the way it is used being wrong.
+    /// Whether the error means corrupt or missing data, as opposed to a wrong setting or environment.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -162,16 +164,17 @@ impl DirectoryError {
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
-    /// What the identity is marked with.
+    /// The format level recorded in the identity file.
     level: Mutex<Level>,
     _lock: File,
 }
 
 impl Directory {
-    /// Creates the directory if need be, readable for this user alone, and locks it.
+    /// Locks the directory. If it does not exist, it is created with access for this user only.
     ///
     /// # Errors
-    /// [`DirectoryError::InUse`], if it is still locked after a second, [`DirectoryError::Encrypted`] or [`DirectoryError::Io`].
+    /// [`DirectoryError::InUse`] if it is still locked after a second, [`DirectoryError::Encrypted`] or
+    /// [`DirectoryError::Io`].
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let directory = Self::lock(path)?;
         parts::check_links(path)?;
@@ -194,8 +197,8 @@ impl Directory {
         }
         let lock_path = path.join("LOCK");
         let lock = File::options().create(true).write(true).truncate(false).open(lock_path).map_err(io("lock"))?;
-        // A process that was killed holds it until the kernel is done with it, and one that was just forked to run another
-        // program until that begins.
+        // Retry, because a killed process holds the lock until the kernel has cleaned it up, and a forked child holds
+        // it until its `exec`.
         let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_RETRIES);
         let held = |error: &fs::TryLockError| matches!(error, fs::TryLockError::WouldBlock);
         match (|| lock.try_lock()).retry(backoff).sleep(std::thread::sleep).when(held).call() {
@@ -211,7 +214,7 @@ impl Directory {
         Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: handle })
     }
 
-    /// Where it is.
+    /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -238,7 +241,7 @@ impl Directory {
         }
     }
 
-    /// Removes what a restore fetched, if there is anything.
+    /// Removes the staging folder of a restore, if it exists.
     pub(in crate::node) fn remove_stage(&self) -> Result<(), DirectoryError> {
         let path = self.path.join(RESTORE_STAGE);
         match fs::remove_dir_all(&path) {
@@ -249,7 +252,7 @@ impl Directory {
         }
     }
 
-    /// Reads the identity, of whatever name; `None` for an empty directory.
+    /// Reads the identity without checking its name; `None` for an empty directory.
     pub(in crate::node) fn stored_identity(&self) -> Result<Option<Identity>, DirectoryError> {
         let path = self.path.join("identity");
         let bytes = match fs::read(&path) {
@@ -278,7 +281,7 @@ impl Directory {
     /// Returns the identity, unless its log is gone.
     pub(in crate::node) fn with_log(&self, identity: Identity) -> Result<Identity, DirectoryError> {
         let log = self.path.join("log");
-        // Chunks alone: what else lies there holds no vote.
+        // Only chunks count, because no other file in `log/` holds a vote.
         let is_chunk = |entry: &fs::DirEntry| {
             let chunk = entry.path().extension().is_some_and(|extension| extension == LOG_CHUNK_EXTENSION);
             chunk && entry.metadata().is_ok_and(|meta| meta.len() > 0)
@@ -297,12 +300,13 @@ impl Directory {
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
         write_identity(&self.path, identity, *self.level.lock())?;
-        // Again, for a process that was killed between making the directory and syncing its name.
+        // Repeated here, in case an earlier process was killed between creating the directory and syncing its parent.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
         sync_parent(&self.path).map_err(failed)
     }
 
-    /// Has programs refuse the directory that do not know a format level; nothing is written if it says so already.
+    /// Records a format level in the identity file, so that releases without it refuse the directory. Writes nothing if
+    /// the recorded level is already as high.
     ///
     /// # Errors
     /// [`DirectoryError::Io`].
@@ -323,13 +327,13 @@ pub(in crate::node) fn write_identity(folder: &Path, identity: &Identity, level:
     write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
 }
 
-/// Writes a small file, or another one in its place; on return it is on disk.
+/// Durably creates or replaces a small file.
 pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
     host::replace_file(folder, name, bytes).map_err(swap::failed("write", &folder.join(name)))
 }
 
-/// Syncs the folder that a directory lies in, so that all of it is not lost with its name. One that may be entered but not
-/// read is passed over: it was somebody else who made the directory there.
+/// Fsyncs the parent of a directory, so that a crash can't lose the directory's entry. An unreadable parent is skipped:
+/// another user must have created the directory there.
 fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
@@ -352,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_comes_back() {
+    fn an_identity_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         assert_eq!(directory.identity("n2").unwrap(), None);
@@ -362,7 +366,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_directory_is_made_for_its_user_alone() {
+    fn a_new_directory_is_private_to_its_user() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(&dir.path().join("new/node")).unwrap();
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_says_which_format_level_it_takes() {
+    fn the_identity_file_records_the_highest_format_level() {
         let dir = tempfile::tempdir().unwrap();
         let version = || fs::read(dir.path().join("identity")).unwrap()[4];
         {
@@ -439,7 +443,7 @@ mod tests {
         let directory = Directory::open(dir.path()).unwrap();
         assert_eq!(directory.identity("n2").unwrap(), Some(identity()));
         directory.write_identity(&identity()).unwrap();
-        assert_eq!(version(), 2, "whatever is written later");
+        assert_eq!(version(), 2, "rewriting the identity keeps the level");
     }
 
     #[test]
@@ -466,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_linked_folder_of_somebody_else_is_refused_and_is_not_corruption() {
+    fn a_linked_folder_with_foreign_contents_is_refused_and_is_not_corruption() {
         for (part, file, reason) in [("state", "photo.jpg", "contains 'photo.jpg'"), ("log", "LOCK", "another node")] {
             let dir = tempfile::tempdir().unwrap();
             let disk = parts::link_to_new_disk(dir.path(), part);

@@ -16,10 +16,9 @@ use crate::types::{ClusterId, NodeId};
 const MAGIC: [u8; 4] = *b"QMEM";
 const VERSION: u8 = 1;
 
-/// What the file is called.
 const FILE: &str = "members";
 
-/// Under which id a node was a member of which cluster, and how the others were reached.
+/// A node's cluster and member id, and the peer addresses of the other members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct LastMembers {
     pub(in crate::node) cluster: ClusterId,
@@ -28,13 +27,13 @@ pub(in crate::node) struct LastMembers {
 }
 
 impl LastMembers {
-    /// All of a membership but `me`.
+    /// Takes the addresses of all members except `me`.
     pub(in crate::node) fn of(cluster: ClusterId, roster: &Roster, me: NodeId) -> Self {
         let others = roster.members.iter().filter(|(id, _)| **id != me);
         Self { cluster, me, peer_addrs: others.map(|(_, member)| member.peer_addr.clone()).collect() }
     }
 
-    /// What a node's directory tells.
+    /// Reads the file in a data directory; `None` if it is missing or unreadable.
     pub(in crate::node) fn read(dir: &Path) -> Option<Self> {
         let bytes = fs::read(dir.join(FILE)).ok()?;
         let decoded = framed::open(MAGIC, VERSION, &bytes).ok().and_then(|(_, body)| postcard::from_bytes(body).ok());
@@ -44,7 +43,7 @@ impl LastMembers {
         decoded
     }
 
-    /// Writes it into a node's directory.
+    /// Writes the file in a data directory.
     pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
         let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
         write_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body))

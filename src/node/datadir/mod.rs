@@ -1,4 +1,5 @@
-//! The data directory: its lock and identity, its small metadata files, and the disk space and file descriptors it needs.
+//! The data directory: its lock and identity, its small metadata files, and the disk space and file descriptors it
+//! needs.
 //!
 //! The log, the state and the snapshots inside it belong to `raft`.
 
@@ -46,7 +47,8 @@ impl DataDir {
         &self.free_space
     }
 
-    /// Adjusts the reserved file descriptors to the log and the membership, and follows Raft's measurements of the disk.
+    /// Adjusts the reserved file descriptors to the log and the membership, and follows Raft's measurements of the
+    /// disk.
     pub(super) fn refresh(&self, raft: &RaftNode) {
         self.open_files.lock().reserve(raft.log_bytes(), raft.roster().members.len().saturating_sub(1));
         self.free_space.follow(raft.disk());

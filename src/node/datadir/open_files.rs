@@ -4,22 +4,23 @@
 
 use crate::host::files::ReservedFiles;
 
-/// Files of one state: sled has one for each size of object, and a few more.
+/// The files of one state: sled has one per object size class, and a few more.
 const STATE_FILES: usize = 82;
 
-/// States at a time: one serves while a snapshot is loaded into the next.
+/// The states open at once: one serves requests while a snapshot is loaded into the other.
 const STATES: usize = 2;
 
-/// Files of a log that is removed behind its snapshots: it may grow to five times what makes one due, a quarter of that a file.
+/// The files of a log that is purged after snapshots. It may grow to five times the snapshot threshold, and each file
+/// holds a quarter of that threshold.
 const LOG_FILES: usize = 21;
 
-/// A log that is larger, because the state is, may grow by this part of itself, as a divisor, before connections make room.
+/// A large state means a longer log. That log may grow by 1/N of its size before connections must give up descriptors.
 const LOG_GROWTH_PART: usize = 4;
 
-/// Snapshots, locks, listeners, standard streams, spare seats for clients, and what the runtime and stores off-site take.
+/// Snapshots, locks, listeners, standard streams, spare client connection slots, the runtime and the object stores.
 const OTHER_FILES: usize = 24;
 
-/// Other members at least: at first it is not known how many there are.
+/// The minimum number of peers to reserve for. The real number is not known at startup.
 const PEERS_MIN: usize = 2;
 
 /// Connections to each other member, and as many from it.

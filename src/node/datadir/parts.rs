@@ -71,7 +71,8 @@ fn is_bind_mount(_: &Path) -> bool {
     false
 }
 
-/// Refuses, for a new node, an external part that belongs to something else. It must not count as this node's corrupt data.
+/// Refuses, for a new node, an external part that belongs to something else. It must not count as this node's corrupt
+/// data.
 pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
     for part in PARTS.map(|part| dir.join(part)).iter().filter(|part| is_external(part)) {
         let is_locked = |lock: File| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
@@ -87,7 +88,8 @@ pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Whether a node creates an entry of this name in a part. Other entries of an external part are never copied or removed.
+/// Whether a node creates an entry of this name in a part. Other entries of an external part are never copied or
+/// removed.
 fn belongs_to(part: &Path, name: &str) -> bool {
     let name = name.strip_suffix(".tmp").unwrap_or(name);
     let has_extension = |wanted: &[&str]| name.rsplit_once('.').is_some_and(|(_, found)| wanted.contains(&found));

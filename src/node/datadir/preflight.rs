@@ -34,7 +34,7 @@ pub(crate) fn check_directory(
         identity = match Directory::unlocked(dir)?.identity(&config.member.name) {
             Ok(identity) => identity,
             Err(error) if error.is_damage() && config.rejoins => return Ok(Some(error)),
-            Err(error) if error.is_damage() => return Err(StartError::stays_out(error.into())),
+            Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),
             Err(error) => return Err(error.into()),
         };
     }

@@ -56,7 +56,7 @@ pub(in crate::node) fn folders(dir: &Path) -> Result<Vec<PathBuf>, DirectoryErro
 }
 
 /// Moves a member's data into a new quarantine folder. Returns that folder, or `None` if there was no data.
-pub(in crate::node) fn set_aside(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
+pub(in crate::node) fn quarantine_data(dir: &Path) -> Result<Option<PathBuf>, DirectoryError> {
     let names = names(dir)?;
     let numbered = |name: &String| {
         let number = name.strip_prefix(PREFIX)?.trim_end_matches(UNFINISHED).parse().ok();
@@ -130,22 +130,22 @@ mod tests {
     }
 
     #[test]
-    fn all_that_makes_a_member_is_moved_and_the_rest_stays() {
+    fn only_the_members_data_is_quarantined() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(set_aside(dir.path()).unwrap(), None, "there is nothing");
+        assert_eq!(quarantine_data(dir.path()).unwrap(), None, "the directory has no data");
         fill(dir.path(), "old");
         fs::write(dir.path().join("LOCK"), "").unwrap();
-        let complete = set_aside(dir.path()).unwrap().unwrap();
+        let complete = quarantine_data(dir.path()).unwrap().unwrap();
         assert_eq!(complete, dir.path().join("damaged-1"));
         let mut left = names(dir.path()).unwrap();
         left.sort();
         assert_eq!(left, ["LOCK", "damaged-1"]);
         assert_eq!(fs::read_to_string(complete.join("log/file")).unwrap(), "old");
-        assert_eq!(set_aside(dir.path()).unwrap(), None, "nor is there now");
+        assert_eq!(quarantine_data(dir.path()).unwrap(), None, "no data is left");
     }
 
     #[test]
-    fn what_a_crash_has_left_half_done_goes_on_in_the_same_folder() {
+    fn an_interrupted_quarantine_resumes_in_the_same_folder() {
         for moved in 0..=PARTS.len() {
             let dir = tempfile::tempdir().unwrap();
             fill(dir.path(), "old");
@@ -154,14 +154,14 @@ mod tests {
                 fs::rename(dir.path().join(part), dir.path().join("damaged-1.tmp").join(part)).unwrap();
             }
             assert_eq!(folders(dir.path()).unwrap(), [] as [PathBuf; 0], "it is not complete");
-            let complete = set_aside(dir.path()).unwrap().unwrap();
+            let complete = quarantine_data(dir.path()).unwrap().unwrap();
             assert_eq!(names(&complete).unwrap().len(), PARTS.len(), "after {moved} parts");
             assert_eq!(names(dir.path()).unwrap(), ["damaged-1"]);
         }
     }
 
     #[test]
-    fn a_folder_that_only_lacks_its_name_is_finished_before_anything_new_comes() {
+    fn a_quarantine_that_only_lacks_its_final_rename_is_finished_before_the_next() {
         let dir = tempfile::tempdir().unwrap();
         fill(dir.path(), "old");
         let moving = dir.path().join("damaged-1.tmp");
@@ -169,15 +169,15 @@ mod tests {
         for part in &PARTS[..3] {
             fs::rename(dir.path().join(part), moving.join(part)).unwrap();
         }
-        // What other writes have left half done is none of this.
+        // The temporary file of another interrupted write must be ignored.
         fs::write(dir.path().join("identity.tmp"), "").unwrap();
         finish(dir.path()).unwrap();
-        assert!(moving.exists(), "the identity is still to come");
+        assert!(moving.exists(), "the identity is not moved yet");
         fs::rename(dir.path().join("identity"), moving.join("identity")).unwrap();
         finish(dir.path()).unwrap();
         fill(dir.path(), "new");
         finish(dir.path()).unwrap();
-        assert_eq!(set_aside(dir.path()).unwrap().unwrap(), dir.path().join("damaged-2"));
+        assert_eq!(quarantine_data(dir.path()).unwrap().unwrap(), dir.path().join("damaged-2"));
         assert_eq!(fs::read_to_string(dir.path().join("damaged-1/identity")).unwrap(), "old");
     }
 
@@ -186,7 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for life in ["first", "second", "third"] {
             fill(dir.path(), life);
-            set_aside(dir.path()).unwrap().unwrap();
+            quarantine_data(dir.path()).unwrap().unwrap();
         }
         assert_eq!(folders(dir.path()).unwrap().len(), 3);
         remove_states(dir.path()).unwrap();
@@ -198,18 +198,22 @@ mod tests {
             assert!(!left.join("state").exists() && left.join("log").exists());
         }
         fill(dir.path(), "fourth");
-        assert_eq!(set_aside(dir.path()).unwrap().unwrap(), dir.path().join("damaged-4"), "numbers go on");
+        assert_eq!(
+            quarantine_data(dir.path()).unwrap().unwrap(),
+            dir.path().join("damaged-4"),
+            "numbers are not reused"
+        );
     }
 
     #[test]
-    fn what_can_not_be_moved_stays_where_it_was_with_all_the_rest() {
+    fn a_failed_move_leaves_all_parts_in_place() {
         let dir = tempfile::tempdir().unwrap();
         fill(dir.path(), "old");
         // A folder can't be renamed onto a file.
         let moving = dir.path().join("damaged-1.tmp");
         fs::create_dir(&moving).unwrap();
         fs::write(moving.join("log"), "in the way").unwrap();
-        assert!(set_aside(dir.path()).is_err());
+        assert!(quarantine_data(dir.path()).is_err());
         assert!(PARTS.iter().all(|part| dir.path().join(part).exists()));
     }
 
@@ -223,7 +227,7 @@ mod tests {
         for file in ["1-9.snapshot", "1", "r-0.wal", "photo.jpg"] {
             fs::write(disk.path().join(file), file).unwrap();
         }
-        let folder = set_aside(dir.path()).unwrap().unwrap();
+        let folder = quarantine_data(dir.path()).unwrap().unwrap();
         assert_eq!(names(&folder.join("snapshots")).unwrap(), ["1-9.snapshot"]);
         assert_eq!(names(&folder.join("log")).unwrap(), ["r-0.wal"]);
         let mut left = names(disk.path()).unwrap();
@@ -236,7 +240,7 @@ mod tests {
         for is_resumed in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let disks = ["log", "state"].map(|part| parts::link_to_new_disk(dir.path(), part));
-            assert_eq!(set_aside(dir.path()).unwrap(), None, "they are empty");
+            assert_eq!(quarantine_data(dir.path()).unwrap(), None, "they are empty");
             for file in ["identity", "log/a.wal", "log/end", "state/1", "state/2.condemned"] {
                 fs::write(dir.path().join(file), file).unwrap();
             }
@@ -244,7 +248,7 @@ mod tests {
                 parts::save_copy(&dir.path().join("log"), &dir.path().join("damaged-1.tmp/log")).unwrap();
                 fs::remove_file(dir.path().join("log/end")).unwrap();
             }
-            let folder = set_aside(dir.path()).unwrap().unwrap();
+            let folder = quarantine_data(dir.path()).unwrap().unwrap();
             for file in ["identity", "log/a.wal", "log/end"] {
                 assert_eq!(fs::read_to_string(folder.join(file)).unwrap(), file);
             }

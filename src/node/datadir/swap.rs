@@ -54,7 +54,7 @@ pub(in crate::node) fn unfinished(dir: &Path) -> Result<Option<Swap>, DirectoryE
     Ok(number.map(|number| Swap { dir: dir.to_owned(), number }))
 }
 
-/// Whether a name is that of a folder that was being made when a crash came.
+/// Whether a name is that of an incomplete `recovery-<n>.tmp` folder, which a crash can leave.
 pub(super) fn is_leftover(name: &str) -> bool {
     let number = name.strip_prefix(NEW_PREFIX).and_then(|rest| rest.strip_suffix(UNFINISHED));
     number.is_some_and(|number| number.parse::<u64>().is_ok())
@@ -78,7 +78,7 @@ pub(in crate::node) fn remove_leftovers(dir: &Path) -> Result<(), DirectoryError
     Ok(())
 }
 
-/// Makes an empty folder for what is to come. What an earlier attempt left behind is removed.
+/// Creates an empty folder for the new contents, after removing the leftovers of earlier attempts.
 pub(in crate::node) fn begin(dir: &Path) -> Result<Preparation, DirectoryError> {
     remove_leftovers(dir)?;
     let names = names(dir)?;
@@ -90,7 +90,7 @@ pub(in crate::node) fn begin(dir: &Path) -> Result<Preparation, DirectoryError> 
     Ok(preparation)
 }
 
-/// What a folder holds, by name.
+/// The names of the entries of a folder.
 pub(in crate::node) fn names(dir: &Path) -> Result<Vec<String>, DirectoryError> {
     let list = || -> io::Result<Vec<String>> {
         fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
@@ -98,24 +98,25 @@ pub(in crate::node) fn names(dir: &Path) -> Result<Vec<String>, DirectoryError> 
     list().map_err(failed("list", dir))
 }
 
-/// What an error of the system becomes.
+/// Returns a function that wraps an I/O error with its action and path.
 pub(in crate::node) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
     let path = path.to_owned();
     move |source| DirectoryError::Io { action, path, source }
 }
 
-/// Brings the names in a folder to disk.
+/// Fsyncs a folder, which makes its entries durable.
 pub(in crate::node) fn sync(folder: &Path) -> Result<(), DirectoryError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed("sync", folder))
 }
 
 impl Preparation {
-    /// Where it is made.
+    /// The folder in which the new contents are built.
     pub(in crate::node) fn path(&self) -> PathBuf {
         self.dir.join(format!("{NEW_PREFIX}{}{UNFINISHED}", self.number))
     }
 
-    /// Leaves a note that can be read until all has taken its place; on return it is on disk, but for its name.
+    /// Writes and fsyncs a note that stays readable until the swap is finished. [`Self::complete`] syncs its directory
+    /// entry.
     pub(in crate::node) fn write_note(&self, note: &[u8]) -> Result<(), DirectoryError> {
         let path = self.path().join(NOTE);
         let write = || -> io::Result<()> {
@@ -126,7 +127,7 @@ impl Preparation {
         write().map_err(failed("write", &path))
     }
 
-    /// Declares it complete. All that is in it must be on disk already, but for the names in the folder itself.
+    /// Marks the new contents as complete. They must be durable already, except for the entries of the folder itself.
     pub(in crate::node) fn complete(self) -> Result<Swap, DirectoryError> {
         let (made, swap) = (self.path(), Swap { dir: self.dir, number: self.number });
         sync(&made)?;
@@ -141,7 +142,7 @@ impl Swap {
         self.dir.join(format!("{NEW_PREFIX}{}", self.number))
     }
 
-    /// The note that was left when it was made, if one was.
+    /// The note from [`Preparation::write_note`], if there is one.
     pub(in crate::node) fn note(&self) -> Result<Option<Vec<u8>>, DirectoryError> {
         let path = self.new_folder().join(NOTE);
         match fs::read(&path) {
@@ -151,22 +152,22 @@ impl Swap {
         }
     }
 
-    /// Where what was there lies now; there is no such folder if nothing was.
-    pub(in crate::node) fn aside(&self) -> PathBuf {
+    /// The folder with the old contents. It does not exist if the directory had no data.
+    pub(in crate::node) fn old_folder(&self) -> PathBuf {
         self.dir.join(format!("{OLD_PREFIX}{}", self.number))
     }
 
-    /// Goes on to the end.
+    /// Runs all remaining steps.
     pub(in crate::node) fn finish(&self) -> Result<(), DirectoryError> {
         while self.advance()? {}
         Ok(())
     }
 
-    /// Takes the next step, and tells whether there was one.
+    /// Runs the next step. Returns `false` if none was left.
     pub(in crate::node) fn advance(&self) -> Result<bool, DirectoryError> {
-        let (new_folder, aside) = (self.new_folder(), self.aside());
+        let (new_folder, old_folder) = (self.new_folder(), self.old_folder());
         for part in PARTS {
-            let (new, here, old) = (new_folder.join(part), self.dir.join(part), aside.join(part));
+            let (new, here, old) = (new_folder.join(part), self.dir.join(part), old_folder.join(part));
             let copying = new.with_extension("copying");
             if exists(&copying)? {
                 parts::replace_contents(&here, &copying)?;
@@ -181,21 +182,21 @@ impl Swap {
                 self.move_part(&new, &copying, &new_folder)?;
             } else if !exists(&here)? || (!is_external && fs::remove_dir(&here).is_ok()) {
                 self.move_part(&new, &here, &new_folder)?;
-            } else if !exists(&aside)? {
-                fs::create_dir(&aside).map_err(failed("create", &aside))?;
+            } else if !exists(&old_folder)? {
+                fs::create_dir(&old_folder).map_err(failed("create", &old_folder))?;
                 sync(&self.dir)?;
             } else if is_external {
                 parts::save_copy(&here, &old)?;
             } else {
-                self.move_part(&here, &old, &aside)?;
+                self.move_part(&here, &old, &old_folder)?;
             }
             return Ok(true);
         }
         self.remove_new_folder(&new_folder)
     }
 
-    /// Removes the folder from which everything has taken its place, and tells whether it was still there. As long as it has
-    /// its name it has its note, so it is renamed first; what a crash leaves then is a leftover.
+    /// Removes the new folder after all parts are swapped in, and returns whether it still existed. It is renamed
+    /// first, so that a crash leaves either the folder with its note, or a leftover.
     fn remove_new_folder(&self, new_folder: &Path) -> Result<bool, DirectoryError> {
         let leftover = self.dir.join(format!("{NEW_PREFIX}{}{UNFINISHED}", self.number));
         match fs::rename(new_folder, &leftover) {
@@ -215,7 +216,6 @@ impl Swap {
     }
 }
 
-/// Whether there is something at a path.
 pub(in crate::node) fn exists(path: &Path) -> Result<bool, DirectoryError> {
     path.try_exists().map_err(failed("look for", path))
 }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_that_stops_anywhere_is_found_and_goes_on() {
+    fn a_swap_interrupted_at_any_step_is_found_and_resumed() {
         let (dir, swap) = begun(&PARTS);
         let mut steps = 0;
         while swap.advance().unwrap() {
@@ -262,7 +262,7 @@ mod tests {
                     assert_eq!(swap.note().unwrap().as_deref(), Some(&b"why"[..]), "stopped after step {stop}");
                     swap.finish().unwrap();
                 }
-                None => assert_eq!(stop, steps, "after step {stop} nobody knows of it"),
+                None => assert_eq!(stop, steps, "the swap is not found after step {stop}"),
             }
             assert_eq!(contents(dir.path()), ["new"; 4], "stopped after step {stop}");
             assert_eq!(contents(&dir.path().join("before-recovery-1")), ["old"; 4], "stopped after step {stop}");
@@ -271,17 +271,17 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_was_nothing_is_put_aside() {
+    fn no_folder_for_old_contents_is_created_if_there_were_none() {
         for parts in [&[][..], &["log", "identity"]] {
             let (dir, swap) = begun(parts);
             swap.finish().unwrap();
             assert_eq!(contents(dir.path()), ["new"; 4]);
-            assert_eq!(swap.aside().exists(), !parts.is_empty());
+            assert_eq!(swap.old_folder().exists(), !parts.is_empty());
         }
     }
 
     #[test]
-    fn a_folder_that_was_never_complete_is_worthless_and_numbers_are_not_used_again() {
+    fn an_incomplete_folder_is_discarded_and_numbers_of_finished_swaps_are_not_reused() {
         let (dir, swap) = begun(&PARTS);
         swap.finish().unwrap();
         let abandoned = begin(dir.path()).unwrap();
@@ -291,7 +291,7 @@ mod tests {
         let next = begin(dir.path()).unwrap();
         assert!(next.path().ends_with("recovery-2.tmp") && !next.path().join("identity").exists());
         next.complete().unwrap().finish().unwrap();
-        assert_eq!(contents(dir.path()), ["new"; 4], "what is not to come stays");
+        assert_eq!(contents(dir.path()), ["new"; 4], "parts without a replacement stay");
         fs::create_dir(dir.path().join("recovery-2.tmp")).unwrap();
         let kept = names(dir.path()).unwrap().len() - 1;
         remove_leftovers(dir.path()).unwrap();
@@ -328,7 +328,7 @@ mod tests {
             assert_eq!(found, ["1", "lost+found"], "stopped after step {stop}");
             let modified = fs::metadata(dir.path().join("state/1/new")).unwrap().modified().unwrap();
             assert_eq!(modified, std::time::UNIX_EPOCH);
-            assert_eq!((swap.aside().exists(), swap.aside().join("state/7").exists()), (had_data, had_data));
+            assert_eq!((swap.old_folder().exists(), swap.old_folder().join("state/7").exists()), (had_data, had_data));
             assert_eq!(names(dir.path()).unwrap().len(), 1 + usize::from(had_data));
         }
     }

@@ -18,7 +18,7 @@ use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 /// afterwards are private to its user.
 ///
 /// # Errors
-/// [`DirectoryError`]; nothing was changed but that the directory may have been made.
+/// [`DirectoryError`]. Nothing was changed, except that the directory may have been created.
 pub fn unlock(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
     let _locked = lock_unless_plaintext(dir, |name| is_data(dir, name))?;
     unlock_held(dir, masters)
@@ -45,7 +45,7 @@ pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyrin
 
 /// Locks a directory, unless it has data and no keyring.
 fn lock_unless_plaintext(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<Directory, DirectoryError> {
-    // sled and raft-log make their files themselves, and take no mode.
+    // sled and raft-log create their own files, and have no option for the file mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let locked = Directory::lock(dir)?;
     parts::check_links(dir)?;

@@ -45,8 +45,8 @@ impl Node {
         self.0.mirrors.applied_level()
     }
 
-    /// Changes mirrors, and raises the format level up to [`Level::FEEDS`] if the change needs it. On return the change is applied on
-    /// this node.
+    /// Changes mirrors, and raises the format level up to [`Level::FEEDS`] if the change needs it. On return the change
+    /// is applied on this node.
     ///
     /// # Errors
     /// As [`Self::write`], and as [`Self::raise_level`].

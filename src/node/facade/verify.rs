@@ -19,7 +19,8 @@ impl Node {
         self.0.verifier.get().map(|verifier| verifier.status())
     }
 
-    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not answer.
+    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not
+    /// answer.
     pub(crate) async fn verify_replicas(
         &self,
         start: Option<ScrubSpeed>,

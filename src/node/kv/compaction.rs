@@ -1,6 +1,6 @@
 //! History compaction: on request, and automatically by the leader according to the retention setting.
 //!
-//! Automatic compaction keeps history younger than [`SETTLED`], so that paged listings can finish. With the default,
+//! Automatic compaction keeps history younger than [`RETENTION_MIN`], so that paged listings can finish. With the default,
 //! [`History::Share`], a small store keeps every revision, and history never fills a disk.
 //!
 //! Streamed listings pin their view, and only a requested compaction ends them. The log does not record who started a
@@ -25,22 +25,23 @@ use crate::state::{Applied, Level, Mirror, Operation, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
-/// The first byte of the notice of a requested compaction. Format (1), cluster (8) and revision (8) follow, little-endian.
+/// The first byte of the notice of a requested compaction. Format (1), cluster (8) and revision (8) follow,
+/// little-endian.
 pub(in crate::node) const COMPACTED: u8 = 0xF6;
 
 /// The format of that notice.
 const VERSION: u8 = 1;
 
-/// Listings in pages, whose cursors any node may get, are done after so long.
-const SETTLED: Duration = Duration::from_secs(10 * 60);
+/// The time allowed for a paged listing, whose cursor may be sent to any node.
+const RETENTION_MIN: Duration = Duration::from_secs(10 * 60);
 
-/// How often the leader looks.
+/// How often the leader checks whether to compact.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long giving up may take that nobody waits for.
+/// The timeout of an automatic compaction.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// With [`History::Share`] history may take this part of the disk, as a divisor.
+/// With [`History::Share`], history may take 1/N of the disk.
 const DISK_PART: u64 = 10;
 
 /// How much history automatic compaction keeps (`--history`).
@@ -59,12 +60,12 @@ pub enum History {
     Bytes(u64),
 }
 
-/// What it is decided by.
+/// The inputs that decide how far to compact.
 struct RetentionInput<'a> {
     applied: &'a Applied,
-    /// By the clock that changes are stamped with.
+    /// The current time, on the clock that timestamps the changes.
     now: WallTime,
-    /// How large the disk is, where that is known.
+    /// The size of the disk, if known.
     disk_bytes: Option<u64>,
 }
 
@@ -75,26 +76,26 @@ impl RetentionInput<'_> {
     }
 }
 
-/// Tells how many bytes of history a mirror has kept for it that it does not have yet; `None` if it has none kept.
+/// Returns how many bytes of history to keep for a sync that has not consumed them yet; `None` to keep none for it.
 pub type MirrorRetention = fn(&Mirror) -> Option<u64>;
 
 impl History {
-    /// Where history is to begin, if that is later than now.
-    fn begins(self, facts: &RetentionInput<'_>, held: MirrorRetention) -> Option<Revision> {
-        let (newest, timeline) = (facts.applied.revision, &facts.applied.timeline);
+    /// The revision to compact to, if it is later than the current compaction revision.
+    fn compact_to(self, input: &RetentionInput<'_>, held: MirrorRetention) -> Option<Revision> {
+        let (newest, timeline) = (input.applied.revision, &input.applied.timeline);
         let wanted = match self {
             Self::All => None,
-            Self::Share => timeline.revision_within(facts.disk_bytes? / DISK_PART),
+            Self::Share => timeline.revision_within(input.disk_bytes? / DISK_PART),
             Self::Bytes(bytes) => timeline.revision_within(bytes),
-            Self::Age(age) => facts.revision_before(age),
+            Self::Age(age) => input.revision_before(age),
             Self::Revisions(count) => Some(Revision::new(newest.get().saturating_sub(count))),
         };
-        let kept = facts.applied.mirrors.iter().filter_map(|(_, mirror)| {
+        let kept = input.applied.mirrors.iter().filter_map(|(_, mirror)| {
             let within = timeline.revision_within(held(mirror)?).unwrap_or_default();
             Some(within.max(mirror.progress.revision))
         });
-        let begins = kept.fold(wanted?.min(facts.revision_before(SETTLED)?), Revision::min);
-        (begins > facts.applied.compacted).then_some(begins)
+        let compact_to = kept.fold(wanted?.min(input.revision_before(RETENTION_MIN)?), Revision::min);
+        (compact_to > input.applied.compacted).then_some(compact_to)
     }
 }
 
@@ -197,7 +198,7 @@ impl Compactor {
             };
         }
         if applied.level < Level::COMPACTION {
-            // Refused before anything is changed.
+            // Reject a future revision before the format level is raised.
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             let newest = raft.reader().applied().revision;
             if revision > newest {
@@ -206,7 +207,7 @@ impl Compactor {
             self.level.raise(submitter, Level::COMPACTION, deadline).await?;
         }
         submitter.command(Operation::Compact(revision), deadline).await?;
-        // It may have begun later already. Without an answer to this it is no earlier than was asked for.
+        // Another compaction may have gone further. If the barrier fails, the requested revision is a lower bound.
         let _ = raft.read_barrier(deadline).await;
         Ok(raft.reader().applied().compacted.max(revision))
     }
@@ -228,10 +229,10 @@ impl Compactor {
                 if !raft.leads() || applied.level < Level::COMPACTION {
                     continue;
                 }
-                // Some file systems say that they have no size.
+                // Some file systems report a size of zero.
                 let disk_bytes = host::disk_space(&data_dir).map(|disk| disk.size).filter(|size| *size > 0);
-                let facts = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
-                let Some(revision) = history.begins(&facts, held) else { continue };
+                let input = RetentionInput { applied: &applied, now: raft.clocks().stamp(), disk_bytes };
+                let Some(revision) = history.compact_to(&input, held) else { continue };
                 match compactor.propose(&submitter, revision, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history compacted"),
                     Err(error) => tracing::debug!(%error, "automatic compaction failed"),
@@ -252,7 +253,7 @@ mod tests {
     use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term};
 
     const MINUTE: u64 = 60_000;
-    /// In which minute a feed is declared, which nobody takes.
+    /// The minute in which a feed is declared. The feed never makes progress.
     const FEED_AT: u64 = 21;
 
     /// A state with a revision of 1,000 bytes each minute, from minute 1 on.
@@ -281,35 +282,35 @@ mod tests {
     }
 
     #[test]
-    fn as_much_is_kept_as_was_asked_for_and_the_last_minutes_always() {
+    fn the_retention_setting_applies_and_the_last_ten_minutes_are_always_kept() {
         let applied = written(100);
-        let facts = |disk_bytes| RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes };
-        let begins = |history: History| history.begins(&facts(None), |_| None).map(Revision::get);
-        assert_eq!(begins(History::All), None);
-        assert_eq!(begins(History::Share), None);
-        assert_eq!(begins(History::Age(Duration::from_secs(60 * 60))), Some(40));
-        assert_eq!(begins(History::Age(Duration::from_secs(200 * 60))), None);
-        assert_eq!(begins(History::Revisions(30)), Some(70));
-        assert_eq!(begins(History::Revisions(1_000)), None);
-        assert_eq!(begins(History::Bytes(20_000)), Some(80));
-        assert_eq!(begins(History::Bytes(1 << 30)), None);
+        let input = |disk_bytes| RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes };
+        let compact_to = |history: History| history.compact_to(&input(None), |_| None).map(Revision::get);
+        assert_eq!(compact_to(History::All), None);
+        assert_eq!(compact_to(History::Share), None);
+        assert_eq!(compact_to(History::Age(Duration::from_secs(60 * 60))), Some(40));
+        assert_eq!(compact_to(History::Age(Duration::from_secs(200 * 60))), None);
+        assert_eq!(compact_to(History::Revisions(30)), Some(70));
+        assert_eq!(compact_to(History::Revisions(1_000)), None);
+        assert_eq!(compact_to(History::Bytes(20_000)), Some(80));
+        assert_eq!(compact_to(History::Bytes(1 << 30)), None);
         for most in [History::Revisions(1), History::Bytes(1), History::Age(Duration::from_secs(1))] {
-            assert_eq!(begins(most), Some(90), "{most:?}");
+            assert_eq!(compact_to(most), Some(90), "{most:?}");
         }
         // A tenth of the disk.
-        assert_eq!(History::Share.begins(&facts(Some(500_000)), |_| None), Some(Revision::new(50)));
-        assert_eq!(History::Share.begins(&facts(Some(2_000_000)), |_| None), None);
+        assert_eq!(History::Share.compact_to(&input(Some(500_000)), |_| None), Some(Revision::new(50)));
+        assert_eq!(History::Share.compact_to(&input(Some(2_000_000)), |_| None), None);
     }
 
     #[test]
-    fn a_feed_that_is_behind_has_so_much_kept_as_it_is_to_have() {
+    fn history_is_kept_for_a_lagging_feed_up_to_its_limit() {
         let applied = written(100);
-        let facts = RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes: None };
-        let begins = |held: MirrorRetention| History::Revisions(1).begins(&facts, held).map(Revision::get);
-        assert_eq!(begins(|_| None), Some(90));
-        // All behind where it stands, or the newest 30,000 bytes of it.
-        assert_eq!(begins(|_| Some(1 << 30)), Some(FEED_AT - 1));
-        assert_eq!(begins(|_| Some(30_000)), Some(70));
-        assert_eq!(begins(|_| Some(1_000)), Some(90));
+        let input = RetentionInput { applied: &applied, now: WallTime::new(100 * MINUTE), disk_bytes: None };
+        let compact_to = |held: MirrorRetention| History::Revisions(1).compact_to(&input, held).map(Revision::get);
+        assert_eq!(compact_to(|_| None), Some(90));
+        // Everything after the feed's position is kept, or only the newest 30,000 bytes of that.
+        assert_eq!(compact_to(|_| Some(1 << 30)), Some(FEED_AT - 1));
+        assert_eq!(compact_to(|_| Some(30_000)), Some(70));
+        assert_eq!(compact_to(|_| Some(1_000)), Some(90));
     }
 }

@@ -1,7 +1,7 @@
 //! Lease timers, keep-alives and expiry.
 //!
-//! Only the leader runs the timers. Keepalives are not replicated: the leader acknowledges one after a quorum has confirmed
-//! its leadership. It proposes the revocation of expired leases.
+//! Only the leader runs the timers. Keepalives are not replicated: the leader acknowledges one after a quorum has
+//! confirmed its leadership. It proposes the revocation of expired leases.
 //!
 //! A lease never expires before its full TTL has passed since its grant, renewal or last acknowledged keep-alive. A new
 //! leader restarts every TTL. Time during which the leader was paused does not count.
@@ -42,7 +42,7 @@ const QUERIES_PER_STEP: usize = 256;
 /// The most leases that are revoked together.
 const EXPIRED_AT_ONCE: usize = 256;
 
-/// How long a command that ends leases may take.
+/// The timeout of a command that revokes expired leases.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time between two checks for expired leases.
@@ -55,16 +55,16 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Waits for `apply` extend a lease by at most this much between two keepalives. No keepalive waits longer.
-const EXTENSION_MAX: Duration = QUESTION_TIMEOUT_MAX;
+const EXTENSION_MAX: Duration = QUERY_TIMEOUT_MAX;
 
-/// Pause before another look for who counts, and before leases whose end failed are ended again.
+/// The pause before the leader is asked again, and before a failed revocation is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Leases are read in pages of so many.
+/// The page size for reading all leases.
 const PAGE: usize = 10_000;
 
-/// A caller that asks for longer is given this long.
-const QUESTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The upper limit for the timeout of a forwarded query.
+const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The TTL of a lease, and the time until it expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,59 +75,59 @@ pub struct LeaseTime {
     pub left: Duration,
 }
 
-/// A lease that is counted down.
+/// The timer of one lease.
 #[derive(Debug)]
 struct LeaseTimer {
     ttl: Duration,
-    ends: Instant,
-    /// What waits for `apply` have added since its TTL was last restarted.
+    expires_at: Instant,
+    /// The time added because of waits for `apply`, since the TTL was last restarted.
     extension: Duration,
-    /// Its end is proposed.
+    /// Whether the lease's revocation has been proposed.
     is_expiring: bool,
 }
 
-/// Leases that have run out, and when that was found.
+/// Expired leases, with the term and the internal revision at which they were found.
 struct ExpiredLeases {
     leases: Vec<LeaseId>,
     term: Term,
-    turn: InternalRevision,
+    internal_revision: InternalRevision,
 }
 
-/// What the leader knows of the leases.
+/// The leader's lease timers.
 #[derive(Debug, Default)]
 struct LeaseTable {
-    /// In which term this node counts.
+    /// The term in which this node runs the timers.
     term: Option<Term>,
-    /// Up to which turn it has read of them.
-    turn: InternalRevision,
-    /// The state that they were read from, by the number of replacements before it.
+    /// The table includes all lease changes up to this internal revision.
+    internal_revision: InternalRevision,
+    /// Identifies the state that the leases were read from: the number of times that the state had been replaced.
     replacements: u64,
     running: HashMap<LeaseId, LeaseTimer>,
-    /// Those whose end is not proposed, by when it is due.
+    /// The leases whose revocation is not proposed yet, ordered by expiry time.
     due: BTreeSet<(Instant, LeaseId)>,
 }
 
 impl LeaseTable {
-    /// Begins to count: all leases have all of their time.
-    fn begin(&mut self, term: Term, turn: InternalRevision, leases: Vec<(LeaseId, Lease)>, now: Instant) {
-        *self = Self { term: Some(term), turn, replacements: self.replacements, ..Self::default() };
+    /// Starts the timers. Every lease gets its full TTL.
+    fn begin(&mut self, term: Term, internal_revision: InternalRevision, leases: Vec<(LeaseId, Lease)>, now: Instant) {
+        *self = Self { term: Some(term), internal_revision, replacements: self.replacements, ..Self::default() };
         for (id, lease) in leases {
             self.set(id, &lease, now);
         }
     }
 
-    /// Takes note of what became of leases since the last look.
+    /// Applies the lease changes since the last call.
     fn catch_up(&mut self, raft: &RaftNode, now: Instant) -> Result<(), storage::Error> {
         let reader = raft.reader();
-        let turn = reader.internal_revision();
-        if turn > self.turn {
-            self.note(&reader.lease_changes(self.turn, turn)?, now);
-            self.turn = turn;
+        let internal_revision = reader.internal_revision();
+        if internal_revision > self.internal_revision {
+            self.apply_changes(&reader.lease_changes(self.internal_revision, internal_revision)?, now);
+            self.internal_revision = internal_revision;
         }
         Ok(())
     }
 
-    fn note(&mut self, changes: &[(LeaseId, Option<Lease>)], now: Instant) {
+    fn apply_changes(&mut self, changes: &[(LeaseId, Option<Lease>)], now: Instant) {
         for (id, lease) in changes {
             match lease {
                 Some(lease) => self.set(*id, lease, now),
@@ -139,28 +139,29 @@ impl LeaseTable {
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
         self.forget(id);
         let ttl = Duration::from_millis(lease.ttl_ms);
-        self.running.insert(id, LeaseTimer { ttl, ends: now + ttl, extension: Duration::ZERO, is_expiring: false });
+        self.running
+            .insert(id, LeaseTimer { ttl, expires_at: now + ttl, extension: Duration::ZERO, is_expiring: false });
         self.due.insert((now + ttl, id));
     }
 
     fn forget(&mut self, id: LeaseId) {
         if let Some(running) = self.running.remove(&id) {
-            self.due.remove(&(running.ends, id));
+            self.due.remove(&(running.expires_at, id));
         }
     }
 
-    /// How a lease stands that was asked about at a time, and is kept alive from there on if it is to be.
+    /// The remaining time of a lease. With `keep`, its TTL first restarts at `asked`, when the query arrived.
     fn ask(&mut self, id: LeaseId, keep: bool, asked: Instant) -> Option<LeaseTime> {
         let running = self.running.get_mut(&id).filter(|running| !running.is_expiring && !running.ttl.is_zero())?;
         if keep {
             running.extension = Duration::ZERO;
         }
-        if keep && asked + running.ttl > running.ends {
-            self.due.remove(&(running.ends, id));
-            running.ends = asked + running.ttl;
-            self.due.insert((running.ends, id));
+        if keep && asked + running.ttl > running.expires_at {
+            self.due.remove(&(running.expires_at, id));
+            running.expires_at = asked + running.ttl;
+            self.due.insert((running.expires_at, id));
         }
-        Some(LeaseTime { ttl: running.ttl, left: running.ends.saturating_duration_since(clock::now()) })
+        Some(LeaseTime { ttl: running.ttl, left: running.expires_at.saturating_duration_since(clock::now()) })
     }
 
     /// Restarts the TTL of each lease that is kept alive.
@@ -170,31 +171,31 @@ impl LeaseTable {
         }
     }
 
-    /// Leases that have run out. From here on they can't be kept alive any more.
+    /// Takes the expired leases. From now on they can't be kept alive.
     fn take_due(&mut self, now: Instant) -> Vec<LeaseId> {
-        let mut ended = Vec::new();
-        while ended.len() < EXPIRED_AT_ONCE
-            && let Some((_, id)) = self.due.first().copied().filter(|(ends, _)| *ends <= now)
+        let mut expired = Vec::new();
+        while expired.len() < EXPIRED_AT_ONCE
+            && let Some((_, id)) = self.due.first().copied().filter(|(expires_at, _)| *expires_at <= now)
         {
             self.due.pop_first();
             if let Some(running) = self.running.get_mut(&id) {
                 running.is_expiring = true;
-                ended.push(id);
+                expired.push(id);
             }
         }
-        ended
+        expired
     }
 
-    /// The end of a lease did not come about, or not all of it.
+    /// Schedules another revocation of a lease whose revocation failed or was incomplete.
     fn retry_expiry(&mut self, id: LeaseId, at: Instant) {
         if let Some(running) = self.running.get_mut(&id).filter(|running| running.is_expiring) {
-            running.ends = at;
+            running.expires_at = at;
             self.due.insert((at, id));
         }
     }
 
-    /// Adds the time in which keepalives may not have arrived. Two checks were `apart`, of which the second has `waited`
-    /// for `apply`, and revocations have taken `revoking`.
+    /// Extends the leases by the time in which keepalives may not have arrived. `apart` is the time between the last
+    /// two checks. Of that, `waited` was spent waiting for `apply`, and `revoking` on revocations.
     fn compensate(&mut self, apart: Duration, waited: Duration, revoking: Duration) {
         if apart.saturating_sub(EXTENSION_MAX.min(waited + revoking)) > PAUSE_MIN {
             // The process was paused, or had no quorum.
@@ -207,12 +208,12 @@ impl LeaseTable {
         }
     }
 
-    /// Adds time to all that can still be kept alive.
+    /// Postpones the expiry of every lease that can still be kept alive.
     fn delay(&mut self, by: Duration) {
         let due = std::mem::take(&mut self.due);
-        self.due = due.into_iter().map(|(ends, id)| (ends + by, id)).collect();
+        self.due = due.into_iter().map(|(expires_at, id)| (expires_at + by, id)).collect();
         for running in self.running.values_mut() {
-            running.ends += by;
+            running.expires_at += by;
         }
     }
 
@@ -222,8 +223,8 @@ impl LeaseTable {
             let running = self.running.get_mut(&id)?;
             let added = by.min(EXTENSION_MAX - running.extension);
             running.extension += added;
-            running.ends += added;
-            Some((running.ends, id))
+            running.expires_at += added;
+            Some((running.expires_at, id))
         });
         self.due = due.collect();
     }
@@ -261,7 +262,7 @@ impl LeaseManager {
         if recipient != (self.cluster, self.raft.id()) {
             return None;
         }
-        let deadline = clock::now() + timeout.min(QUESTION_TIMEOUT_MAX);
+        let deadline = clock::now() + timeout.min(QUERY_TIMEOUT_MAX);
         Some(messages::encode_response(&self.as_leader(&queries, deadline).await))
     }
 
@@ -293,11 +294,11 @@ impl LeaseManager {
         if !self.raft.leads() || table.term != Some(self.raft.term()) {
             return Err(Refusal::NotLeader);
         }
-        // The TTL of a lease that was granted since then starts now.
+        // The TTL of a lease that is not in the table yet starts now.
         let times = table.catch_up(&self.raft, clock::now()).and_then(|()| {
             let view = self.raft.reader().view();
             let answer = |&LeaseQuery { lease, keep }: &LeaseQuery| {
-                // The record of its end may have been removed before the table read it.
+                // The lease's tombstone may have been removed before the table read it.
                 if view.lease(lease)?.is_none() {
                     table.forget(lease);
                 }
@@ -312,11 +313,16 @@ impl LeaseManager {
     }
 
     /// Starts the timers if this node has become the leader, and returns the leases that have expired. `revoking` is
-    /// the time that revocations have taken since `looked`.
-    async fn find_expired(&self, looked: &mut Instant, revoking: Duration) -> Result<Option<ExpiredLeases>, String> {
+    /// the time that revocations have taken since `checked_at`.
+    async fn find_expired(
+        &self,
+        checked_at: &mut Instant,
+        revoking: Duration,
+    ) -> Result<Option<ExpiredLeases>, String> {
         let (raft, term) = (&self.raft, self.raft.term());
         if !raft.leads() || raft.reader().applied().level < Level::LEASES {
-            // A leader that gets its quorum back goes on with what it has: an end that it has proposed may still come about.
+            // A leader that regains its quorum keeps its table, because a revocation that it has proposed may still
+            // commit.
             let mut table = self.table.lock();
             if table.term != Some(term) {
                 *table = LeaseTable::default();
@@ -332,15 +338,15 @@ impl LeaseManager {
             }
         }
         if self.table.lock().term != Some(term) {
-            // Behind it all is applied that earlier leaders have done.
+            // After the barrier, everything that earlier leaders committed is applied.
             raft.read_barrier(clock::now() + TIMEOUT).await.map_err(|error| error.to_string())?;
             let view = raft.reader().view();
-            let turn = view.internal_revision();
+            let internal_revision = view.internal_revision();
             let reading = host::blocking(move || {
                 let mut leases: Vec<(LeaseId, Lease)> = Vec::new();
                 loop {
-                    let behind = leases.last().map_or(LeaseId::ZERO, |(id, _)| *id);
-                    let page = view.leases(behind, PAGE)?;
+                    let after = leases.last().map_or(LeaseId::ZERO, |(id, _)| *id);
+                    let page = view.leases(after, PAGE)?;
                     if page.is_empty() {
                         return Ok::<_, storage::Error>(leases);
                     }
@@ -351,8 +357,8 @@ impl LeaseManager {
             if !raft.leads() || raft.term() != term {
                 return Ok(None);
             }
-            *looked = clock::now();
-            self.table.lock().begin(term, turn, leases, *looked);
+            *checked_at = clock::now();
+            self.table.lock().begin(term, internal_revision, leases, *checked_at);
         }
         let waited = self.wait_for_apply().await;
         self.reduce_backlog().await;
@@ -360,11 +366,11 @@ impl LeaseManager {
             return Ok(None);
         }
         let (mut table, now) = (self.table.lock(), clock::now());
-        let apart = now.saturating_duration_since(std::mem::replace(looked, now));
+        let apart = now.saturating_duration_since(std::mem::replace(checked_at, now));
         table.compensate(apart, waited, revoking);
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
-        let (leases, turn) = (table.take_due(now), table.turn);
-        Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, turn }))
+        let (leases, internal_revision) = (table.take_due(now), table.internal_revision);
+        Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, internal_revision }))
     }
 
     /// Waits until the entries that are committed now are applied, and returns how long that took.
@@ -376,24 +382,24 @@ impl LeaseManager {
         began.elapsed()
     }
 
-    /// When the next lease runs out; `None` while this node can't end it.
+    /// When the next lease expires; `None` if there is none, or this node is not the leader.
     fn next(&self) -> Option<Instant> {
-        self.raft.leads().then(|| self.table.lock().due.first().map(|(ends, _)| *ends)).flatten()
+        self.raft.leads().then(|| self.table.lock().due.first().map(|(expires_at, _)| *expires_at)).flatten()
     }
 
     /// Spawns the task that revokes expired leases while this node is the leader.
     pub(in crate::node) fn spawn_expiry(&self, tasks: &Tasks, submitter: Submitter) {
         let manager = self.clone();
         let work = async move {
-            let (mut turns, mut looked) = (manager.raft.internal_revisions(), clock::now());
+            let (mut internal_revisions, mut checked_at) = (manager.raft.internal_revisions(), clock::now());
             let mut revoking = Duration::ZERO;
             loop {
-                turns.borrow_and_update();
-                let next = match manager.find_expired(&mut looked, std::mem::take(&mut revoking)).await {
+                internal_revisions.borrow_and_update();
+                let next = match manager.find_expired(&mut checked_at, std::mem::take(&mut revoking)).await {
                     Ok(None) => manager.next(),
-                    Ok(Some(ended)) => {
-                        manager.revoke_expired(&submitter, ended).await;
-                        revoking = looked.elapsed();
+                    Ok(Some(expired)) => {
+                        manager.revoke_expired(&submitter, expired).await;
+                        revoking = checked_at.elapsed();
                         continue;
                     }
                     Err(error) => {
@@ -403,7 +409,7 @@ impl LeaseManager {
                 };
                 let latest = clock::now() + CHECK_INTERVAL_MAX;
                 let wake = next.map_or(latest, |next| next.min(latest));
-                if let Ok(Err(_)) = tokio::time::timeout_at(wake, turns.changed()).await {
+                if let Ok(Err(_)) = tokio::time::timeout_at(wake, internal_revisions.changed()).await {
                     return;
                 }
             }
@@ -411,15 +417,19 @@ impl LeaseManager {
         tasks.spawn_until_stopped(work);
     }
 
-    async fn revoke_expired(&self, submitter: &Submitter, ExpiredLeases { leases, term, turn }: ExpiredLeases) {
+    async fn revoke_expired(
+        &self,
+        submitter: &Submitter,
+        ExpiredLeases { leases, term, internal_revision }: ExpiredLeases,
+    ) {
         let deadline = clock::now() + TIMEOUT;
-        let propose = |leases| submitter.command(Operation::Expire { leases, term, turn }, deadline);
+        let propose = |leases| submitter.command(Operation::Expire { leases, term, turn: internal_revision }, deadline);
         let outcomes = futures::future::join_all(self.expiry_commands(&leases).await.into_iter().map(propose)).await;
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             tracing::debug!(%error, "can't revoke expired leases; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        // Those that had too many keys for one command are there still, and so are those that were renewed just before.
+        // A lease still exists if it had too many keys for one command, or was renewed just before.
         let view = self.raft.reader().view();
         let mut table = self.table.lock();
         for lease in leases {

@@ -28,10 +28,10 @@ use crate::raft::RaftNode;
 use crate::state::{Level, Operation, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
 use crate::types::{KeyRange, Revision};
 
-/// How long the sum may take to be committed.
+/// The timeout for committing the counted size.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Before it is looked again whether this node has come to lead while there is something to count, or could not count it.
+/// While a quota is uncounted, the pause before this node checks its leadership again or retries a failed count.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// An alarm that is active while at least this share of a quota is used.
@@ -41,7 +41,7 @@ struct Threshold {
     action: &'static str,
 }
 
-/// The worst first.
+/// The most severe threshold comes first.
 const THRESHOLDS: [Threshold; 2] = [
     Threshold {
         percent: 99,
@@ -56,11 +56,10 @@ const THRESHOLDS: [Threshold; 2] = [
     },
 ];
 
-/// From here on a quota is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
-/// A level that stands ends only so many per cent below where it began, so that one that goes up and down raises one alarm.
-const SLACK_PERCENT: u64 = 2;
+/// Hysteresis: an active alarm clears only this many percent below its threshold, so that it does not flap.
+const HYSTERESIS_PERCENT: u64 = 2;
 
 /// Sets and removes quotas, and counts the data that existed before them.
 pub(in crate::node) struct QuotaManager {
@@ -102,7 +101,7 @@ impl QuotaManager {
     ) -> Result<Quota, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         if raft.reader().applied().level < Level::QUOTAS {
-            // Refused before anything is changed: nothing takes a level back.
+            // Reject the quota before the format level is raised, which can't be undone.
             if !force {
                 let used_bytes = self.stored_bytes(prefix.clone(), deadline).await.map_err(WriteError::before)?;
                 if used_bytes > limit_bytes {
@@ -158,7 +157,7 @@ impl QuotaManager {
             let why = "the stored bytes could not be counted within the deadline; allow more time with quorate-timeout";
             ReadError::NotReady(why.into())
         };
-        // One at a time: it keeps a disk busy.
+        // Only one count runs at a time, because it keeps the disk busy.
         let _turn = tokio::time::timeout_at(deadline, self.counting.lock()).await.map_err(|_| late())?;
         let (consistency, min_revision, at_revision) = (Consistency::Linearizable, None, None);
         let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
@@ -218,31 +217,32 @@ impl QuotaManager {
 async fn count(
     view: StateView,
     prefix: Bytes,
-    is_over: impl Fn() -> bool + Send + 'static,
+    is_cancelled: impl Fn() -> bool + Send + 'static,
 ) -> Result<Option<u64>, ReadError> {
     let range = KeyRange::prefix(prefix).map_err(|error| ReadError::NotReady(error.to_string()))?;
-    let counted = host::blocking(move || view.bytes(&range, is_over)).await;
+    let counted = host::blocking(move || view.bytes(&range, is_cancelled)).await;
     Ok(counted.map_err(|error| ReadError::NotReady(error.to_string()))??)
 }
 
-/// Quotas that fill up, as the leader tells.
+/// The alarms for quotas that are filling up. Only the leader raises them.
 #[derive(Debug, Default)]
 pub(in crate::node) struct QuotaAlarms {
-    /// Which of [`THRESHOLDS`] stands.
+    /// For each prefix, the index of its active alarm in [`THRESHOLDS`].
     levels: BTreeMap<Bytes, usize>,
 }
 
 impl QuotaAlarms {
     pub(in crate::node) fn causes(&mut self, raft: &RaftNode) -> Causes {
-        if raft.leads() { self.judge(&raft.reader().applied().quotas) } else { Causes::new() }
+        if raft.leads() { self.evaluate(&raft.reader().applied().quotas) } else { Causes::new() }
     }
 
-    fn judge(&mut self, quotas: &Quotas) -> Causes {
+    fn evaluate(&mut self, quotas: &Quotas) -> Causes {
         let mut found = Causes::new();
         let before = std::mem::take(&mut self.levels);
         for quota in quotas.iter() {
             let is_above = |at: &usize| {
-                let slack = if before.get(&quota.prefix).is_some_and(|level| level <= at) { SLACK_PERCENT } else { 0 };
+                let slack =
+                    if before.get(&quota.prefix).is_some_and(|level| level <= at) { HYSTERESIS_PERCENT } else { 0 };
                 quota.percent() + slack >= THRESHOLDS[*at].percent
             };
             let Some(at) = (0..THRESHOLDS.len()).find(is_above) else { continue };
@@ -258,7 +258,7 @@ impl QuotaAlarms {
     }
 }
 
-/// What a quota is called in figures and alarms.
+/// The name of a quota in metrics and alarms.
 pub(in crate::node) fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
 }
@@ -285,15 +285,15 @@ impl Collector for QuotaCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Some(manager) = self.0.upgrade() else { return Ok(()) };
         let quotas = manager.local();
-        let figures: [(_, _, MetricValue); 2] = [
+        let metrics: [(_, _, MetricValue); 2] = [
             ("quota_limit", "Limit of a quota", |quota| Some(quota.limit_bytes)),
             ("quota_used", "Size of the keys and values that count against a quota", |quota| quota.used_bytes),
         ];
-        for (name, help, figure) in figures {
+        for (name, help, value_of) in metrics {
             let kind = ConstGauge::new(0.0_f64).metric_type();
             let mut family = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), kind)?;
             for quota in quotas.iter() {
-                let Some(bytes) = figure(&quota) else { continue };
+                let Some(bytes) = value_of(&quota) else { continue };
                 let labels = [("prefix", label(&quota.prefix))];
                 ConstGauge::new(bytes as f64).encode(family.encode_family(&labels)?)?;
             }
@@ -310,7 +310,7 @@ mod tests {
     use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
     #[test]
-    fn a_quota_that_fills_up_is_told_in_time_and_again_when_it_is_full() {
+    fn a_filling_quota_raises_quota_nearly_full_and_then_quota_full() {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut index = 0;
         let mut apply = |operation| {
@@ -326,19 +326,19 @@ mod tests {
         let uncounted =
             apply(Operation::Quota(QuotaChange::Set { prefix: prefix.clone(), limit_bytes: 100, force: false }));
         let mut filling = QuotaAlarms::default();
-        assert_eq!(filling.judge(&uncounted), Causes::new());
+        assert_eq!(filling.evaluate(&uncounted), Causes::new());
         apply(Operation::Quota(QuotaChange::Count { prefix, since: Revision::ZERO, bytes: Some(0) }));
-        let mut told = |percent: usize| {
+        let mut alarm_at = |percent: usize| {
             let value = vec![b'x'; percent - 1].into();
             let put = TxnOp::Put { key: Key::new("k").unwrap(), value, lease: LeaseId::ZERO };
-            let found = filling.judge(&apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() })));
+            let found = filling.evaluate(&apply(Operation::Txn(Txn { success: vec![put], ..Txn::default() })));
             found.first().map_or("", |(subject, cause)| {
                 assert_eq!(subject, "k");
                 cause.name
             })
         };
         let (nearly, full) = ("quota_nearly_full", "quota_full");
-        let all = [79, 80, 78, 77, 98, 99, 100, 97, 96, 77].map(&mut told);
+        let all = [79, 80, 78, 77, 98, 99, 100, 97, 96, 77].map(&mut alarm_at);
         assert_eq!(all, ["", nearly, nearly, "", nearly, full, full, full, nearly, ""]);
     }
 }

@@ -15,7 +15,7 @@ use crate::types::Revision;
 /// Returns a view of the state that is as fresh as requested.
 pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Result<ReadView, ReadError> {
     let raft = context.raft().map_err(ReadError::NotReady)?;
-    // First: a bound that was proven before a wait says nothing about the data behind it.
+    // Wait first: a staleness bound that was proven before a wait no longer holds after it.
     if let Some(revision) = options.min_revision {
         wait_for_revision(raft, revision, options.deadline).await?;
     }
@@ -40,7 +40,8 @@ pub(in crate::node) async fn read(context: &Context, options: ReadOptions) -> Re
     Ok(ReadView { view, staleness })
 }
 
-/// Serves what is proven to be fresh enough; otherwise asks the leader, which is as good as a linearizable read.
+/// Returns the staleness if it is proven to be within the bound. Otherwise runs a read barrier, as a linearizable read
+/// does.
 async fn bounded(raft: &RaftNode, bound: Duration, options: &ReadOptions) -> Result<Option<Duration>, ReadError> {
     let proven = raft.staleness();
     if proven.is_some_and(|proven| proven <= bound) {

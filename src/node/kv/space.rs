@@ -35,7 +35,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
     Yes,
-    /// That depends on what the writes since the report have taken.
+    /// Depends on how much space the writes since the report have used.
     Unknown,
     No,
 }
@@ -61,8 +61,8 @@ impl Demand {
         }
     }
 
-    /// The voters that keep the command from being written with a fit better than `fit`. An unreachable voter has no
-    /// report, and can't take the place of one that exits.
+    /// The voters that block the command because their fit is `fit` or worse. An unreachable voter has no report, and
+    /// can't make up for one that exits.
     fn blockers(self, voters: &[(NodeId, Option<DiskReport>)], fit: Fit) -> Vec<NodeId> {
         let mut lacking = voters.to_vec();
         lacking.retain(|(_, report)| report.is_none_or(|report| self.fit(report) >= fit));
@@ -147,13 +147,13 @@ impl SpaceCheck {
             Box::pin(tokio::time::sleep(WAIT_INTERVAL)).await;
             copies = bytes_to_copy(raft, command).await;
         }
-        // Only later commands reckon with the largest values, so that this one still fits on a small disk.
+        // The worst-case size counts only against later commands, so that this one still fits on a small disk.
         let bytes = bytes + copies.max;
         self.in_flight.fetch_add(bytes, Ordering::Relaxed);
         Ok(Some(InFlight { total: &self.in_flight, bytes }))
     }
 
-    /// `false` if that is not known yet.
+    /// Whether the command fits; `false` if that is not known yet. Fails if it does not fit.
     fn fits(&self, raft: &RaftNode, bytes: u64) -> Result<bool, WriteError> {
         let (own, others) = (raft.disk().report(), self.prober.disk_reports());
         // Every member admits writes, and the others may have as many in flight.

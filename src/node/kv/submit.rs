@@ -1,9 +1,9 @@
 //! Proposes a command for its caller, with the same authorization at every format level.
 //!
-//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` decides. Below that level the
-//! log cannot hold a credential, so this node confirms that its state is current and runs the same checks before it proposes.
-//! It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which `apply` checks less strictly there.
-//! A revocation that commits between those checks and the command then does not stop the command.
+//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` decides. Below that level
+//! the log cannot hold a credential, so this node confirms that its state is current and runs the same checks before it
+//! proposes. It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which `apply` checks
+//! less strictly there. A revocation that commits between those checks and the command then does not stop the command.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -91,7 +91,7 @@ impl Submitter {
             return self.propose(command, deadline).await;
         }
         if let Some(request) = &mut command.request {
-            // Under the name of its earlier attempt, `apply` recognizes the request at every level.
+            // With the stored idempotency key of its earlier attempt, `apply` recognizes the request at every level.
             match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
                 (Err(error), _) => return Err(unreadable(error)),
                 (Ok(Some(name)), _) => request.key = name,
@@ -178,7 +178,8 @@ fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
     if applied.level >= command.authorized_at() || command.principal == Principal::System {
         return false;
     }
-    // Every level with users rejects this once authentication is enabled. But it may repeat the request of a user.
+    // At every level with users, `apply` rejects an anonymous transaction once authentication is enabled. But its
+    // idempotency key may repeat the request of a user.
     let is_anonymous_txn = command.principal == Principal::Anonymous && matches!(command.operation, Operation::Txn(_));
     !is_anonymous_txn || command.request.is_some() && applied.users.users().next().is_some()
 }

@@ -37,7 +37,7 @@ impl Writer {
     ) -> Result<TxnReply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         if txn.is_extended() || txn.uses_lease() || request.is_some() {
-            self.prepare_wide(submitter, raft, &txn, deadline).await?;
+            self.prepare_extended(submitter, raft, &txn, deadline).await?;
         }
         // The leader stamps the time when it proposes.
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation: Operation::Txn(txn) };
@@ -56,14 +56,14 @@ impl Writer {
     ) -> Result<Arc<StateReader>, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         if txn.is_extended() {
-            self.prepare_wide(submitter, raft, txn, deadline).await?;
+            self.prepare_extended(submitter, raft, txn, deadline).await?;
         }
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
         Ok(raft.reader())
     }
 
     /// Ensures that every member can decode the transaction.
-    async fn prepare_wide(
+    async fn prepare_extended(
         &self,
         submitter: &Submitter,
         raft: &RaftNode,

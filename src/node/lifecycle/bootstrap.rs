@@ -40,37 +40,37 @@ pub(in crate::node) const BOOTSTRAP: u8 = 0xF0;
 /// The newest format of these messages.
 const VERSION: u8 = 2;
 
-/// How long one question may take.
+/// The timeout of one request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between attempts: short, for an attempt costs one small call a member.
+/// The pause between attempts. It is short, because an attempt costs only one small call per member.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// After this many attempts without success the operator is told what is waited for, and again each as many.
+/// A warning with the reason for the wait is logged once per this many failed attempts.
 const ATTEMPTS_PER_NOTICE: u32 = 25;
 
-/// The first members by name, with the peer address of each.
+/// The initial members by name, with the peer address of each.
 pub type FirstMembers = BTreeMap<String, String>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::node) enum Request {
-    /// Who are you?
+    /// Asks a node for its identity.
     Probe,
-    /// Take this identity.
+    /// Assigns an identity to a node.
     Adopt(Identity),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum Response {
-    /// An empty directory, started with this list; an empty list waits to be added to a cluster.
+    /// The node has no identity, and was started with this list. With an empty list it waits to be added to a cluster.
     Pristine { member: Member, first_members: FirstMembers },
-    /// An identity. `initialized` if it has ever had a log entry or a vote.
+    /// The node has an identity. `initialized` is set if it has ever had a log entry or a vote.
     Identified { member: Member, identity: Identity, initialized: bool },
-    /// The question was not understood or can't be granted.
+    /// The request is malformed, or was rejected.
     Refused(String),
 }
 
-/// Why no cluster is formed or joined.
+/// Why the node can't bootstrap or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// This directory is empty, but the cluster exists and knows this node.
@@ -84,32 +84,32 @@ pub enum BootstrapError {
         /// The cluster it was part of.
         cluster: ClusterId,
     },
-    /// The list of first members differs between nodes.
+    /// The list of initial members differs between nodes.
     #[error("{peer} was started with another --initial-cluster ({theirs}) than this node ({ours}); make them the same")]
     OtherList {
-        /// Who.
+        /// The name of the other node.
         peer: String,
         /// Its list.
         theirs: String,
         /// The list of this node.
         ours: String,
     },
-    /// Another node answers under the address of a first member.
+    /// A different node responds at the address of an initial member.
     #[error("{address} answered as {found}, but --initial-cluster says {expected}; correct the list")]
     OtherNode {
         /// The address.
         address: String,
-        /// Who answered.
+        /// The name of the node that responded.
         found: String,
-        /// Who was expected.
+        /// The name in the list.
         expected: String,
     },
-    /// The cluster does not take this node.
+    /// The node could not join the cluster.
     #[error("{name} could not join the cluster: {why}")]
     NotTaken {
         /// This node.
         name: String,
-        /// What its leader said.
+        /// The reason, usually from the leader.
         why: String,
     },
     /// The identity can't be written.
@@ -117,17 +117,17 @@ pub enum BootstrapError {
     Directory(#[from] DirectoryError),
 }
 
-/// What this node knows of itself while, and after, the cluster is formed. Answers probes for as long as it runs.
+/// This node's identity, during and after bootstrap. Answers bootstrap messages for as long as the node runs.
 pub(in crate::node) struct LocalIdentity {
     member: Member,
     first_members: Option<FirstMembers>,
     directory: Arc<Directory>,
     identity: Mutex<Option<Identity>>,
-    /// Set where what this node had is of no use any more: it counts as empty, and goes aside for an identity. The cluster
-    /// it was of, where known.
-    given_up: Mutex<Option<Option<ClusterId>>>,
+    /// Set while the node rejoins, to its former cluster if that is known. Its directory then counts as empty, and its
+    /// data is quarantined when a new identity arrives.
+    rejoining: Mutex<Option<Option<ClusterId>>>,
     identified: latest_value::Sender<bool>,
-    /// `None` until Raft has told.
+    /// Whether Raft has ever had an entry or a vote; `None` until the log is open.
     initialized: latest_value::Sender<Option<bool>>,
 }
 
@@ -141,11 +141,11 @@ impl LocalIdentity {
         let identified = latest_value::Sender::new(identity.is_some());
         let has_log = identity.as_ref().is_some_and(|identity| identity.has_log);
         let initialized = latest_value::Sender::new(if has_log { None } else { Some(false) });
-        let (identity, given_up) = (Mutex::new(identity), Mutex::default());
-        Self { member, first_members, directory, identity, given_up, identified, initialized }
+        let (identity, rejoining) = (Mutex::new(identity), Mutex::default());
+        Self { member, first_members, directory, identity, rejoining, identified, initialized }
     }
 
-    /// This node, as it is started.
+    /// The name and addresses that this node was started with.
     pub(in crate::node) fn member(&self) -> &Member {
         &self.member
     }
@@ -159,17 +159,17 @@ impl LocalIdentity {
         self.identity.lock().as_ref().map(|identity| identity.cluster)
     }
 
-    /// From now on this node waits for a new identity from its former cluster. Nothing in its directory changes until that
-    /// arrives.
+    /// From now on this node waits for a new identity from its former cluster. Nothing in its directory changes until
+    /// that arrives.
     pub(in crate::node) fn begin_rejoin(&self, cluster: Option<ClusterId>) {
-        *self.given_up.lock() = Some(cluster);
+        *self.rejoining.lock() = Some(cluster);
         *self.identity.lock() = None;
         self.identified.send_replace(false);
         self.set_initialized(false);
     }
 
-    /// Notes that this node is a member: a leader has said so, once a quorum had it.
-    pub(in crate::node) fn note_member(&self, others: &[String]) {
+    /// Records that this node is a member, after the leader has reported that the change is committed.
+    pub(in crate::node) fn record_membership(&self, others: &[String]) {
         let Some(Identity { cluster, id, .. }) = self.identity() else { return };
         let members = LastMembers { cluster, me: id, peer_addrs: others.to_vec() };
         if let Err(error) = members.write(self.directory.path()) {
@@ -180,37 +180,36 @@ impl LocalIdentity {
 
     /// Whether this node is known to have become a member under the id that it has.
     pub(super) fn was_member(&self) -> bool {
-        let noted = LastMembers::read(self.directory.path());
-        let is_it = |mine: Identity| noted.is_some_and(|noted| (noted.cluster, noted.me) == (mine.cluster, mine.id));
+        let saved = LastMembers::read(self.directory.path());
+        let is_it = |mine: Identity| saved.is_some_and(|saved| (saved.cluster, saved.me) == (mine.cluster, mine.id));
         self.identity().is_some_and(is_it)
     }
 
     /// Whether this node waits for a new identity to replace its old one.
     pub(in crate::node) fn is_rejoining(&self) -> bool {
-        self.given_up.lock().is_some()
+        self.rejoining.lock().is_some()
     }
 
     /// The cluster that this node is or was in, where known.
     pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
-        self.identity().map(|identity| identity.cluster).or_else(|| self.given_up.lock().flatten())
+        self.identity().map(|identity| identity.cluster).or_else(|| self.rejoining.lock().flatten())
     }
 
-    /// Where this node's data lies.
     pub(in crate::node) fn directory(&self) -> &Directory {
         &self.directory
     }
 
-    /// Tells whether this node's Raft has ever had an entry or a vote.
+    /// Records whether this node's Raft has ever had an entry or a vote.
     pub(super) fn set_initialized(&self, initialized: bool) {
         self.initialized.send_replace(Some(initialized));
     }
 
-    /// Writes an identity, if there is none yet; the same one again is fine.
+    /// Stores an identity if the node has none yet. Idempotent.
     pub(in crate::node) fn adopt(&self, offered: Identity) -> Result<(), String> {
         if offered.name != self.member.name {
             return Err(format!("this is {}, not {}", self.member.name, offered.name));
         }
-        if let Some(cluster) = self.given_up.lock().flatten().filter(|cluster| *cluster != offered.cluster) {
+        if let Some(cluster) = self.rejoining.lock().flatten().filter(|cluster| *cluster != offered.cluster) {
             return Err(format!(
                 "the data of {} belongs to cluster {cluster}, not {}",
                 self.member.name, offered.cluster
@@ -223,18 +222,19 @@ impl LocalIdentity {
             None => {}
         }
         if self.is_rejoining()
-            && let Some(aside) = quarantine::set_aside(self.directory.path()).map_err(|error| error.to_string())?
+            && let Some(folder) =
+                quarantine::quarantine_data(self.directory.path()).map_err(|error| error.to_string())?
         {
-            tracing::warn!(folder = %aside.display(), "the previous data of this node was quarantined");
+            tracing::warn!(folder = %folder.display(), "the previous data of this node was quarantined");
         }
         self.directory.write_identity(&offered).map_err(|error| error.to_string())?;
-        *self.given_up.lock() = None;
+        *self.rejoining.lock() = None;
         *identity = Some(offered);
         self.identified.send_replace(true);
         Ok(())
     }
 
-    /// Writes another name into the identity; returns whether it was another.
+    /// Changes the name in the identity file. Returns `false` if there was nothing to change.
     pub(in crate::node) fn rename(&self, name: &str) -> Result<bool, DirectoryError> {
         let mut identity = self.identity.lock();
         let Some(mine) = identity.as_mut().filter(|mine| mine.name != name) else { return Ok(false) };
@@ -244,7 +244,7 @@ impl LocalIdentity {
         Ok(true)
     }
 
-    /// Has programs refuse the directory that do not know a format level.
+    /// Records a format level in the identity file, so that releases without it refuse the directory.
     pub(in crate::node) fn mark_level(&self, level: Level) -> Result<(), DirectoryError> {
         match &*self.identity.lock() {
             Some(mine) => self.directory.mark_level(mine, level),
@@ -265,12 +265,12 @@ impl LocalIdentity {
         Ok(identity.clone())
     }
 
-    /// Answers one forming message.
+    /// Answers a bootstrap message.
     pub(in crate::node) fn handle(&self, request: &[u8]) -> Option<Bytes> {
         let response = match decode::<Request>(request) {
-            Ok(Request::Probe) => self.introduce(),
+            Ok(Request::Probe) => self.probe_response(),
             Ok(Request::Adopt(identity)) => match self.adopt(identity) {
-                Ok(()) => self.introduce(),
+                Ok(()) => self.probe_response(),
                 Err(reason) => Response::Refused(reason),
             },
             Err(reason) => Response::Refused(reason),
@@ -278,7 +278,7 @@ impl LocalIdentity {
         Some(encode(&response))
     }
 
-    fn introduce(&self) -> Response {
+    fn probe_response(&self) -> Response {
         let member = self.member.clone();
         match &*self.identity.lock() {
             Some(identity) => match *self.initialized.borrow() {
@@ -294,19 +294,19 @@ impl LocalIdentity {
 /// The result of a bootstrap: this node's identity, and on the coordinator the initial members.
 pub(in crate::node) struct BootstrapOutcome {
     pub(in crate::node) identity: Identity,
-    /// Set where this node must write the first membership.
+    /// Set if this node must write the first membership.
     pub(in crate::node) members: Option<BTreeMap<NodeId, Member>>,
 }
 
-/// One attempt's findings.
+/// The result of one bootstrap attempt.
 enum Attempt {
     BootstrapOutcome(BootstrapOutcome),
-    /// Not yet; for whom or what is waited.
+    /// Not finished yet. Holds what the node is waiting for.
     Waiting(String),
 }
 
-/// Forms the cluster or waits until it is formed.
-pub(in crate::node) async fn form(
+/// Bootstraps the cluster, or waits until the coordinator has assigned this node's identity.
+pub(in crate::node) async fn run_bootstrap(
     local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
@@ -323,7 +323,7 @@ pub(in crate::node) async fn form(
             tokio::time::sleep(CALL_TIMEOUT * 2 + RETRY_PAUSE).await;
         }
         match result? {
-            Attempt::BootstrapOutcome(formed) => return Ok(formed),
+            Attempt::BootstrapOutcome(bootstrapped) => return Ok(bootstrapped),
             Attempt::Waiting(reason) if attempt % ATTEMPTS_PER_NOTICE == 0 => {
                 tracing::warn!(waiting_for = reason, "the cluster is not bootstrapped yet");
             }
@@ -335,7 +335,7 @@ pub(in crate::node) async fn form(
             () = tokio::time::sleep(RETRY_PAUSE) => {}
         }
     }
-    unreachable!("attempts are not counted to their end within the age of the universe")
+    unreachable!("the range of attempts has no end")
 }
 
 async fn attempt_once(
@@ -349,7 +349,7 @@ async fn attempt_once(
     let answers = join_all(others.iter().map(|(_, address)| ask(&**transport, address, &Request::Probe))).await;
 
     if local.identity().is_none() {
-        check_formed(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
+        check_not_bootstrapped(me, others.iter().map(|(name, _)| *name).zip(&answers))?;
     }
 
     let mut members = BTreeMap::from([(me.clone(), local.member.clone())]);
@@ -387,11 +387,11 @@ async fn attempt_once(
         let coordinator = first_members.keys().next().map_or("the coordinator", String::as_str);
         return Ok(Attempt::Waiting(format!("{coordinator} to assign member ids")));
     }
-    hand_out(local, transport, first_members, cluster, members).await
+    assign_identities(local, transport, first_members, cluster, members).await
 }
 
-/// The coordinator's part once everybody has answered.
-async fn hand_out(
+/// Assigns the identities. The coordinator does this once all initial members have responded.
+async fn assign_identities(
     local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
     first_members: &FirstMembers,
@@ -417,25 +417,25 @@ async fn hand_out(
     Ok(Attempt::BootstrapOutcome(BootstrapOutcome { identity: mine, members: Some(members) }))
 }
 
-/// Ends the forming where first members are in a cluster already.
-fn check_formed<'a>(
+/// Fails if any initial member already belongs to an initialized cluster.
+fn check_not_bootstrapped<'a>(
     me: &str,
     answers: impl Iterator<Item = (&'a String, &'a Result<Response, String>)>,
 ) -> Result<(), BootstrapError> {
-    let formed: BTreeMap<ClusterId, &String> = answers
+    let bootstrapped: BTreeMap<ClusterId, &String> = answers
         .filter_map(|(name, answer)| match answer {
             Ok(Response::Identified { identity, initialized: true, .. }) => Some((identity.cluster, name)),
             _ => None,
         })
         .collect();
-    match formed.first_key_value() {
+    match bootstrapped.first_key_value() {
         None => Ok(()),
-        Some((cluster, _)) if formed.len() == 1 => {
+        Some((cluster, _)) if bootstrapped.len() == 1 => {
             Err(BootstrapError::Wiped { name: me.to_owned(), cluster: *cluster })
         }
-        // One was made of what the other has left; which one is to go on, only a person knows.
+        // One cluster was recovered from the other's data. Only the operator knows which one to keep.
         Some(_) => {
-            let members = formed.iter().map(|(cluster, name)| format!("{name} to {cluster}"));
+            let members = bootstrapped.iter().map(|(cluster, name)| format!("{name} to {cluster}"));
             let why = format!(
                 "its directory is empty, and the members of --initial-cluster belong to different clusters, {}; name one of the right \
                  one with --join",

@@ -49,8 +49,8 @@ impl Drop for PeerWait<'_> {
 }
 
 impl Startup<'_> {
-    /// Uses the identity in the directory, or gets one by bootstrap, join or rejoin. Returns the initial members if this
-    /// node must write the first membership.
+    /// Uses the identity in the directory, or gets one by bootstrap, join or rejoin. Returns the initial members if
+    /// this node must write the first membership.
     pub(super) async fn obtain_identity(
         &self,
         lost: Option<DirectoryError>,
@@ -63,14 +63,14 @@ impl Startup<'_> {
             return Ok(None);
         }
         match &config.origin {
-            // Nothing is left but what it knew of the others.
+            // Only the file with the other members' addresses is left.
             Origin::Directory => {
                 let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
                 let wiped = BootstrapError::Wiped { name: config.member.name.clone(), cluster };
                 self.rejoin(wiped.into()).await.map(|()| None)
             }
             Origin::FirstMembers(members) => match self.bootstrap(members).await {
-                Ok(formed) => Ok(formed.members),
+                Ok(bootstrapped) => Ok(bootstrapped.members),
                 Err(StartError::Forming(wiped @ BootstrapError::Wiped { .. })) => {
                     self.rejoin(wiped.into()).await.map(|()| None)
                 }
@@ -105,8 +105,8 @@ impl Startup<'_> {
         Ok((identity, raft))
     }
 
-    /// Creates the log and then records that there is one, in this order: a crash in between must not look like a loss.
-    /// Recording syncs the node's directory, and with it the log's entry there.
+    /// Creates the log, then records in the identity that it exists. In this order, a crash in between does not look
+    /// like a lost log. Writing the identity also fsyncs the data directory, and with it the log's entry.
     pub(super) async fn create_log(&self) -> Result<Identity, StartError> {
         let config = self.config;
         let no_identity = || StartError::NoIdentity(config.data_dir.clone());
@@ -120,13 +120,17 @@ impl Startup<'_> {
 
     async fn bootstrap(&self, first: &FirstMembers) -> Result<BootstrapOutcome, StartError> {
         let _waiting = PeerWait::begin(self.context);
-        let formed = bootstrap::form(&self.context.local, &self.context.transport, first).await?;
-        tracing::info!(cluster = formed.identity.cluster.get(), id = formed.identity.id.get(), "identity assigned");
-        Ok(formed)
+        let bootstrapped = bootstrap::run_bootstrap(&self.context.local, &self.context.transport, first).await?;
+        tracing::info!(
+            cluster = bootstrapped.identity.cluster.get(),
+            id = bootstrapped.identity.id.get(),
+            "identity assigned"
+        );
+        Ok(bootstrapped)
     }
 
-    /// Repeats the join request until the local log says that this node is a member. The change that assigned its identity
-    /// may be incomplete, or the node may have been removed before it caught up.
+    /// Repeats the join request until the local log says that this node is a member. The change that assigned its
+    /// identity may be incomplete, or the node may have been removed before it caught up.
     pub(super) fn continue_joining(&self, identity: &Identity, raft: &RaftNode) {
         let (local, transport, raft) = (self.context.local.clone(), self.context.transport.clone(), raft.clone());
         let (removal, stopping, joins) =
@@ -135,12 +139,12 @@ impl Startup<'_> {
             let is_member = || raft.committed_roster().members.contains_key(&raft.id());
             let asking = async {
                 while !is_member() && removal.get().is_none() {
-                    // One that a leader has called a member only asks whether it still is.
+                    // A node whose membership was once confirmed only asks whether it is still a member.
                     let was_member = local.was_member();
-                    let ways = if was_member { &joins[..joins.len().min(1)] } else { &joins };
-                    let refused = match ways {
+                    let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins };
+                    let refused = match requests {
                         [] => None,
-                        ways => membership::join(&local, &transport, ways, None).await.err(),
+                        requests => membership::join(&local, &transport, requests, None).await.err(),
                     };
                     if let Some(error) = refused.filter(|_| !is_member()) {
                         tracing::error!(%error, was_member, "this node has an identity, but the cluster refuses to add it");
@@ -175,7 +179,7 @@ impl Startup<'_> {
             return Ok(());
         }
         let (local, raft) = (self.context.local.clone(), raft.clone());
-        // Ends with Raft: a stopped one counts as initialized, which is the cautious answer.
+        // The task ends when Raft stops. A stopped Raft counts as initialized, which is the safe assumption.
         self.context.tasks.spawn(async move {
             raft.wait_initialized().await;
             local.set_initialized(true);

@@ -16,11 +16,11 @@ use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered
 use crate::state::Level;
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId};
 
-/// The id of a member that is made from a snapshot file: that of the first member of any cluster. Later members get ids
-/// that follow from the index of a log entry, so they can't meet it.
+/// The id of a member restored from a snapshot file: that of the first member of any cluster. The ids of later members
+/// derive from log indexes, and can't collide with it.
 pub(super) const FIRST_ID: NodeId = NodeId::new(1);
 
-/// Why a cluster can't be founded anew.
+/// Why a cluster can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The directory can't be used.
@@ -32,10 +32,10 @@ pub enum RecoverError {
     /// The member has never had a log.
     #[error("{0} belongs to a node that never joined a bootstrapped cluster: there is nothing to recover")]
     NeverFormed(PathBuf),
-    /// There is something in the directory where a new member is to be.
+    /// The directory for the new member is not empty.
     #[error("{0} is not empty; name a new or an empty directory with --data-dir")]
     NotEmpty(PathBuf),
-    /// Something else than what is wanted now was confirmed and made there, and has not taken its place yet.
+    /// The directory holds a different recovery or restore, whose data is complete but not swapped in yet.
     #[error(
         "{path} holds {what} that was not finished; run that command again to finish it, or name another directory \
          with --data-dir"
@@ -43,13 +43,13 @@ pub enum RecoverError {
     OtherExchange {
         /// The directory.
         path: PathBuf,
-        /// What was made there, for people.
+        /// A description of the unfinished operation.
         what: String,
     },
-    /// The member needs nobody else.
+    /// The member is the only voter, so its quorum is not lost.
     #[error("{0} is the only voter of its cluster: its quorum is not lost; start it as it is")]
     HasQuorum(String),
-    /// What is lost may have been acknowledged, and nobody has said that it may be.
+    /// The log has lost its end, which may have held acknowledged writes, and the operator has not accepted that.
     #[error(
         "the log has lost its end: at byte {} of {} {}. It is intact up to {last}, and acknowledged writes after that \
          may be lost. Prefer one of these: a majority of intact nodes, which this node rejoins with an empty \
@@ -58,12 +58,12 @@ pub enum RecoverError {
         .end.offset, .end.file.display(), .end.reason
     )]
     LostEnd {
-        /// What is missing.
+        /// The missing part of the log.
         end: LostEnd,
         /// The last entry that is left.
         last: LogPosition,
     },
-    /// Nothing says where the member is reached.
+    /// The member's peer address is unknown.
     #[error("{0} is not among the members of its cluster, so its address is unknown; give --peer-addr")]
     NoAddress(String),
     /// The data can't be used.
@@ -72,7 +72,7 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Whether the data is damaged, rather than the way it is used being wrong.
+    /// Whether the error means corrupt or missing data, as opposed to a wrong command or environment.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -89,12 +89,12 @@ impl RecoverError {
     }
 }
 
-/// What was found in a directory that is to be recovered.
+/// The contents of a directory that is to be recovered.
 #[derive(Debug)]
 pub enum RecoverySource {
-    /// Something to found a cluster anew from.
+    /// Data from which a new cluster can be created.
     Survivor(Box<Survivor>),
-    /// An earlier attempt has made all that is new, and was interrupted while it took its place.
+    /// An earlier attempt built the new data, and was interrupted while swapping it in.
     Unfinished(UnfinishedRecovery),
 }
 
@@ -102,7 +102,7 @@ pub enum RecoverySource {
 #[derive(Debug)]
 pub struct UnfinishedRecovery {
     pub(in crate::node) directory: Directory,
-    pub(in crate::node) exchange: Swap,
+    pub(in crate::node) swap: Swap,
 }
 
 /// The data of a surviving member, or a snapshot file, from which a cluster is recovered. Its directory stays locked.
@@ -118,43 +118,43 @@ pub struct Survivor {
 /// The settings of the recovered cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoverOptions {
-    /// Name of its member; taken for a snapshot file only, a survivor keeps its own.
+    /// The member's name. Used only for a snapshot file; a survivor keeps its name.
     pub name: String,
-    /// Where members reach it; a survivor's own if not given.
+    /// The member's peer address. Defaults to the survivor's.
     pub peer_addr: Option<String>,
-    /// Where clients reach it; a survivor's own if not given.
+    /// The member's client URL. Defaults to the survivor's.
     pub client_url: Option<String>,
-    /// How many revisions are left out.
+    /// The number of revisions to skip.
     pub skipped_revisions: u64,
-    /// Whether what the log has lost at its end may be given up.
+    /// Whether to continue although the log has lost its end.
     pub accept_lost_end: bool,
 }
 
 /// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCluster {
-    /// Its only member.
+    /// The only member of the new cluster.
     pub founder: InitialMember,
-    /// What it has; `None` where an earlier attempt made it.
+    /// A summary of the recovered data; `None` if an earlier attempt built it.
     pub made: Option<Recovered>,
-    /// Where the old data lies now, if there was any.
+    /// The folder that now holds the old data, if there was any.
     pub aside: Option<PathBuf>,
 }
 
 impl Survivor {
-    /// Takes the directory of a stopped member and looks what is there. Blocks on the disk for a while.
+    /// Locks and inspects the directory of a stopped member. Blocks on the disk for a while.
     ///
     /// # Errors
     /// [`RecoverError`]; nothing is changed.
     pub async fn open(data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
-        // Opening makes what is not there.
+        // Checked first, because `Directory::open` would create a missing directory.
         let has_identity = data_dir.join("identity").is_file();
         if !data_dir.is_dir() || !(has_identity || swap::unfinished(data_dir)?.is_some()) {
             return Err(RecoverError::NoMember(data_dir.to_owned()));
         }
         let directory = Directory::open(data_dir)?;
-        if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, exchange }));
+        if let Some(swap) = swap::unfinished(data_dir)? {
+            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));
         }
         let identity = directory.stored_identity()?.ok_or_else(|| RecoverError::NoMember(data_dir.to_owned()))?;
         if !identity.has_log {
@@ -167,15 +167,15 @@ impl Survivor {
         Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: Some(identity), survey, log })))
     }
 
-    /// Reads a snapshot file to its end; what is made of it goes into a directory that is empty or not there yet.
+    /// Reads a whole snapshot file, to recover from it into an empty or new directory.
     ///
     /// # Errors
-    /// [`RecoverError`]; nothing is changed but that the directory may have been made.
+    /// [`RecoverError`]. Nothing is changed, except that the directory may have been created.
     pub async fn open_file(file: &Path, data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
         let survey = raft::survey(DataSource::File(file.to_owned()), log.clone()).await?;
         let directory = Directory::open(data_dir)?;
-        if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, exchange }));
+        if let Some(swap) = swap::unfinished(data_dir)? {
+            return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));
         }
         let names = swap::names(data_dir)?;
         if names.iter().any(|name| !swap::is_not_data(data_dir, name)) {
@@ -184,144 +184,145 @@ impl Survivor {
         Ok(RecoverySource::Survivor(Box::new(Self { directory, identity: None, survey, log })))
     }
 
-    /// What there is.
+    /// The result of inspecting the data.
     #[must_use]
     pub fn survey(&self) -> &Survey {
         &self.survey
     }
 
-    /// Which member it is, what the others know of it, and whether it votes; `None` for a snapshot file, and for a survivor
-    /// that is no member of its cluster any more.
+    /// The survivor's id, its entry in the membership, and whether it votes. `None` for a snapshot file, and for a
+    /// survivor that was removed from its cluster.
     #[must_use]
     pub fn member(&self) -> Option<&(NodeId, Member, bool)> {
         let id = self.identity.as_ref()?.id;
         self.survey.members.iter().find(|(member, ..)| *member == id)
     }
 
-    /// Whose directory it is; `None` for a snapshot file.
+    /// The identity in the directory; `None` for a snapshot file.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// Who is not part of the new cluster.
+    /// The old members that are not part of the new cluster.
     pub fn cut_off(&self) -> impl Iterator<Item = &(NodeId, Member, bool)> {
         let me = self.identity.as_ref().map(|identity| identity.id);
         self.survey.members.iter().filter(move |(id, ..)| Some(*id) != me)
     }
 
-    /// Whether its quorum can't be lost, because it needs nobody else's vote and has a log to vote with.
+    /// Whether the survivor is a quorum by itself: it is the only voter, and its log is intact.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let votes = self.member().is_some_and(|(.., voter)| *voter);
         votes && self.survey.lost_end.is_none() && !self.cut_off().any(|(.., voter)| *voter)
     }
 
-    /// Tells before anything is made whether it may be, as far as that can be known.
+    /// Checks the preconditions of a recovery, without changing anything.
     ///
     /// # Errors
     /// [`RecoverError::HasQuorum`], [`RecoverError::LostEnd`].
-    pub fn permits(&self, founding: &RecoverOptions) -> Result<(), RecoverError> {
+    pub fn permits(&self, options: &RecoverOptions) -> Result<(), RecoverError> {
         if self.has_quorum() {
-            return Err(RecoverError::HasQuorum(self.name(founding).to_owned()));
+            return Err(RecoverError::HasQuorum(self.name(options).to_owned()));
         }
         match &self.survey.lost_end {
-            Some(end) if !founding.accept_lost_end => {
+            Some(end) if !options.accept_lost_end => {
                 Err(RecoverError::LostEnd { end: end.clone(), last: self.survey.last })
             }
             _ => Ok(()),
         }
     }
 
-    /// Founds the new cluster. Takes as long as the data is large.
+    /// Creates the new cluster. The time grows with the size of the data.
     ///
     /// # Errors
-    /// [`RecoverError`]. With [`RecoverError::Directory`] the exchange may have begun; opening the directory again
-    /// tells.
-    pub async fn recover(&self, founding: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        self.recover_with(founding, Some(founding.skipped_revisions)).await
+    /// [`RecoverError`]. With [`RecoverError::Directory`] the swap may have begun; open the directory again to find
+    /// out.
+    pub async fn recover(&self, options: &RecoverOptions) -> Result<NewCluster, RecoverError> {
+        self.recover_with(options, Some(options.skipped_revisions)).await
     }
 
-    /// Like [`Self::recover`], with `skipped` in place of the option. `None` skips all revisions that clients can have seen.
+    /// Like [`Self::recover`], with `skipped` in place of the option. `None` skips all revisions that clients can have
+    /// seen.
     pub(crate) async fn recover_with(
         &self,
-        founding: &RecoverOptions,
+        options: &RecoverOptions,
         skipped: Option<u64>,
     ) -> Result<NewCluster, RecoverError> {
-        let (founder, made, exchange) = self.prepare(founding, skipped).await?;
-        exchange.finish()?;
-        Ok(NewCluster { founder, made: Some(made), aside: put_aside(&exchange) })
+        let (founder, made, swap) = self.prepare(options, skipped).await?;
+        swap.finish()?;
+        Ok(NewCluster { founder, made: Some(made), aside: old_data_folder(&swap) })
     }
 
-    /// What [`Self::recover`] was called before.
+    /// The earlier name of [`Self::recover`].
     ///
     /// # Errors
-    /// As there.
-    pub async fn refound(&self, founding: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        self.recover(founding).await
+    /// As [`Self::recover`].
+    pub async fn refound(&self, options: &RecoverOptions) -> Result<NewCluster, RecoverError> {
+        self.recover(options).await
     }
 
-    /// Makes all that is new, without touching what is there.
+    /// Builds the new data without touching the old.
     async fn prepare(
         &self,
-        founding: &RecoverOptions,
+        options: &RecoverOptions,
         skipped: Option<u64>,
     ) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
-        self.permits(founding)?;
-        let founder = self.founder(founding)?;
+        self.permits(options)?;
+        let founder = self.founder(options)?;
         let preparation = swap::begin(self.directory.path())?;
-        let place = preparation.path();
-        let made = raft::recover_with(&self.survey, &founder, skipped, &place, self.log.clone());
+        let member_dir = preparation.path();
+        let made = raft::recover_with(&self.survey, &founder, skipped, &member_dir, self.log.clone());
         let made = made.await.inspect_err(|_| {
             // Only to free the space: the next attempt does it, too.
-            let _ = std::fs::remove_dir_all(&place);
+            let _ = std::fs::remove_dir_all(&member_dir);
         })?;
         let (cluster, id, name) = (founder.cluster, founder.id, founder.member.name.clone());
-        write_identity(&place, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
+        write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
         Ok((founder, made, preparation.complete()?))
     }
 
-    fn name<'a>(&'a self, founding: &'a RecoverOptions) -> &'a str {
-        self.identity.as_ref().map_or(&founding.name, |identity| &identity.name)
+    fn name<'a>(&'a self, options: &'a RecoverOptions) -> &'a str {
+        self.identity.as_ref().map_or(&options.name, |identity| &identity.name)
     }
 
-    /// The new cluster's only member: what was known of it before, with what was decided anew.
-    fn founder(&self, founding: &RecoverOptions) -> Result<InitialMember, RecoverError> {
-        let name = self.name(founding).to_owned();
+    /// The new cluster's only member: its old entry in the membership, overridden by the options.
+    fn founder(&self, options: &RecoverOptions) -> Result<InitialMember, RecoverError> {
+        let name = self.name(options).to_owned();
         let id = self.identity.as_ref().map_or(FIRST_ID, |identity| identity.id);
         let known = self.member().map(|(_, member, _)| member.clone()).unwrap_or_default();
-        let peer_addr = founding.peer_addr.clone().unwrap_or_else(|| known.peer_addr.clone());
+        let peer_addr = options.peer_addr.clone().unwrap_or_else(|| known.peer_addr.clone());
         if peer_addr.is_empty() {
             return Err(RecoverError::NoAddress(name));
         }
-        let client_url = founding.client_url.clone().unwrap_or_else(|| known.client_url.clone());
-        // What was to become of it in the old cluster is over.
+        let client_url = options.client_url.clone().unwrap_or_else(|| known.client_url.clone());
+        // A role change that was pending in the old cluster is dropped.
         let member = Member { name, peer_addr, client_url, wish: DesiredRole::Stay, ..known };
         Ok(InitialMember { cluster: another_cluster(self.survey.cluster), id, member })
     }
 }
 
 impl UnfinishedRecovery {
-    /// Goes on to the end.
+    /// Completes the swap.
     ///
     /// # Errors
     /// [`RecoverError::Directory`]; it can be tried again.
     pub fn finish(self) -> Result<NewCluster, RecoverError> {
         self.directory.remove_stage()?;
-        self.exchange.finish()?;
+        self.swap.finish()?;
         let path = self.directory.path();
         let identity = self.directory.stored_identity()?.ok_or_else(|| RecoverError::NoMember(path.to_owned()))?;
         let member = Member { name: identity.name, ..Member::default() };
         let founder = InitialMember { cluster: identity.cluster, id: identity.id, member };
-        Ok(NewCluster { founder, made: None, aside: put_aside(&self.exchange) })
+        Ok(NewCluster { founder, made: None, aside: old_data_folder(&self.swap) })
     }
 }
 
-fn put_aside(exchange: &Swap) -> Option<PathBuf> {
-    Some(exchange.aside()).filter(|aside| aside.exists())
+fn old_data_folder(swap: &Swap) -> Option<PathBuf> {
+    Some(swap.old_folder()).filter(|aside| aside.exists())
 }
 
-/// A cluster id as a forming draws one, but not `old`.
+/// A random cluster id other than `old`.
 pub(super) fn another_cluster(old: ClusterId) -> ClusterId {
     loop {
         let drawn = random_cluster_id();

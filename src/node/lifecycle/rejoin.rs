@@ -26,11 +26,11 @@ use crate::node::datadir::{cleanup, quarantine};
 use crate::node::membership::{self, Join};
 use crate::types::ClusterId;
 
-/// How long the group is asked. The others may be starting as well, or electing; whoever starts this node again after it has
-/// ended has it ask on.
+/// How long the node tries to rejoin. The other members may be starting too, or electing a leader. The node then exits,
+/// and tries again at its next start.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// So many folders with damaged data, without the node having stood in its group since: this disk damages what it is given.
+/// With this many quarantine folders since the node last caught up, its disk counts as faulty, and it does not rejoin.
 const FOLDERS_MAX: usize = 3;
 
 impl Startup<'_> {
@@ -39,7 +39,7 @@ impl Startup<'_> {
         let config = self.config;
         let (returning, cluster) = rejoin_request(config, self.context.local.identity().as_ref(), lost.cluster());
         if !config.rejoins {
-            return Err(StartError::stays_out(lost));
+            return Err(StartError::rejoin_disabled(lost));
         }
         let refused = |lost: StartError, why: String| Err(StartError::NotTakenAnew { lost: Box::new(lost), why });
         if returning.addresses.is_empty() {
@@ -60,8 +60,9 @@ impl Startup<'_> {
             }
             Err(error) => return refused(lost, error.to_string()),
         }
-        // An empty directory does not tell whether it ever was a member: the cluster may be one that was made of a backup.
-        let ways = if lost.cluster().is_some() {
+        // A node with an empty directory may never have been a member: the cluster may have been restored from a
+        // backup.
+        let requests = if lost.cluster().is_some() {
             tracing::warn!(why = %lost, "the data directory is empty; asking to join the cluster");
             with_fallback(config, returning)
         } else {
@@ -69,7 +70,7 @@ impl Startup<'_> {
             vec![returning]
         };
         self.context.local.begin_rejoin(cluster);
-        match membership::join(&self.context.local, &self.context.transport, &ways, Some(REJOIN_TIMEOUT)).await {
+        match membership::join(&self.context.local, &self.context.transport, &requests, Some(REJOIN_TIMEOUT)).await {
             Ok(()) => {
                 cleanup::remove_quarantined_state(&self.context.tasks, &config.data_dir);
                 Ok(())
@@ -79,13 +80,13 @@ impl Startup<'_> {
     }
 }
 
-/// The join requests, in order, of a node that has an id but is not known to be a member. If it is one, it keeps its role.
-/// Its flags count only if it never was.
+/// The join requests, in order, of a node that has an id but is not known to be a member. If it is one, it keeps its
+/// role. Its flags count only if it never was.
 pub(super) fn join_requests(config: &NodeConfig, identity: &Identity) -> Vec<Join> {
     with_fallback(config, rejoin_request(config, Some(identity), None).0)
 }
 
-/// Counts, at each scrape, the folders with damaged data that wait for somebody to look at them.
+/// Counts the quarantine folders at each scrape.
 #[derive(Debug)]
 pub(super) struct QuarantineCollector(pub(in crate::node) PathBuf);
 
@@ -98,7 +99,7 @@ impl Collector for QuarantineCollector {
     }
 }
 
-/// What a node asks with that may have been a member: to be what it was, and then to join as its flags say.
+/// The join requests of a node that may have been a member: first for its old role, then as its flags say.
 fn with_fallback(config: &NodeConfig, returning: Join) -> Vec<Join> {
     let given = match &config.origin {
         Origin::Directory => None,
@@ -108,17 +109,17 @@ fn with_fallback(config: &NodeConfig, returning: Join) -> Vec<Join> {
     [returning].into_iter().chain(given).filter(|join| !join.addresses.is_empty()).collect()
 }
 
-/// Whom a node without its data asks, and the cluster it was in where that is known. What the directory tells of the others is
-/// newer than what the node was started with.
+/// The join request of a node that has lost its data, and its former cluster if known. The addresses saved in the
+/// directory come first, because they are newer than those in the configuration.
 fn rejoin_request(
     config: &NodeConfig,
     identity: Option<&Identity>,
-    told: Option<ClusterId>,
+    reported: Option<ClusterId>,
 ) -> (Join, Option<ClusterId>) {
-    let cluster = identity.map(|identity| identity.cluster).or(told);
-    let noted = LastMembers::read(&config.data_dir).filter(|noted| cluster.is_none_or(|mine| mine == noted.cluster));
-    let cluster = cluster.or(noted.as_ref().map(|noted| noted.cluster));
-    let mut addresses = noted.map(|noted| noted.peer_addrs).unwrap_or_default();
+    let cluster = identity.map(|identity| identity.cluster).or(reported);
+    let saved = LastMembers::read(&config.data_dir).filter(|saved| cluster.is_none_or(|mine| mine == saved.cluster));
+    let cluster = cluster.or(saved.as_ref().map(|saved| saved.cluster));
+    let mut addresses = saved.map(|saved| saved.peer_addrs).unwrap_or_default();
     for address in config.addresses_of_others() {
         if !addresses.contains(&address) {
             addresses.push(address);

@@ -35,21 +35,21 @@ use crate::types::{ClusterId, Member};
 /// Memory for building a state, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct BuildMemory {
-    /// For pages of the state: those that were read.
+    /// The cache for pages of the state that were read.
     read: usize,
-    /// Those that were written.
+    /// The memory for pages that were written.
     written: u64,
-    /// For what was applied and is not in the state on disk yet.
+    /// The overlay of changes that are applied but not in the state store yet.
     overlay: usize,
-    /// For newest values.
+    /// The cache of the newest values.
     values: usize,
 }
 
 impl BuildMemory {
-    /// Where nothing else matters.
+    /// For a machine that runs nothing else.
     pub const AMPLE: Self = Self { read: 64 << 20, written: 512 << 20, overlay: 512 << 20, values: 64 << 20 };
 
-    /// Beside a node that serves.
+    /// For a machine that also runs a serving node.
     pub const SPARING: Self = Self { read: 16 << 20, written: 64 << 20, overlay: 64 << 20, values: 8 << 20 };
 
     /// Creates the engine to build a state in.
@@ -59,25 +59,25 @@ impl BuildMemory {
     }
 }
 
-/// Why nothing was restored.
+/// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The directory can't be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The archive does not give a state.
+    /// The state can't be rebuilt from the archive.
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
-    /// No member can be made of the state.
+    /// The new member can't be created from the state.
     #[error(transparent)]
     Found(#[from] raft::RecoverError),
-    /// The state can't be kept while it is built.
+    /// The state store failed while the state was built.
     #[error("can't build the state: {0}")]
     Storage(#[from] storage::Error),
 }
 
 impl RestoreError {
-    /// Whether the data is damaged, rather than the machine or the request being at fault.
+    /// Whether the error means corrupt data, as opposed to a fault of the machine or a wrong request.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -89,12 +89,12 @@ impl RestoreError {
     }
 }
 
-/// What was found in the directory that a restore writes to.
+/// The contents of the directory that a restore writes to.
 #[derive(Debug)]
 pub enum Restorable {
-    /// It is empty, but for what an earlier attempt may have fetched.
+    /// The directory is empty, except for the downloads of an earlier attempt.
     Empty(RestoreDirectory),
-    /// An earlier attempt has made all that is new, and was interrupted while it took its place.
+    /// An earlier attempt built the new data, and was interrupted while swapping it in.
     Unfinished(UnfinishedRecovery),
 }
 
@@ -105,23 +105,23 @@ pub struct RestoreDirectory(Directory);
 /// The result of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoredCluster {
-    /// Its only member.
+    /// The only member of the new cluster.
     pub founder: InitialMember,
-    /// What it has.
+    /// A summary of the restored data.
     pub made: Recovered,
-    /// The point of the archive that it goes on from.
+    /// The point in the archive that was restored.
     pub reached: ReplaySummary,
 }
 
 impl RestoreDirectory {
-    /// Takes a directory that is empty, or not there yet, or holds a restore that was not finished.
+    /// Locks a directory that is empty, does not exist yet, or holds an unfinished restore.
     ///
     /// # Errors
-    /// [`RecoverError`]; nothing is changed but that the directory may have been made.
+    /// [`RecoverError`]. Nothing is changed, except that the directory may have been created.
     pub fn open(data_dir: &Path) -> Result<Restorable, RecoverError> {
         let directory = Directory::open(data_dir)?;
-        if let Some(exchange) = swap::unfinished(data_dir)? {
-            return Ok(Restorable::Unfinished(UnfinishedRecovery { directory, exchange }));
+        if let Some(swap) = swap::unfinished(data_dir)? {
+            return Ok(Restorable::Unfinished(UnfinishedRecovery { directory, swap }));
         }
         let known = |name: &String| name == RESTORE_STAGE || swap::is_not_data(data_dir, name);
         if swap::names(data_dir)?.iter().all(known) {
@@ -130,30 +130,30 @@ impl RestoreDirectory {
         Err(RecoverError::NotEmpty(data_dir.to_owned()))
     }
 
-    /// Where to put what is read.
+    /// The staging folder for downloads.
     #[must_use]
     pub fn stage(&self) -> PathBuf {
         self.0.path().join(RESTORE_STAGE)
     }
 
-    /// Founds the cluster. Its member is known to others as `member`; `seen` hears of the bytes of the log that were applied.
-    /// Takes as long as the data is large.
+    /// Creates the cluster, with `member` as its only member. `on_progress` receives the number of log bytes applied.
+    /// The time grows with the size of the data.
     ///
     /// # Errors
-    /// [`RestoreError`]; what was fetched stays. With [`RestoreError::Directory`] the new member may be complete; opening the
-    /// directory again tells.
+    /// [`RestoreError`]; the downloads are kept. With [`RestoreError::Directory`] the new data may be complete; open
+    /// the directory again to find out.
     pub async fn restore(
         self,
         staged: StagedFiles,
         target: RestorePoint,
         member: Member,
         raise: RevisionBump,
-        seen: impl Fn(usize) + Send + 'static,
+        on_progress: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
-        self.restore_within(BuildMemory::AMPLE, staged, target, member, raise, seen).await
+        self.restore_within(BuildMemory::AMPLE, staged, target, member, raise, on_progress).await
     }
 
-    /// As [`Self::restore`], with so much memory.
+    /// As [`Self::restore`], within a memory budget.
     ///
     /// # Errors
     /// [`RestoreError`].
@@ -164,9 +164,9 @@ impl RestoreDirectory {
         target: RestorePoint,
         member: Member,
         raise: RevisionBump,
-        seen: impl Fn(usize) + Send + 'static,
+        on_progress: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
-        let replay = ReplayJob { staged, target, seen: Box::new(seen) };
+        let replay = ReplayJob { staged, target, on_progress: Box::new(on_progress) };
         self.restore_with(memory, replay, member, raise, HashMismatches::check).await
     }
 
@@ -182,7 +182,7 @@ impl RestoreDirectory {
         let request = Request::new(replay.staged.cluster, replay.target, &member.name);
         let founder = InitialMember { cluster: another_cluster(replay.staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
-        let made = make(memory, replay, &founder, raise, &preparation.path(), accept).await;
+        let made = build_member(memory, replay, &founder, raise, &preparation.path(), accept).await;
         self.conclude(preparation, &request, founder, made)
     }
 
@@ -194,34 +194,35 @@ impl RestoreDirectory {
         founder: InitialMember,
         made: Result<(Recovered, ReplaySummary), RestoreError>,
     ) -> Result<RestoredCluster, RestoreError> {
-        let place = preparation.path();
+        let member_dir = preparation.path();
         let made = made.inspect_err(|_| {
             // Only to free the space: the next attempt does it, too.
-            let _ = fs::remove_dir_all(&place);
+            let _ = fs::remove_dir_all(&member_dir);
         });
         let (made, reached) = made?;
         let InitialMember { cluster, id, member: Member { name, .. } } = founder.clone();
-        write_identity(&place, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
+        write_identity(&member_dir, &Identity { cluster, id, name, has_log: true }, Level::FIRST)?;
         preparation.write_note(&request.encode())?;
-        self.take_place(&preparation.complete()?)?;
+        self.swap_in(&preparation.complete()?)?;
         Ok(RestoredCluster { founder, made, reached })
     }
 
-    /// From here on only the way forward is left: what was fetched may go, and must before there is an identity.
-    fn take_place(&self, exchange: &Swap) -> Result<(), RestoreError> {
+    /// Swaps the complete new data in. The downloads are no longer needed, and must be removed before the identity
+    /// appears.
+    fn swap_in(&self, swap: &Swap) -> Result<(), RestoreError> {
         self.0.remove_stage()?;
-        Ok(exchange.finish()?)
+        Ok(swap.finish()?)
     }
 }
 
-/// What a restore was asked for; kept beside what it made until that has taken its place.
+/// The arguments of a restore. They are stored with the new data until it is swapped in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Request {
     /// The cluster that was archived.
     cluster: u64,
-    /// The point, for people.
+    /// The restore point, as text.
     target: String,
-    /// The new member.
+    /// The name of the new member.
     name: String,
 }
 
@@ -243,65 +244,67 @@ impl fmt::Display for Request {
 }
 
 impl UnfinishedRecovery {
-    /// Whether it comes from a recovery, or the restore of a file, which is one.
+    /// Checks that the unfinished operation is a recovery. The restore of a snapshot file counts as one.
     ///
     /// # Errors
-    /// [`RecoverError::OtherExchange`] if it comes from a restore of an archive: only that command knows to which point.
+    /// [`RecoverError::OtherExchange`] for the restore of an archive, because only that command can check the restore
+    /// point.
     pub fn is_recovery(&self) -> Result<(), RecoverError> {
-        let made: Option<Request> = self.exchange.note()?.and_then(|note| serde_json::from_slice(&note).ok());
+        let made: Option<Request> = self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         match made {
             None => Ok(()),
-            Some(made) => Err(self.is_of_another(made.to_string())),
+            Some(made) => Err(self.other_operation(made.to_string())),
         }
     }
 
-    fn is_of_another(&self, what: String) -> RecoverError {
+    fn other_operation(&self, what: String) -> RecoverError {
         RecoverError::OtherExchange { path: self.directory.path().to_owned(), what }
     }
 
-    /// Whether it comes from a restore of this cluster to this point as a member of this name.
+    /// Checks that the unfinished operation is a restore with the same cluster, point and member name.
     ///
     /// # Errors
-    /// [`RecoverError::OtherExchange`] if not, and if it comes from a recovery.
+    /// [`RecoverError::OtherExchange`] for any other restore, and for a recovery.
     pub fn is_restore_of(&self, cluster: ClusterId, target: RestorePoint, name: &str) -> Result<(), RecoverError> {
-        let made: Option<Request> = self.exchange.note()?.and_then(|note| serde_json::from_slice(&note).ok());
+        let made: Option<Request> = self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         let what = match made {
             Some(made) if made == Request::new(cluster, target, name) => return Ok(()),
             Some(made) => made.to_string(),
             None => "a recovery ('quorate recover', or 'quorate restore' of a file)".to_owned(),
         };
-        Err(self.is_of_another(what))
+        Err(self.other_operation(what))
     }
 }
 
-/// The files to replay, where to stop, and who receives the number of bytes applied.
+/// The files to replay, where to stop, and the callback for the number of bytes applied.
 struct ReplayJob {
     staged: StagedFiles,
     target: RestorePoint,
-    seen: Box<dyn Fn(usize) + Send>,
+    on_progress: Box<dyn Fn(usize) + Send>,
 }
 
-/// Builds the state where the new member will have it, and makes the rest of the member.
-async fn make(
+/// Builds the state in the new member's folder, then creates its snapshot and log.
+async fn build_member(
     memory: BuildMemory,
-    ReplayJob { staged, target, seen }: ReplayJob,
+    ReplayJob { staged, target, on_progress }: ReplayJob,
     founder: &InitialMember,
     raise: RevisionBump,
-    place: &Path,
+    member_dir: &Path,
     accept: impl FnOnce(HashMismatches) -> Result<(), RebuildError>,
 ) -> Result<(Recovered, ReplaySummary), RestoreError> {
-    let (engine, draft) = (raft::first_engine(place)?, raft::begin_snapshot(place)?);
-    let building = tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), seen));
+    let (engine, draft) = (raft::first_engine(member_dir)?, raft::begin_snapshot(member_dir)?);
+    let building =
+        tokio::task::spawn_blocking(move || build(memory, &staged, target, &engine, Some(draft), on_progress));
     let built = building.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
     let (machine, draft, reached, mismatches) = built;
     accept(mismatches)?;
-    let draft = draft.expect("it was given, and all was read");
-    let made = raft::create_cluster(machine, draft, founder, raise, place, LogConfig::default()).await?;
+    let draft = draft.expect("a draft was passed in, and the snapshot was read to its end");
+    let made = raft::create_cluster(machine, draft, founder, raise, member_dir, LogConfig::default()).await?;
     Ok((made, reached))
 }
 
-/// The state at a point of the archive, in a store of its own below `folder`. `seen` hears of the bytes of the log that were
-/// applied. Blocks on the disk for as long as the data is large.
+/// Builds the state at a point of the archive, in a new store under `folder`. `on_progress` receives the number of log
+/// bytes applied. Blocks on the disk for a time that grows with the size of the data.
 ///
 /// # Errors
 /// [`RestoreError`].
@@ -309,9 +312,9 @@ pub fn state_at(
     staged: &StagedFiles,
     target: RestorePoint,
     folder: &Path,
-    seen: impl Fn(usize),
+    on_progress: impl Fn(usize),
 ) -> Result<(StateMachine, ReplaySummary), RestoreError> {
-    let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, seen)?;
+    let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, on_progress)?;
     mismatches.check()?;
     Ok((machine, reached))
 }
@@ -326,18 +329,18 @@ pub(crate) fn unchecked_state_at(
     Ok((machine, reached, mismatches))
 }
 
-/// As [`state_at`]; a snapshot file that is begun takes over what the state begins with, and is given back.
+/// As [`unchecked_state_at`]. If a snapshot `draft` is given, the loaded records are added to it, and it is returned.
 fn build(
     memory: BuildMemory,
     staged: &StagedFiles,
     target: RestorePoint,
     folder: &Path,
     draft: Option<Draft>,
-    seen: impl Fn(usize),
+    on_progress: impl Fn(usize),
 ) -> Result<(StateMachine, Option<Draft>, ReplaySummary, HashMismatches), RestoreError> {
     let (engine, state) = memory.open_engine(folder)?;
     let (mut machine, draft) = rebuild::load(engine, state, staged.cluster, &staged.snapshot, draft)?;
-    let (reached, mismatches) = rebuild::replay_unchecked(&mut machine, staged.steps(), target, seen)?;
+    let (reached, mismatches) = rebuild::replay_unchecked(&mut machine, staged.steps(), target, on_progress)?;
     Ok((machine, draft, reached, mismatches))
 }
 

@@ -74,7 +74,7 @@ impl Origin {
 }
 
 impl NodeConfig {
-    /// Where other members are, as far as this node was told when it was started.
+    /// The peer addresses of the other members in this configuration.
     pub(in crate::node) fn addresses_of_others(&self) -> Vec<String> {
         let mut given: Vec<String> = match &self.origin {
             Origin::Directory => Vec::new(),
@@ -112,14 +112,14 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// For a node that may not come back as another member.
-    pub(in crate::node) fn stays_out(lost: Self) -> Self {
+    /// The error of a node that has lost its data and is configured not to rejoin.
+    pub(in crate::node) fn rejoin_disabled(lost: Self) -> Self {
         let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
          this member, move its directory away, and let it join again";
         Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
     }
 
-    /// Whether data is damaged, or this machine failed, rather than the way it is used being wrong.
+    /// Whether the error means corrupt data or a fault of this machine, as opposed to a wrong setting.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -130,7 +130,7 @@ impl StartError {
         }
     }
 
-    /// The cluster that this node was in, where the error tells.
+    /// This node's former cluster, if the error names it.
     pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
         if let Self::Forming(BootstrapError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
     }
@@ -145,8 +145,8 @@ impl Node {
         Self::open_with_raft_on(None, config, transport)
     }
 
-    /// As [`Self::open`]. Raft will run on `raft_runtime`, if there is one, and everything else on the runtime that calls
-    /// [`Self::start`].
+    /// As [`Self::open`]. Raft will run on `raft_runtime`, if there is one, and everything else on the runtime that
+    /// calls [`Self::start`].
     pub(crate) fn open_with_raft_on(
         raft_runtime: Option<Handle>,
         config: &NodeConfig,
@@ -158,7 +158,7 @@ impl Node {
         let (identity, lost) = match directory.identity(&config.member.name) {
             Ok(identity) => (identity, None),
             Err(error) if error.is_damage() && config.rejoins => (None, Some(error)),
-            Err(error) if error.is_damage() => return Err(StartError::stays_out(error.into())),
+            Err(error) if error.is_damage() => return Err(StartError::rejoin_disabled(error.into())),
             Err(error) => return Err(error.into()),
         };
         swap::remove_leftovers(&config.data_dir)?;
@@ -169,7 +169,7 @@ impl Node {
         let first_members = config.origin.first_members().cloned();
         let local = Arc::new(LocalIdentity::new(config.member.clone(), first_members, directory, identity));
         if lost.is_some() {
-            // From the first question on: it must not be taken for a first member that has nothing yet.
+            // Set before the first probe arrives, so that the node is not mistaken for a new initial member.
             local.begin_rejoin(last.map(|last| last.cluster));
         }
         Ok(Self::assemble(config, transport, local, lost, raft_runtime))
@@ -199,20 +199,20 @@ impl Node {
         let initialized = raft.is_initialized().await?;
         // A node that joined may have an id, and even a log, without being a member: the leader that assigned the id
         // may have failed before the change was replicated.
-        let came_later = identity.id.get() > FIRST_IDS;
+        let has_joined_later = identity.id.get() > FIRST_IDS;
         let is_member = raft.committed_roster().members.contains_key(&identity.id);
-        let belongs = if came_later { is_member || context.local.was_member() } else { initialized };
+        let belongs = if has_joined_later { is_member || context.local.was_member() } else { initialized };
         context.local.set_initialized(belongs);
         let running = self.open_parts(config, &identity, raft, metrics);
-        if came_later || initialized {
+        if has_joined_later || initialized {
             self.0.level.mark_established();
         }
-        if came_later && !is_member {
+        if has_joined_later && !is_member {
             startup.continue_joining(&identity, raft);
-        } else if !came_later && !initialized {
+        } else if !has_joined_later && !initialized {
             startup.initialize(first, &identity, raft).await?;
         }
-        if config.origin == Origin::Directory && !belongs && !came_later {
+        if config.origin == Origin::Directory && !belongs && !has_joined_later {
             tracing::warn!(
                 "this node has an identity but no log entry yet; if no cluster adds it, start it with --join"
             );
@@ -340,7 +340,7 @@ mod tests {
     use crate::types::NodeId;
 
     #[tokio::test]
-    async fn a_crash_right_behind_the_record_of_the_log_is_not_taken_for_its_loss() {
+    async fn a_crash_right_after_the_log_is_recorded_does_not_count_as_a_lost_log() {
         let dir = tempfile::tempdir().unwrap();
         let member = Member { name: "n1".into(), ..Member::default() };
         let config = NodeConfig {

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::plan::{Plan, earlier_lives, life_to_resume, resolve, wish_for_return};
+use super::plan::{Plan, entry_to_resume, former_ids, rejoin_role, resolve};
 use super::{ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
@@ -20,33 +20,33 @@ use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{DesiredRole, Member, NodeId};
 
-/// How long a node may take to say which formats it knows.
+/// The timeout for asking a node which format level it supports.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Stands for the id that would be given, where nothing is.
+/// A placeholder for the id of a new member, in a plan that is only checked.
 pub(super) const NO_ID: NodeId = NodeId::new(u64::MAX);
 
-/// The id that belongs to an entry of the log: no two entries that were ever committed have one index.
+/// The member id derived from a log index. It is unique, because no two committed entries share an index.
 pub(super) const fn id_of(index: u64) -> NodeId {
     NodeId::new(FIRST_IDS + index)
 }
 
-/// What adding comes to.
+/// The plan for a request to add a member.
 pub(super) enum AddPlan {
-    /// It is a member already; this makes it stand as was ordered.
+    /// The node is a member already. The plan gives it the requested role and attributes.
     Already(NodeId, Plan),
-    /// It can be one, under this id; `None` where none was given because nothing shall be done.
+    /// The node becomes a member with this id; `None` in a dry run, which assigns none.
     New(Option<NodeId>, Plan),
 }
 
-/// Who answered at the address of a new member.
+/// The node that responded at the address of a new member.
 pub(super) enum ProbedNode {
     /// A node without identity.
     Empty(Member),
     /// A node that has an id of this cluster, and never was a member.
     Known(Member, NodeId),
-    /// The member of this id.
-    Itself(NodeId),
+    /// The current member with this id.
+    Current(NodeId),
 }
 
 impl Membership {
@@ -57,23 +57,23 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<AddPlan, MemberError> {
-        let earlier = earlier_lives(roster, new);
-        let (theirs, known) = match self.dial_back(roster, new).await? {
-            // One that comes back stands as it did; what it was started with once was for another time.
-            ProbedNode::Itself(id) if new.returns() || earlier.iter().any(|was| *was != id) => {
+        let earlier = former_ids(roster, new);
+        let (theirs, known) = match self.probe_new_member(roster, new).await? {
+            // A rejoining member keeps its role. Its flags applied only to its first join.
+            ProbedNode::Current(id) if new.is_rejoining() || earlier.iter().any(|was| *was != id) => {
                 return Ok(AddPlan::Already(id, Plan::unchanged(roster)));
             }
-            ProbedNode::Itself(id) => return Ok(AddPlan::Already(id, Plan::as_ordered(roster, id, new)?)),
+            ProbedNode::Current(id) => return Ok(AddPlan::Already(id, Plan::re_adding(roster, id, new)?)),
             ProbedNode::Empty(theirs) => (theirs, None),
             ProbedNode::Known(theirs, id) => (theirs, Some(id)),
         };
-        let member = match life_to_resume(roster, new, &earlier)? {
+        let member = match entry_to_resume(roster, new, &earlier)? {
             Some((id, was)) => {
                 self.check_gone(id, was)?;
-                Member { peer_addr: new.peer_addr.clone(), wish: wish_for_return(roster, (id, was)), ..was.clone() }
+                Member { peer_addr: new.peer_addr.clone(), wish: rejoin_role(roster, (id, was)), ..was.clone() }
             }
             None => {
-                let replaces = new.replaces.as_ref().map(|meant| resolve(roster, meant)).transpose()?;
+                let replaces = new.replaces.as_ref().map(|reference| resolve(roster, reference)).transpose()?;
                 Member {
                     name: new.name.clone(),
                     peer_addr: new.peer_addr.clone(),
@@ -85,7 +85,7 @@ impl Membership {
             }
         };
         self.check_level(new).await?;
-        // Refused before anything is given to it.
+        // Check the plan before the node is assigned an id.
         let plan = Plan::adding(roster, known.unwrap_or(NO_ID), member.clone(), &earlier)?;
         self.check_quorum(roster, &plan, options)?;
         if options.dry_run {
@@ -93,13 +93,13 @@ impl Membership {
         }
         let id = match known {
             Some(id) => id,
-            None => self.give_identity(new, deadline).await?,
+            None => self.assign_new_id(new, deadline).await?,
         };
         Ok(AddPlan::New(Some(id), Plan::adding(roster, id, member, &earlier)?))
     }
 
-    /// Asks the node who it is.
-    pub(super) async fn dial_back(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
+    /// Calls the new node, and checks its identity.
+    pub(super) async fn probe_new_member(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
         let NewMember { name, peer_addr, .. } = new;
         let cluster = self.transfers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
@@ -129,7 +129,7 @@ impl Membership {
                 identity.cluster
             )),
             Response::Identified { identity, .. } if roster.members.contains_key(&identity.id) => {
-                Ok(ProbedNode::Itself(identity.id))
+                Ok(ProbedNode::Current(identity.id))
             }
             Response::Identified { identity, initialized: true, .. } => conflict(format!(
                 "{name} was member {} of this cluster and has been removed; ids are never reused, so give it an empty \
@@ -141,7 +141,8 @@ impl Membership {
         }
     }
 
-    /// A program that does not know what stands in the log would end.
+    /// Rejects a node that does not support the cluster's format level. It would exit on a log entry that it can't
+    /// decode.
     pub(super) async fn check_level(&self, new: &NewMember) -> Result<(), MemberError> {
         let level = self.raft().reader().applied().level;
         if level == Level::FIRST {
@@ -159,7 +160,7 @@ impl Membership {
         )))
     }
 
-    /// A member that was heard from lately runs somewhere, whoever answers at its address now.
+    /// Fails if the old member responded recently. It then still runs somewhere, even if another node has its address.
     fn check_gone(&self, id: NodeId, was: &Member) -> Result<(), MemberError> {
         let silence = self.transfers.timers.leader_silence();
         match self.raft().status().heard_from(id) {
@@ -173,12 +174,12 @@ impl Membership {
         }
     }
 
-    async fn give_identity(&self, new: &NewMember, deadline: Instant) -> Result<NodeId, MemberError> {
+    async fn assign_new_id(&self, new: &NewMember, deadline: Instant) -> Result<NodeId, MemberError> {
         let id = id_of(self.raft().fresh_index(deadline).await?);
         self.assign_id(new, id).await
     }
 
-    /// Has an empty node write this id into its directory.
+    /// Asks an empty node to store this id in its directory.
     pub(super) async fn assign_id(&self, new: &NewMember, id: NodeId) -> Result<NodeId, MemberError> {
         let identity = Identity { cluster: self.transfers.cluster, id, name: new.name.clone(), has_log: false };
         let answer = bootstrap::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
@@ -194,7 +195,8 @@ impl Membership {
         }
     }
 
-    /// A member whose certificate has its name would be shut out by a new one, until everybody knows it.
+    /// Rejects a rename if certificates identify the members. The member would be locked out until all know its new
+    /// name.
     pub(super) fn check_new_name(&self, roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<(), MemberError> {
         let Some(new) = &patch.name else { return Ok(()) };
         let is_new = roster.members.get(&id).is_some_and(|member| member.name != *new);

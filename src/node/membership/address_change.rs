@@ -24,15 +24,15 @@ use crate::node::lifecycle::start::NodeConfig;
 use crate::raft::Leader;
 use crate::types::{Member, NodeId};
 
-/// Pause before the order is given again; it doubles each time, up to the second one.
+/// The first and the longest pause between attempts. The pause doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// So many orders may fail, as they do while a leader is elected, before the operator is told.
+/// A warning is logged only after this many failures, because requests also fail during an election.
 const QUIET_ATTEMPTS: u32 = 4;
 
-/// How long one look for readiness may take.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of one read barrier.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved.
@@ -40,15 +40,15 @@ impl Membership {
         let (local, others) = (context.local.clone(), config.addresses_of_others());
         let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
         context.tasks.spawn_until_stopped(async move { membership.publish_location(&local, here, &addresses).await });
-        context.tasks.spawn_until_stopped(async move { looking.look_for_others(&others).await });
+        context.tasks.spawn_until_stopped(async move { looking.find_moved_members(&others).await });
     }
 
     async fn publish_location(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
         let last = AdvertisedLocation::read(local.directory().path());
-        // Without a memory nobody can tell which is newer: these settings, or what the group has.
-        let news = last.as_ref().map(|last| here.news_since(last)).unwrap_or_default();
-        if news != MemberPatch::default() {
-            self.move_to(local, &news, others).await;
+        // Without the settings of the last start, it is unknown whether these settings or the membership are newer.
+        let patch = last.as_ref().map(|last| here.changes_since(last)).unwrap_or_default();
+        if patch != MemberPatch::default() {
+            self.move_to(local, &patch, others).await;
         }
         let now = here.clone().or(last.clone().unwrap_or_default());
         if last.as_ref() != Some(&now) {
@@ -61,17 +61,17 @@ impl Membership {
         self.log_difference(local.member(), &here).await;
     }
 
-    /// Orders the change until it is made.
-    async fn move_to(&self, local: &LocalIdentity, news: &MemberPatch, others: &[String]) {
-        let change = Change::Update(self.raft().id(), news.clone());
+    /// Requests the change until it succeeds.
+    async fn move_to(&self, local: &LocalIdentity, patch: &MemberPatch, others: &[String]) {
+        let change = Change::Update(self.raft().id(), patch.clone());
         let mut pause = PAUSE_MIN;
         for attempt in 1_u32.. {
-            let Err(why) = self.order(local, &change, others).await else {
-                tracing::info!(news = settings(news), "updated the addresses and zone of this node in the membership");
+            let Err(why) = self.request(local, &change, others).await else {
+                tracing::info!(news = settings(patch), "updated the addresses and zone of this node in the membership");
                 return;
             };
             if matches!(why, MemberError::Conflict(_)) || attempt == QUIET_ATTEMPTS {
-                let command = command(&local.member().name, news);
+                let command = command(&local.member().name, patch);
                 tracing::warn!(%why, command, "can't update the addresses and zone of this node in the membership; retrying, or run the command");
             }
             tokio::time::sleep(pause).await;
@@ -79,14 +79,14 @@ impl Membership {
         }
     }
 
-    /// Gives an order here if there is a leader for it, and otherwise to one member after the other.
-    async fn order(
+    /// Requests a change through this node if it has a leader, and otherwise through each other member in turn.
+    async fn request(
         &self,
         local: &LocalIdentity,
         change: &Change,
         others: &[String],
     ) -> Result<ChangeOutcome, MemberError> {
-        self.check_alone(local).await?;
+        self.check_no_duplicate(local).await?;
         let silence = self.transfers.timers.leader_silence();
         let mut result = match self.raft().leader_heard(silence) {
             Leader::None => Err(MemberError::NoLeader),
@@ -105,11 +105,11 @@ impl Membership {
         result
     }
 
-    /// Refuses to speak for a member in whose name another process answers where the group looks for it.
-    async fn check_alone(&self, local: &LocalIdentity) -> Result<(), MemberError> {
+    /// Fails if another process responds as this member at its address in the membership.
+    async fn check_no_duplicate(&self, local: &LocalIdentity) -> Result<(), MemberError> {
         let roster = self.raft().roster();
         let Some(known) = roster.members.get(&self.raft().id()).map(|member| &member.peer_addr) else { return Ok(()) };
-        match self.who_is_at(known).await {
+        match self.member_at(known).await {
             Some((id, theirs)) if id == self.raft().id() && theirs != *local.member() => {
                 Err(MemberError::Conflict(format!(
                     "another process runs at {known} as member {id}, probably from a copy of the same data directory; \
@@ -120,8 +120,8 @@ impl Membership {
         }
     }
 
-    /// The member of this cluster that answers at an address, and what it was started with.
-    async fn who_is_at(&self, address: &str) -> Option<(NodeId, Member)> {
+    /// The id and settings of the member of this cluster that responds at an address.
+    async fn member_at(&self, address: &str) -> Option<(NodeId, Member)> {
         match bootstrap::ask(&*self.transfers.transport, address, &Request::Probe).await {
             Ok(Response::Identified { member, identity, .. }) if identity.cluster == self.transfers.cluster => {
                 Some((identity.id, member))
@@ -130,10 +130,10 @@ impl Membership {
         }
     }
 
-    /// Tells the operator what the group has otherwise than this node was started with.
+    /// Logs a warning if the membership differs from the settings that this node was started with.
     async fn log_difference(&self, started: &Member, here: &AdvertisedLocation) {
-        // Its own log may be of an earlier time.
-        while self.raft().read_barrier(clock::now() + LOOK_TIMEOUT).await.is_err() {
+        // Catch up first, because the local log may be out of date.
+        while self.raft().read_barrier(clock::now() + BARRIER_TIMEOUT).await.is_err() {
             tokio::time::sleep(PAUSE_MIN).await;
         }
         let members = self.raft().roster().members;
@@ -148,8 +148,8 @@ impl Membership {
         }
     }
 
-    /// Looks for members that are not where the membership has them, for as long as nobody leads.
-    async fn look_for_others(&self, addresses: &[String]) {
+    /// While there is no leader, searches for members that are not at their address in the membership.
+    async fn find_moved_members(&self, addresses: &[String]) {
         let silence = self.transfers.timers.leader_silence();
         loop {
             tokio::time::sleep(silence).await;
@@ -158,11 +158,11 @@ impl Membership {
             }
             let members = self.raft().roster().members;
             for address in addresses {
-                let Some((id, _)) = self.who_is_at(address).await.filter(|(id, _)| *id != self.raft().id()) else {
+                let Some((id, _)) = self.member_at(address).await.filter(|(id, _)| *id != self.raft().id()) else {
                     continue;
                 };
                 let Some(known) = members.get(&id).map(|member| &member.peer_addr) else { continue };
-                if known != address && self.who_is_at(known).await.is_none_or(|(other, _)| other != id) {
+                if known != address && self.member_at(known).await.is_none_or(|(other, _)| other != id) {
                     self.raft().found_at(id, address);
                 }
             }
@@ -170,7 +170,7 @@ impl Membership {
     }
 }
 
-/// The command that brings a change of a member about.
+/// The CLI command that applies a patch to a member.
 pub(super) fn command(name: &str, patch: &MemberPatch) -> String {
     format!("quorate member set {name} {}", settings(patch))
 }

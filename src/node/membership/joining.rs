@@ -21,7 +21,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause between attempts.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 
-/// After this many attempts without success the operator is told what stands in the way, and again each as many.
+/// A warning with the reasons is logged once per this many failed attempts.
 const ATTEMPTS_PER_NOTICE: u32 = 10;
 
 /// How a node joins an existing cluster.
@@ -31,7 +31,8 @@ pub struct Join {
     pub addresses: Vec<String>,
     /// Whether the node becomes a voter once it has caught up.
     pub votes: bool,
-    /// The name of the member that it then replaces. A member that lost its data gives its own name, and gets its old role.
+    /// The name of the member that it then replaces. A member that lost its data gives its own name, and gets its old
+    /// role.
     pub replaces: Option<String>,
 }
 
@@ -42,52 +43,53 @@ impl Join {
     }
 }
 
-/// Asks until it is taken in, no longer than `patience` if there is a limit. Of several `ways` to ask, the next is gone once one
-/// is refused.
+/// Asks to join until the node is added, or until `timeout` if there is one. If a request is refused, the next one in
+/// `requests` is tried.
 ///
 /// # Errors
 /// [`BootstrapError::NotTaken`].
 pub(in crate::node) async fn join(
     local: &LocalIdentity,
     transport: &Arc<dyn Transport>,
-    ways: &[Join],
-    patience: Option<Duration>,
+    requests: &[Join],
+    timeout: Option<Duration>,
 ) -> Result<(), BootstrapError> {
     let had_identity = local.identity().is_some();
-    let not_taken = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
-    let [join, others @ ..] = ways else { return Err(not_taken("it knows no other member".into())) };
-    let until = patience.map(|patience| clock::now() + patience);
+    let not_joined = |why: String| BootstrapError::NotTaken { name: local.member().name.clone(), why };
+    let [join, others @ ..] = requests else { return Err(not_joined("it knows no other member".into())) };
+    let until = timeout.map(|timeout| clock::now() + timeout);
     for attempt in 1_u32.. {
         let mut reasons = Vec::new();
         for address in &join.addresses {
             match ask(local, &**transport, address, join).await {
                 Ok(Ok(_)) if local.identity().is_some() => {
-                    local.note_member(&join.addresses);
+                    local.record_membership(&join.addresses);
                     return Ok(());
                 }
-                // Who was dialled is a member, and is not this node.
+                // The leader called this node's address, and reached another process that is a member.
                 Ok(Ok(_)) => {
                     let address = &local.member().peer_addr;
-                    return Err(not_taken(format!("another process answers at {address} in its name; stop that one")));
+                    return Err(not_joined(format!("another process answers at {address} in its name; stop that one")));
                 }
                 Ok(Err(error @ (MemberError::Conflict(_) | MemberError::UnknownMember { .. }))) => {
                     if others.is_empty() {
-                        return Err(not_taken(error.to_string()));
+                        return Err(not_joined(error.to_string()));
                     }
                     tracing::info!(%error, "asking to join as a new member");
-                    return Box::pin(self::join(local, transport, others, patience)).await;
+                    return Box::pin(self::join(local, transport, others, timeout)).await;
                 }
                 Ok(Err(error)) => reasons.push(format!("{address}: {error}")),
                 Err(why) => reasons.push(format!("{address}: {why}")),
             }
-            // Somebody else has given the order, or this one has come half way: what it comes to is asked for otherwise then.
+            // The node got an id, from an operator's request or a partly completed attempt. `continue_joining` does the
+            // rest.
             if !had_identity && local.identity().is_some() {
                 return Ok(());
             }
         }
         if until.is_some_and(|until| clock::now() >= until) {
             let why = reasons.join("; ");
-            return Err(not_taken(format!(
+            return Err(not_joined(format!(
                 "{why}. Rejoining needs a majority of the other members: start them, then start this node again. If \
                  too many of them are lost as well, leave all directories as they are, and see \"The quorum is lost\" \
                  in docs/operate/recovery.md"
@@ -98,7 +100,7 @@ pub(in crate::node) async fn join(
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;
     }
-    unreachable!("attempts are not counted to their end within the age of the universe")
+    unreachable!("the range of attempts has no end")
 }
 
 async fn ask(
@@ -120,21 +122,21 @@ async fn ask(
     request_through(transport, address, local.cluster(), &Change::Add(new)).await
 }
 
-/// Gives an order to a node, which passes it on if it does not lead. An error outside means that there was no answer.
+/// Sends a change to a node, which forwards it to the leader if necessary. The outer error means no valid response.
 pub(super) async fn request_through(
     transport: &dyn Transport,
     address: &str,
     cluster: Option<ClusterId>,
     change: &Change,
 ) -> Result<Result<ChangeOutcome, MemberError>, String> {
-    let order = ChangeRequest {
+    let request = ChangeRequest {
         cluster,
         to: None,
         change: change.clone(),
         options: ChangeOptions::default(),
         timeout_ms: u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
     };
-    let call = transport.ask_anybody(address, Channel::Forward, encode(&order), clock::now() + REQUEST_TIMEOUT);
+    let call = transport.ask_anybody(address, Channel::Forward, encode(&request), clock::now() + REQUEST_TIMEOUT);
     let answer = call.await.map_err(|error| error.to_string())?;
     decode(&answer)
 }

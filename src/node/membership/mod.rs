@@ -48,45 +48,45 @@ pub(super) const MEMBERSHIP: u8 = 0xF3;
 /// The newest format of these messages.
 const VERSION: u8 = 1;
 
-/// Pause before another look for a leader, or for what was wished for.
+/// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a node that passes a request on keeps of its caller's time for the way back, as a part of what is left ...
+/// A node that forwards a request reserves the remaining time divided by this for the response.
 const RETURN_PART: u32 = 8;
 
-/// ... and at most.
+/// The upper limit of the time reserved for the response.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A caller that asks for longer is given this long.
+/// The upper limit for the timeout of a forwarded request.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
-/// How a change is to be made.
+/// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeOptions {
-    /// Only tell what would happen.
+    /// Only report what would happen.
     pub dry_run: bool,
-    /// Make it even if no quorum is known to be reachable then.
+    /// Make the change even if no quorum of the resulting voters is known to be reachable.
     pub force: bool,
 }
 
-/// A change that was made, or would be.
+/// The result of a membership change, or of its dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeOutcome {
-    /// The member; `None` for one that would be added.
+    /// The member's id; `None` in the dry run of an addition.
     pub id: Option<NodeId>,
-    /// Whether all is done; otherwise the leader goes on when it can.
+    /// Whether the change is complete. If not, the leader completes it in the background.
     pub done: bool,
-    /// How voters stood before.
+    /// The quorum before the change.
     pub before: Quorums,
-    /// How they stand once all is done.
+    /// The quorum once the change is complete.
     pub after: Quorums,
-    /// What is doubtful about that, each in a sentence.
+    /// The risks of the resulting membership, one sentence each.
     pub warnings: Vec<String>,
-    /// The entry of the membership that this tells of.
+    /// The log position of the membership that this outcome describes.
     pub position: Option<LogPosition>,
 }
 
-/// Why the members were not changed, or are not known to be.
+/// Why a membership change failed, or why its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MemberError {
     /// This node is not ready.
@@ -98,15 +98,15 @@ pub enum MemberError {
     /// The leader has lost its quorum.
     #[error("the leader can't reach a quorum; nothing was changed")]
     NoQuorum,
-    /// Nobody has this id.
+    /// No member has this id.
     #[error("there is no member {id}; the members are {members}")]
     UnknownMember {
-        /// What was asked for.
+        /// The requested id.
         id: NodeId,
-        /// Who there is, as `id (name)`.
+        /// The members, each as `id (name)`.
         members: String,
     },
-    /// The change does not go with how things stand.
+    /// The change conflicts with the current membership.
     #[error("{0}")]
     Conflict(String),
     /// A node that would be added, or the new address of a member, can't be reached.
@@ -118,10 +118,10 @@ pub enum MemberError {
     /// Another change has not ended.
     #[error("another membership change is in progress; nothing was changed, try again when it has finished")]
     Busy,
-    /// Nobody knows yet whether it comes about.
+    /// The outcome of the change is not known yet.
     #[error("the outcome of the membership change is not known: {0}; check GET /v1/cluster, or repeat the request")]
     Unknown(String),
-    /// The node that was asked does not lead.
+    /// The node that received the request is not the leader.
     #[error("the node that received the request is not the leader")]
     NotLeader,
 }
@@ -147,12 +147,12 @@ impl From<ChangeError> for MemberError {
     }
 }
 
-/// Change the members.
+/// Asks a member to change the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ChangeRequest {
     /// `None` from a node that belongs to no cluster yet.
     cluster: Option<ClusterId>,
-    /// Set where another member passes the request on: then it goes no further.
+    /// The leader, if a member has forwarded the request. Such a request is not forwarded again.
     to: Option<NodeId>,
     change: Change,
     options: ChangeOptions,
@@ -164,15 +164,15 @@ struct ChangeRequest {
 pub(super) struct Membership {
     pub(super) transfers: Transfers,
     /// Held while a change is proposed here.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// The last term in which this node led, and since when that was known.
+    change_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The last term in which this node was the leader, and when it first noticed that.
     since: Arc<parking_lot::Mutex<Option<(Term, Instant)>>>,
     unreached: Unreached,
 }
 
 impl Membership {
     pub(super) fn new(transfers: Transfers, unreached: Unreached) -> Self {
-        Self { transfers, turn: Arc::default(), since: Arc::default(), unreached }
+        Self { transfers, change_lock: Arc::default(), since: Arc::default(), unreached }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
@@ -188,13 +188,13 @@ impl Membership {
         &self.transfers.raft
     }
 
-    /// Whether nobody among the members that are known here has this name.
-    pub(super) fn is_stranger(&self, name: &str) -> bool {
+    /// Whether no member in this node's log has this name.
+    pub(super) fn is_non_member(&self, name: &str) -> bool {
         self.raft().roster().members.values().all(|member| member.name != name)
     }
 
-    /// Answers a request of another member, or of a node that wants to be one; `None` for what is none to this one. `caller` is the
-    /// name in the caller's certificate, if it has one.
+    /// Answers a member, or a node that asks to join; `None` if the request was forwarded to a different node. `caller`
+    /// is the name in the caller's certificate, if it has one.
     pub(super) async fn handle(&self, caller: Option<&str>, message: &[u8]) -> Option<Bytes> {
         let request: ChangeRequest = match decode(message) {
             Ok(request) => request,
@@ -205,7 +205,7 @@ impl Membership {
             let why = format!("the request is for cluster {theirs}, this is cluster {ours}; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
-        if let Some(caller) = caller.filter(|caller| self.is_stranger(caller) && !request.change.is_for(caller)) {
+        if let Some(caller) = caller.filter(|caller| self.is_non_member(caller) && !request.change.is_for(caller)) {
             let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
             return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
         }
@@ -229,13 +229,13 @@ impl Membership {
         loop {
             let result = match self.raft().leader_heard(silence) {
                 Leader::Other(id, leader) => self.forward(id, &leader, change, options, deadline).await,
-                // One that has lost its quorum says so itself.
+                // `as_leader` reports a lost quorum.
                 Leader::Me => self.as_leader(change, options, deadline).await,
                 Leader::None if self.raft().leader() == Leader::Me => Err(MemberError::NoQuorum),
                 Leader::None => Err(MemberError::NotLeader),
             };
             match result {
-                // It has changed meanwhile, or there is none yet.
+                // The leader has changed meanwhile, or none is elected yet.
                 Err(MemberError::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !self.raft().is_cut_off() => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -260,7 +260,7 @@ impl Membership {
         let request = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
-        // Not where votes travel: they may be asked for while this waits for its answer.
+        // Not on the channel for votes, because an election may run while this call waits for its response.
         let (transport, unresponsive) = (&self.transfers.transport, self.raft().leader_unresponsive(leader, &address));
         let call = transport.call_until(&address, Channel::Forward, encode(&request), deadline, unresponsive);
         match call.await {
@@ -284,7 +284,7 @@ impl Membership {
         if !self.raft().leads() {
             return Err(MemberError::NoQuorum);
         }
-        let Ok(_turn) = self.turn.try_lock() else { return Err(MemberError::Busy) };
+        let Ok(_guard) = self.change_lock.try_lock() else { return Err(MemberError::Busy) };
         let roster = self.settled()?;
         if let Change::Add(new) = change
             && let Some(id) = unstarted::waiting_for(&roster, new)
@@ -322,13 +322,13 @@ impl Membership {
         Ok(changed)
     }
 
-    /// The members, unless a change is under way.
+    /// The membership. Fails while a change is in progress.
     fn settled(&self) -> Result<Roster, MemberError> {
         let roster = self.raft().roster();
         if roster.is_settled() { Ok(roster) } else { Err(MemberError::Busy) }
     }
 
-    /// Who is heard from. One that is being added has answered just now.
+    /// The members that responded recently. A node that is being added has just responded.
     fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
         let (me, status) = (self.raft().id(), self.raft().status());
         let silence = self.transfers.timers.leader_silence();
@@ -338,7 +338,7 @@ impl Membership {
         plan.members.keys().copied().filter(heard).collect()
     }
 
-    /// Refuses a plan after which no quorum would be reachable, unless it is forced; returns who is reachable.
+    /// Refuses a plan after which no quorum would be reachable, unless it is forced. Returns the reachable members.
     fn check_quorum(
         &self,
         roster: &Roster,
@@ -348,14 +348,14 @@ impl Membership {
         let reachable = self.reachable(roster, plan);
         match plan.check_quorum(roster, &reachable) {
             Err(_) if options.force => Ok(reachable),
-            // It has just been elected, and can't have heard from everybody.
+            // This node was just elected, and may not have heard from all members yet. The caller retries.
             Err(_) if self.leads_for() < self.transfers.timers.leader_silence() => Err(MemberError::NotLeader),
             Err(refusal) => Err(refusal.into()),
             Ok(()) => Ok(reachable),
         }
     }
 
-    /// For how long this node has been known to lead in this term.
+    /// The time since this node first noticed that it leads in the current term.
     fn leads_for(&self) -> Duration {
         let term = self.raft().term();
         let mut since = self.since.lock();
@@ -365,7 +365,7 @@ impl Membership {
         since.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// Who shall lead instead of this node, which is to lose its vote.
+    /// The voter to transfer the leadership to before this node loses its vote.
     async fn transfer_target(&self) -> Result<NodeId, MemberError> {
         self.transfers.best_target().await.ok_or_else(|| {
             MemberError::Conflict(
@@ -374,7 +374,7 @@ impl Membership {
         })
     }
 
-    /// Has another voter lead, because this node is to lose its vote: the next leader makes the change.
+    /// Transfers the leadership before this node loses its vote. The new leader then makes the change.
     async fn step_down(&self, target: NodeId, deadline: Instant) {
         if let Err(error) = self.raft().transfer_leadership(target, deadline).await {
             tracing::warn!(%error, "leadership transfer failed");
@@ -427,11 +427,11 @@ impl Membership {
             let roster = raft.roster();
             let wish = roster.members.get(&id).map(|member| member.wish);
             let is_unstarted = roster.members.get(&id).is_some_and(Member::is_unstarted);
-            let is_so = match change {
+            let is_complete = match change {
                 Change::Remove(_) => wish.is_none(),
                 Change::Add(_) | Change::Update(..) => is_unstarted || wish == Some(DesiredRole::Stay),
             };
-            if roster.position >= changed.position && roster.is_settled() && is_so {
+            if roster.position >= changed.position && roster.is_settled() && is_complete {
                 return true;
             }
             if tokio::time::timeout_at(until, changes.changed()).await.is_err() {
@@ -441,7 +441,7 @@ impl Membership {
     }
 }
 
-/// What a node answers to a request before it is a member, or while it is none.
+/// The response of a node that is starting or rejoining.
 pub(super) fn not_ready(why: &str) -> Bytes {
     encode(&Err::<ChangeOutcome, _>(MemberError::NotReady(why.to_owned())))
 }

@@ -21,7 +21,7 @@ pub(super) async fn follow_own_entry(
     shutdown: CancellationToken,
 ) {
     let mut changes = raft.changes();
-    let mut told = LastMembers::read(local.directory().path());
+    let mut saved = LastMembers::read(local.directory().path());
     loop {
         let roster = raft.roster();
         // A node that joins as an unstarted member replays the placeholder name before its own.
@@ -29,19 +29,19 @@ pub(super) async fn follow_own_entry(
         let name = own.map(|member| member.name.clone());
         if let Some(name) = name {
             let others = LastMembers::of(cluster, &roster, raft.id());
-            let is_news = told.as_ref() != Some(&others);
+            let has_changed = saved.as_ref() != Some(&others);
             let (keeping, now) = (local.clone(), others.clone());
-            // Small files are written and synced.
+            // Writes and fsyncs small files.
             let kept = host::blocking(move || {
-                keep_name(&keeping, &name);
-                if is_news && let Err(error) = now.write(keeping.directory().path()) {
+                save_name(&keeping, &name);
+                if has_changed && let Err(error) = now.write(keeping.directory().path()) {
                     tracing::warn!(%error, "can't save the addresses of the other members");
                 }
             });
             if kept.await.is_err() {
                 return;
             }
-            told = Some(others);
+            saved = Some(others);
         }
         if shutdown.run_until_cancelled(changes.changed()).await.is_none() {
             return;
@@ -49,7 +49,7 @@ pub(super) async fn follow_own_entry(
     }
 }
 
-fn keep_name(local: &LocalIdentity, name: &str) {
+fn save_name(local: &LocalIdentity, name: &str) {
     match local.rename(name) {
         Ok(true) => tracing::warn!(name, "this node was renamed; start it with --name {name} from now on"),
         Ok(false) => {}

@@ -11,54 +11,55 @@ use serde::{Deserialize, Serialize};
 use crate::raft::Roster;
 use crate::types::{DesiredRole, Member, NodeId};
 
-/// The most members a group may have: each costs the leader a stream, and each voter makes quorums larger.
+/// The maximum number of members. Each needs a replication stream from the leader, and each voter enlarges the quorum.
 pub const MEMBERS_MAX: usize = 64;
 
-/// What shall become of the members.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Take in a node that runs and waits for it.
+    /// Adds a node that is running and waiting to join.
     Add(NewMember),
-    /// Change what is known of a member, or whether it votes.
+    /// Changes a member's attributes, or whether it votes.
     Update(NodeId, MemberPatch),
-    /// Take a member out.
+    /// Removes a member.
     Remove(NodeId),
 }
 
 impl Change {
-    /// Whether it only takes in the node of this name.
+    /// Whether the change only adds the node with this name.
     pub(super) fn is_for(&self, name: &str) -> bool {
         matches!(self, Self::Add(new) if new.name == name)
     }
 }
 
-/// A node that shall become a member.
+/// A node to add to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMember {
-    /// Its name; the node must have been started with it. Empty to add an unstarted member, whose node does not run yet.
+    /// Its name; the node must have been started with it. Empty to add an unstarted member, whose node does not run
+    /// yet.
     pub name: String,
     /// `host:port` of its peer listener.
     pub peer_addr: String,
-    /// The URL of its client listener; `None`: as the node says itself.
+    /// The URL of its client listener. Defaults to the one that the node reports.
     pub client_url: Option<String>,
-    /// Its data centre; `None`: as the node says itself.
+    /// Its data centre. Defaults to the one that the node reports.
     pub zone: Option<String>,
-    /// How much it is preferred as the leader; `None`: not at all.
+    /// Its leadership priority. Defaults to 0.
     pub priority: Option<u8>,
-    /// Whether it shall vote once it has caught up.
+    /// Whether it becomes a voter once it has caught up.
     pub votes: bool,
-    /// The member it takes the place of once it has caught up.
+    /// The member that it replaces once it has caught up.
     pub replaces: Option<MemberRef>,
 }
 
 impl NewMember {
-    /// Whether it is a member already that has lost what it had, and asks for a new id in its own place.
-    pub(super) fn returns(&self) -> bool {
+    /// Whether the node is a member that has lost its data, and asks to replace itself under a new id.
+    pub(super) fn is_rejoining(&self) -> bool {
         matches!(&self.replaces, Some(MemberRef::Name(name)) if *name == self.name)
     }
 }
 
-/// A member that is meant.
+/// A reference to a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRef {
     /// By its id.
@@ -67,12 +68,12 @@ pub enum MemberRef {
     Name(String),
 }
 
-/// What shall be different about a member; `None` leaves it as it is.
+/// The attributes of a member to change. `None` leaves an attribute as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberPatch {
     /// Whether it votes.
     pub votes: Option<bool>,
-    /// Its name; from its next start on it must be given that one.
+    /// Its name. The node must be started with the new name from then on.
     pub name: Option<String>,
     /// `host:port` of its peer listener.
     pub peer_addr: Option<String>,
@@ -80,7 +81,7 @@ pub struct MemberPatch {
     pub client_url: Option<String>,
     /// Its data centre.
     pub zone: Option<String>,
-    /// How much it is preferred as the leader.
+    /// Its leadership priority.
     pub priority: Option<u8>,
 }
 
@@ -91,10 +92,10 @@ pub(super) struct Plan {
     pub(super) members: BTreeMap<NodeId, Member>,
     /// Its voters.
     pub(super) voters: BTreeSet<NodeId>,
-    /// The voters once all that is wished for was done.
-    pub(super) voters_at_last: BTreeSet<NodeId>,
-    /// The members that are there then.
-    pub(super) members_at_last: BTreeSet<NodeId>,
+    /// The voters once all pending role changes are complete.
+    pub(super) final_voters: BTreeSet<NodeId>,
+    /// The members once all pending role changes are complete.
+    pub(super) final_members: BTreeSet<NodeId>,
 }
 
 /// Why a change is not made.
@@ -108,7 +109,7 @@ pub(super) enum Refusal {
     WouldLoseQuorum(String),
 }
 
-/// How voters stand: of now, or after a change.
+/// The number and distribution of the voters, before or after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorums {
     /// How many members vote.
@@ -134,13 +135,11 @@ pub struct ZoneQuorum {
     pub may_fail: bool,
 }
 
-/// How many of so many voters must agree.
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
 impl Quorums {
-    /// Of a group with these members and voters, of which these are reachable.
     pub(super) fn of(
         members: &BTreeMap<NodeId, Member>,
         voters: &BTreeSet<NodeId>,
@@ -166,7 +165,7 @@ impl Quorums {
         }
     }
 
-    /// What is doubtful about it, each in a sentence.
+    /// The risks of this distribution of voters, one sentence each.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let Self { voters, needed, reachable, zones } = self;
@@ -191,7 +190,7 @@ impl Quorums {
 }
 
 impl Plan {
-    /// What a change other than [`Change::Add`] comes to.
+    /// Plans any change other than [`Change::Add`].
     pub(super) fn of(change: &Change, roster: &Roster) -> Result<Self, Refusal> {
         match change {
             Change::Add(_) => Err(Refusal::Conflict("a new member needs an id first".into())),
@@ -200,15 +199,15 @@ impl Plan {
         }
     }
 
-    /// What adding `member` under `id` comes to. What it was before it lost its data (`earlier`) leaves: with the change that
-    /// gives it the vote of that one, or at once.
+    /// Plans the addition of `member` under `id`. `earlier` holds the node's ids from before it lost its data. The id
+    /// that `member` replaces leaves when `member` is promoted, and the others leave at once.
     pub(super) fn adding(
         roster: &Roster,
         id: NodeId,
         member: Member,
         earlier: &BTreeSet<NodeId>,
     ) -> Result<Self, Refusal> {
-        check_free_space(roster)?;
+        check_member_limit(roster)?;
         check_unique(roster, id, &member, earlier)?;
         if let DesiredRole::Vote { replaces: Some(old) } = member.wish {
             let old = find(roster, old)?;
@@ -221,7 +220,7 @@ impl Plan {
             voters.remove(was);
             members.entry(*was).and_modify(|theirs| theirs.wish = DesiredRole::Leave);
         }
-        check_left(&voters, &member)?;
+        check_voter_remains(&voters, &member)?;
         members.insert(id, member);
         Ok(Self::with(members, voters))
     }
@@ -234,13 +233,13 @@ impl Plan {
         Ok(Self::with(members, roster.voters.clone()))
     }
 
-    /// Everything stays as it is.
+    /// A plan that changes nothing.
     pub(super) fn unchanged(roster: &Roster) -> Self {
         Self::with(roster.members.clone(), roster.voters.clone())
     }
 
-    /// What the order to add comes to for one that is a member already: it shall stand as was ordered.
-    pub(super) fn as_ordered(roster: &Roster, id: NodeId, new: &NewMember) -> Result<Self, Refusal> {
+    /// Plans a request to add a node that is a member already: it gets the requested role and attributes.
+    pub(super) fn re_adding(roster: &Roster, id: NodeId, new: &NewMember) -> Result<Self, Refusal> {
         let NewMember { client_url, zone, priority, .. } = new.clone();
         let votes = new.votes.then_some(true);
         let plan = update(roster, id, &MemberPatch { votes, client_url, zone, priority, ..MemberPatch::default() })?;
@@ -250,7 +249,7 @@ impl Plan {
                 new.name
             )));
         }
-        // One that is gone was replaced already.
+        // If the member to replace no longer exists, it was replaced already.
         let old = new.replaces.as_ref().filter(|_| new.votes).and_then(|old| resolve(roster, old).ok());
         let Some(old) = old.filter(|old| *old != id) else { return Ok(plan) };
         let (mut members, mut voters) = (plan.members, plan.voters);
@@ -264,44 +263,42 @@ impl Plan {
     }
 
     fn with(members: BTreeMap<NodeId, Member>, voters: BTreeSet<NodeId>) -> Self {
-        let (mut voters_at_last, mut members_at_last) =
-            (voters.clone(), members.keys().copied().collect::<BTreeSet<_>>());
+        let (mut final_voters, mut final_members) = (voters.clone(), members.keys().copied().collect::<BTreeSet<_>>());
         for (id, member) in &members {
             match member.wish {
                 DesiredRole::Stay => {}
                 // Its node may never come, so no quorum may depend on it.
                 DesiredRole::Vote { .. } if member.is_unstarted() => {}
                 DesiredRole::Vote { replaces } => {
-                    voters_at_last.insert(*id);
+                    final_voters.insert(*id);
                     if let Some(old) = replaces {
-                        voters_at_last.remove(&old);
-                        members_at_last.remove(&old);
+                        final_voters.remove(&old);
+                        final_members.remove(&old);
                     }
                 }
                 DesiredRole::Leave => {
-                    voters_at_last.remove(id);
-                    members_at_last.remove(id);
+                    final_voters.remove(id);
+                    final_members.remove(id);
                 }
             }
         }
-        Self { members, voters, voters_at_last, members_at_last }
+        Self { members, voters, final_voters, final_members }
     }
 
-    /// Whether it leaves everything as it is.
     pub(super) fn changes_nothing(&self, roster: &Roster) -> bool {
         self.members == roster.members && self.voters == roster.voters
     }
 
     /// The quorums once all pending steps are done.
     pub(super) fn final_quorums(&self, reachable: &BTreeSet<NodeId>) -> Quorums {
-        let members = self.members.iter().filter(|(id, _)| self.members_at_last.contains(id));
+        let members = self.members.iter().filter(|(id, _)| self.final_members.contains(id));
         let members = members.map(|(id, member)| (*id, member.clone())).collect();
-        Quorums::of(&members, &self.voters_at_last, reachable)
+        Quorums::of(&members, &self.final_voters, reachable)
     }
 
     /// Refuses a plan after which no quorum would be reachable.
     pub(super) fn check_quorum(&self, roster: &Roster, reachable: &BTreeSet<NodeId>) -> Result<(), Refusal> {
-        for voters in [&self.voters, &self.voters_at_last] {
+        for voters in [&self.voters, &self.final_voters] {
             let (there, needed) = (voters.intersection(reachable).count(), majority(voters.len()));
             if *voters != roster.voters && there < needed {
                 let missing = voters.difference(reachable).map(|id| name_of(&self.members, *id));
@@ -348,7 +345,7 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
         };
         if !votes {
             voters.remove(&id);
-            check_left(&voters, &member)?;
+            check_voter_remains(&voters, &member)?;
         }
     }
     check_unique(roster, id, &member, &BTreeSet::new())?;
@@ -360,21 +357,21 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     let member = find(roster, id)?;
     let (mut members, mut voters) = (roster.members.clone(), roster.voters.clone());
     voters.remove(&id);
-    check_left(&voters, member)?;
+    check_voter_remains(&voters, member)?;
     if member.is_unstarted() {
         // There is no node to notify.
         members.remove(&id);
     } else {
         members.insert(id, Member { wish: DesiredRole::Leave, ..member.clone() });
     }
-    // Nobody can take its place any more.
+    // A pending replacement of the removed member becomes a plain promotion.
     for other in members.values_mut().filter(|other| other.wish == DesiredRole::Vote { replaces: Some(id) }) {
         other.wish = DesiredRole::Vote { replaces: None };
     }
     Ok(Plan::with(members, voters))
 }
 
-fn check_left(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
+fn check_voter_remains(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
     if voters.is_empty() {
         return Err(Refusal::WouldLoseQuorum(format!(
             "{} is the only voter, and a cluster needs at least one. Add another voter first",
@@ -384,7 +381,7 @@ fn check_left(voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal>
     Ok(())
 }
 
-fn check_free_space(roster: &Roster) -> Result<(), Refusal> {
+fn check_member_limit(roster: &Roster) -> Result<(), Refusal> {
     if roster.members.len() >= MEMBERS_MAX {
         let count = roster.members.len();
         return Err(Refusal::Conflict(format!("there are {count} members already; the limit is {MEMBERS_MAX}")));
@@ -392,8 +389,8 @@ fn check_free_space(roster: &Roster) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Nobody else may have its name, but for what this node was `earlier`, nor a new member the address of another. What it has
-/// already it may keep. (A member that moves has answered at its new address, so whoever had it is not there any more.)
+/// Checks that a new or changed name is unique, and that the address of a new member is. The node's own `earlier` ids
+/// do not count. A member that moves may take another's address: it has responded there, so the other one has left it.
 fn check_unique(roster: &Roster, id: NodeId, member: &Member, earlier: &BTreeSet<NodeId>) -> Result<(), Refusal> {
     let was = roster.members.get(&id);
     let renamed = was.is_none_or(|was| was.name != member.name);
@@ -417,9 +414,9 @@ fn find(roster: &Roster, id: NodeId) -> Result<&Member, Refusal> {
     })
 }
 
-/// The id of the member that is meant.
-pub(super) fn resolve(roster: &Roster, meant: &MemberRef) -> Result<NodeId, Refusal> {
-    match meant {
+/// The id of the referenced member.
+pub(super) fn resolve(roster: &Roster, reference: &MemberRef) -> Result<NodeId, Refusal> {
+    match reference {
         MemberRef::Id(id) => find(roster, *id).map(|_| *id),
         MemberRef::Name(name) => {
             let found: Vec<_> = roster.members.iter().filter(|(_, member)| member.name == *name).collect();
@@ -433,29 +430,29 @@ pub(super) fn resolve(roster: &Roster, meant: &MemberRef) -> Result<NodeId, Refu
     }
 }
 
-/// What a node was before it lost its data: the members of its name and address, or of its name alone where it says itself
-/// that it comes back. More than one, if it was lost again while it came back.
-pub(super) fn earlier_lives(roster: &Roster, new: &NewMember) -> BTreeSet<NodeId> {
-    let is_it = |member: &Member| member.name == new.name && (new.returns() || member.peer_addr == new.peer_addr);
+/// The ids that a node had before it lost its data: the members with its name and address, or only with its name if it
+/// asks to rejoin. There are several if it lost its data again while rejoining.
+pub(super) fn former_ids(roster: &Roster, new: &NewMember) -> BTreeSet<NodeId> {
+    let is_it = |member: &Member| member.name == new.name && (new.is_rejoining() || member.peer_addr == new.peer_addr);
     roster.members.iter().filter(|(_, member)| is_it(member)).map(|(id, _)| *id).collect()
 }
 
-/// The one of its earlier lives that tells what a node becomes when it comes back: the one that votes, or the newest. `None` if it
-/// never was a member, or was removed, and joins anew.
-pub(super) fn life_to_resume<'a>(
+/// The former entry from which a rejoining node inherits its role: the one that votes, or else the newest. `None` if
+/// the node joins as a new member, because it never was one or was removed.
+pub(super) fn entry_to_resume<'a>(
     roster: &'a Roster,
     new: &NewMember,
     earlier: &BTreeSet<NodeId>,
 ) -> Result<Option<(NodeId, &'a Member)>, Refusal> {
-    if earlier.is_empty() && new.returns() {
-        return Err(stranger(roster, new));
+    if earlier.is_empty() && new.is_rejoining() {
+        return Err(not_a_member(roster, new));
     }
     let voter = earlier.iter().find(|id| roster.voters.contains(id));
     let Some((id, was)) = voter.or(earlier.last()).and_then(|id| roster.members.get_key_value(id)) else {
         return Ok(None);
     };
     match was.wish {
-        DesiredRole::Leave if new.returns() => {
+        DesiredRole::Leave if new.is_rejoining() => {
             let name = &was.name;
             Err(Refusal::Conflict(format!("{name} is being removed; it can only rejoin if it is started with --join")))
         }
@@ -464,8 +461,8 @@ pub(super) fn life_to_resume<'a>(
     }
 }
 
-/// Why a node can't come back that says it was a member.
-fn stranger(roster: &Roster, new: &NewMember) -> Refusal {
+/// The refusal for a node that asks to rejoin, but whose name is not in the membership.
+fn not_a_member(roster: &Roster, new: &NewMember) -> Refusal {
     let NewMember { name, peer_addr, .. } = new;
     if let Some(renamed) = roster.members.values().find(|member| member.peer_addr == *peer_addr) {
         let now = &renamed.name;
@@ -478,8 +475,8 @@ fn stranger(roster: &Roster, new: &NewMember) -> Refusal {
     ))
 }
 
-/// What is wished for a node that comes back: to be what it was.
-pub(super) fn wish_for_return(roster: &Roster, (id, was): (NodeId, &Member)) -> DesiredRole {
+/// The desired role of a rejoining node: the role that it had.
+pub(super) fn rejoin_role(roster: &Roster, (id, was): (NodeId, &Member)) -> DesiredRole {
     if roster.voters.contains(&id) { DesiredRole::Vote { replaces: Some(id) } } else { was.wish }
 }
 

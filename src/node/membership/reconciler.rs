@@ -19,58 +19,59 @@ use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, Roster};
 use crate::types::{DesiredRole, NodeId};
 
-/// How long one step may take: an fsync and a round trip or two, on a bad day.
+/// The minimum timeout of a step. It allows for a slow fsync and one or two round trips.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// A voter of greater priority leads once it could for so many longest election timeouts.
+/// A voter with a higher priority gets the leadership after it was eligible for this many maximum election timeouts.
 const PREFERENCE_ELECTIONS: u32 = 5;
 
-/// The longest election timeouts that pass after an attempt to move the leadership before the next.
+/// The pause between two transfer attempts, in maximum election timeouts.
 const PREFERENCE_PAUSE_ELECTIONS: u32 = 60;
 
-/// What one leadership remembers.
+/// The state of the loop. It is reset when this node loses the leadership.
 #[derive(Default)]
 struct ReconcilerState {
     /// When each member was last heard from, or first missed.
     heard: BTreeMap<NodeId, Instant>,
-    /// Since when each member that leaves has been known to.
+    /// When this leader first saw that each leaving member is leaving.
     leaving: BTreeMap<NodeId, Instant>,
-    /// Who shall lead, and since when that is so.
+    /// The preferred leader, and since when it has been eligible.
     preferred: Option<(NodeId, Instant)>,
 }
 
-/// Keeps the members in order while this node leads, until `shutdown`.
+/// Runs the loop until `shutdown`.
 pub(super) async fn reconcile(membership: Membership, policy: MemberPolicy, shutdown: CancellationToken) {
     let mut changes = membership.raft().changes();
-    let mut memory = None;
-    // Not forgotten with the leadership: it may come back at once.
+    let mut state = None;
+    // The last transfer attempt. It is kept when the leadership is lost, because this node may be elected again at
+    // once.
     let mut moved: Option<Instant> = None;
     loop {
         if membership.raft().leads() {
             membership.leads_for();
-            // A change that was begun goes on by itself.
-            let look = membership.look(&policy, memory.get_or_insert_default(), &mut moved);
-            if shutdown.run_until_cancelled(look).await.is_none() {
+            // Cancelling is safe: a change that was proposed continues in Raft.
+            let reconcile_once = membership.reconcile_once(&policy, state.get_or_insert_default(), &mut moved);
+            if shutdown.run_until_cancelled(reconcile_once).await.is_none() {
                 return;
             }
         } else {
-            memory = None;
+            state = None;
         }
-        // What is known of the others changes without notice.
+        // Poll as well, because the progress of other members triggers no notification.
         let pause = membership.transfers.timers.heartbeat;
-        let news = tokio::time::timeout(pause, changes.changed());
-        if shutdown.run_until_cancelled(news).await.is_none() {
+        let changed = tokio::time::timeout(pause, changes.changed());
+        if shutdown.run_until_cancelled(changed).await.is_none() {
             return;
         }
     }
 }
 
 impl Membership {
-    async fn look(&self, policy: &MemberPolicy, memory: &mut ReconcilerState, moved: &mut Option<Instant>) {
+    async fn reconcile_once(&self, policy: &MemberPolicy, state: &mut ReconcilerState, moved: &mut Option<Instant>) {
         let roster = self.raft().roster();
-        let facts = self.facts(&roster, memory);
-        if let Some(step) = next_step(&roster, &facts, policy) {
-            let Ok(_turn) = self.turn.try_lock() else { return };
+        let view = self.view(&roster, state);
+        if let Some(step) = next_step(&roster, &view, policy) {
+            let Ok(_guard) = self.change_lock.try_lock() else { return };
             let deadline = clock::now() + (self.transfers.timers.election_max * 2).max(STEP_TIMEOUT_MIN);
             match self.raft().change_members(roster.position, step.members, step.voters, deadline).await {
                 Ok(()) => tracing::info!(why = step.why, "membership changed"),
@@ -79,55 +80,55 @@ impl Membership {
             }
             return;
         }
-        self.prefer(&roster, &facts, memory, moved).await;
+        self.transfer_to_preferred(&roster, &view, state, moved).await;
     }
 
-    fn facts(&self, roster: &Roster, memory: &mut ReconcilerState) -> LeaderView {
+    fn view(&self, roster: &Roster, state: &mut ReconcilerState) -> LeaderView {
         let (me, status, now) = (self.raft().id(), self.raft().status(), clock::now());
         let silence = self.transfers.timers.leader_silence();
-        memory.heard.retain(|id, _| roster.members.contains_key(id));
+        state.heard.retain(|id, _| roster.members.contains_key(id));
         let leaves = |id: &NodeId| roster.members.get(id).is_some_and(|member| member.wish == DesiredRole::Leave);
-        memory.leaving.retain(|id, _| leaves(id));
-        let mut seen = |id: NodeId| {
-            let last = memory.heard.entry(id).or_insert(now);
+        state.leaving.retain(|id, _| leaves(id));
+        let mut progress = |id: NodeId| {
+            let last = state.heard.entry(id).or_insert(now);
             if let Some(age) = status.heard_from(id) {
                 *last = (*last).max(now.checked_sub(age).unwrap_or(*last));
             }
             let silent = now.saturating_duration_since(*last);
             let reachable = status.heard_from(id).is_some_and(|age| age < silence);
-            let leaving = if leaves(&id) { memory.leaving.entry(id).or_insert(now).elapsed() } else { Duration::ZERO };
+            let leaving = if leaves(&id) { state.leaving.entry(id).or_insert(now).elapsed() } else { Duration::ZERO };
             let lacks_space = self.transfers.lacks_space(id);
             MemberProgress { reachable, silent, matched: status.matched(id), leaving, lacks_space }
         };
-        let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, seen(*id))).collect();
+        let others = roster.members.keys().filter(|id| **id != me).map(|id| (*id, progress(*id))).collect();
         LeaderView { me, last: status.last_log_index().unwrap_or(0), others, silence }
     }
 
-    /// Has a voter lead that shall rather than this node, once it was able to for a while.
-    async fn prefer(
+    /// Transfers the leadership to a preferred voter, once that voter has been eligible for a while.
+    async fn transfer_to_preferred(
         &self,
         roster: &Roster,
-        facts: &LeaderView,
-        memory: &mut ReconcilerState,
+        view: &LeaderView,
+        state: &mut ReconcilerState,
         moved: &mut Option<Instant>,
     ) {
         let election = self.transfers.timers.election_max;
-        let urgent = replaces_leader(roster, facts);
-        let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, facts) };
+        let urgent = replaces_leader(roster, view);
+        let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, view) };
         let Some(wanted) = wanted else {
-            memory.preferred = None;
+            state.preferred = None;
             return;
         };
-        let since = match memory.preferred {
+        let since = match state.preferred {
             Some((id, since)) if id == wanted => since,
-            _ => memory.preferred.insert((wanted, clock::now())).1,
+            _ => state.preferred.insert((wanted, clock::now())).1,
         };
         let pause = election * if urgent { PREFERENCE_ELECTIONS } else { PREFERENCE_PAUSE_ELECTIONS };
         let paused = moved.is_some_and(|at| at.elapsed() < pause);
         if paused || (!urgent && since.elapsed() < election * PREFERENCE_ELECTIONS) {
             return;
         }
-        let Ok(_turn) = self.turn.try_lock() else { return };
+        let Ok(_guard) = self.change_lock.try_lock() else { return };
         *moved = Some(clock::now());
         if !(urgent || self.transfers.answers(wanted).await) || self.raft().leader() != Leader::Me {
             return;

@@ -17,12 +17,12 @@ use crate::node::context::Removal;
 use crate::raft::{Leader, Roster};
 use crate::types::{DesiredRole, Member, NodeId};
 
-/// A member that others lead without reaching it for so many silences tells so: the leader looks for one that was away less
-/// often.
+/// A member reports that the leader can't reach it only after this many `leader_silence` periods, because the leader
+/// backs off from a member that was down.
 const UNREACHED_SILENCES: u32 = 5;
 
-/// Finds out whether this node, which was started as `me`, was taken out, until it was or until `shutdown`; and tells if a leader
-/// does not reach it.
+/// Watches for this node's removal, until that happens or until `shutdown`. Also reports when the leader can't reach
+/// this node. `me` holds the settings that the node was started with.
 pub(super) async fn watch_removal(membership: Membership, me: Member, removal: Removal, shutdown: CancellationToken) {
     let raft = membership.raft().clone();
     let silence = membership.transfers.timers.leader_silence();
@@ -38,7 +38,7 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
         } else if unreached_since.get_or_insert_with(clock::now).elapsed() > silence * UNREACHED_SILENCES {
             membership.note_unreached(Some(why_unreached(&raft.roster(), raft.id(), &me)));
         }
-        // Its own log alone is no proof: that may be of an earlier time, which it is catching up with.
+        // The local log alone proves nothing: this node may still be replaying old memberships.
         let mine = raft.committed_roster();
         if mine.members.contains_key(&raft.id())
             && reports.iter().any(|report| proves_removal(&mine, raft.id(), report))
@@ -55,29 +55,29 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
             return;
         }
         let pause = if leaving { membership.transfers.timers.heartbeat } else { silence };
-        let news = tokio::time::timeout(pause, changes.changed());
-        if shutdown.run_until_cancelled(news).await.is_none() {
+        let changed = tokio::time::timeout(pause, changes.changed());
+        if shutdown.run_until_cancelled(changed).await.is_none() {
             return;
         }
     }
 }
 
-/// Whether this node's own log says that it leaves: then it is cut off soon.
+/// Whether this node's log says that it is leaving. The leader then soon stops replicating to it.
 fn is_leaving(roster: &Roster, me: NodeId) -> bool {
     let leaves = roster.members.get(&me).is_some_and(|member| member.wish == DesiredRole::Leave);
     leaves && !roster.voters.contains(&me)
 }
 
-/// Whether another member's membership shows that this node, which was in `mine`, is out.
+/// Whether another member's membership shows that this node, which is in `mine`, was removed.
 fn proves_removal(mine: &Roster, me: NodeId, report: &MemberReport) -> bool {
     let newer = report.roster.as_ref().filter(|theirs| mine.position < Some(theirs.position));
     newer.is_some_and(|theirs| !theirs.members.contains(&me))
 }
 
-/// Why a leader that this node can ask does not reach it.
+/// The message for a node that reaches the leader, but is not reached by it.
 fn why_unreached(roster: &Roster, id: NodeId, me: &Member) -> String {
     let known = roster.members.get(&id).map_or("", |member| member.peer_addr.as_str());
-    // Where it was started elsewhere, that is the reason.
+    // If the node was started with another address, that is the likely cause.
     let address = if me.peer_addr == known { "HOST:PORT" } else { &me.peer_addr };
     let moved = MemberPatch { peer_addr: Some(address.to_owned()), ..MemberPatch::default() };
     let command = command(&me.name, &moved);
@@ -87,7 +87,7 @@ fn why_unreached(roster: &Roster, id: NodeId, me: &Member) -> String {
 }
 
 impl Membership {
-    /// Keeps why no leader reaches this node, and tells the log when that is new.
+    /// Records why the leader can't reach this node, and logs each new reason.
     fn note_unreached(&self, why: Option<String>) {
         let mut known = self.unreached.lock();
         if *known != why {
@@ -98,7 +98,7 @@ impl Membership {
         }
     }
 
-    /// What the others know, as far as they answer.
+    /// The views of the other members that respond.
     async fn reports_of_others(&self) -> Vec<MemberReport> {
         let (me, roster) = (self.raft().id(), self.raft().committed_roster());
         let others = roster.members.iter().filter(|(id, _)| **id != me);
@@ -129,16 +129,16 @@ mod tests {
     }
 
     #[test]
-    fn a_member_asks_once_its_own_log_says_that_it_leaves() {
+    fn a_member_is_leaving_once_its_log_says_so_and_it_has_no_vote() {
         let me = NodeId::new(4);
         assert!(is_leaving(&roster(5, DesiredRole::Leave, false, true), me));
         assert!(!is_leaving(&roster(5, DesiredRole::Leave, true, true), me), "it votes still");
         assert!(!is_leaving(&roster(5, DesiredRole::Stay, false, true), me));
-        assert!(!is_leaving(&roster(5, DesiredRole::Leave, false, true), NodeId::new(5)), "it is not there yet");
+        assert!(!is_leaving(&roster(5, DesiredRole::Leave, false, true), NodeId::new(5)), "it is not a member yet");
     }
 
     #[test]
-    fn only_a_newer_membership_of_another_member_shows_that_one_is_out() {
+    fn only_a_newer_membership_proves_a_removal() {
         let (me, mine) = (NodeId::new(4), roster(5, DesiredRole::Stay, true, true));
         let report = |index, members: &[u64]| {
             let members = members.iter().copied().map(NodeId::new).collect();

@@ -17,8 +17,8 @@ fn new() -> NewMember {
     }
 }
 
-fn orders() -> Vec<(&'static str, ChangeRequest)> {
-    let order = |to: Option<u64>, change| ChangeRequest {
+fn requests() -> Vec<(&'static str, ChangeRequest)> {
+    let request = |to: Option<u64>, change| ChangeRequest {
         cluster: Some(ClusterId::new(300)),
         to: to.map(NodeId::new),
         change,
@@ -34,9 +34,9 @@ fn orders() -> Vec<(&'static str, ChangeRequest)> {
         priority: Some(7),
     };
     vec![
-        ("add", ChangeRequest { cluster: None, ..order(None, Change::Add(new())) }),
-        ("update", order(Some(1), Change::Update(NodeId::new(3), patch))),
-        ("remove", order(Some(1), Change::Remove(NodeId::new(3)))),
+        ("add", ChangeRequest { cluster: None, ..request(None, Change::Add(new())) }),
+        ("update", request(Some(1), Change::Update(NodeId::new(3), patch))),
+        ("remove", request(Some(1), Change::Remove(NodeId::new(3)))),
     ]
 }
 
@@ -69,12 +69,12 @@ fn answers() -> Vec<(&'static str, Answer)> {
 
 #[test]
 fn the_bytes_of_format_one_stay_readable() {
-    let (orders, answers) = (orders(), answers());
-    let written = orders.iter().map(|(name, order)| (*name, encode(order).to_vec()));
+    let (requests, answers) = (requests(), answers());
+    let written = requests.iter().map(|(name, request)| (*name, encode(request).to_vec()));
     let written = written.chain(answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec())));
     let stored = golden::check("membership-messages-v1", written);
-    for (name, order) in orders {
-        assert_eq!(decode::<ChangeRequest>(&stored[name]), Ok(order), "{name}");
+    for (name, request) in requests {
+        assert_eq!(decode::<ChangeRequest>(&stored[name]), Ok(request), "{name}");
     }
     for (name, answer) in answers {
         assert_eq!(decode::<Answer>(&stored[name]), Ok(answer), "{name}");
@@ -82,7 +82,7 @@ fn the_bytes_of_format_one_stay_readable() {
 }
 
 #[test]
-fn another_format_is_refused_by_number() {
+fn the_error_for_an_unknown_format_names_its_version() {
     let why = decode::<ChangeRequest>(&[MEMBERSHIP, 9]).unwrap_err();
     assert!(why.starts_with("format 9 of membership messages is not known here (newest: 1)"), "{why}");
     for foreign in [&b""[..], &[MEMBERSHIP], &[0xF1, 1, 7]] {

@@ -28,7 +28,8 @@ pub(crate) enum SyncCheck {
     Files(Bytes),
     /// As `Files`, and this node can read and watch the keys at the declaration's source.
     Source(Bytes),
-    /// A switchover of a mirror can finish. With `force`, also if the format level is too low to keep leases and fencing tokens.
+    /// A switchover of a mirror can finish. With `force`, also if the format level is too low to keep leases and
+    /// fencing tokens.
     Switch { name: String, force: bool },
 }
 
@@ -156,7 +157,8 @@ fn paused(mirror: &Mirror) -> (&'static str, &'static str) {
                       its sink receives no changes";
         (detail, "run 'quorate sync resume', or 'quorate sync remove' if this cluster must not send changes")
     } else if mirror.progress.source.is_none() {
-        // Resuming it in the middle of a switchover would discard the writes that the other cluster has not fetched yet.
+        // Resuming it in the middle of a switchover would discard the writes that the other cluster has not fetched
+        // yet.
         let detail = "the mirror is paused and has never run, as during a switchover; its keys are read-only";
         (detail, "if the other cluster is switching, wait; otherwise run 'quorate sync promote' to accept writes here")
     } else {

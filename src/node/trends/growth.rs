@@ -34,7 +34,7 @@ const PAUSE_PERIODS_MAX: usize = 2;
 const BEGIN: (f64, f64) = (24.0, 0.5);
 const END: (f64, f64) = (36.0, 0.45);
 
-/// With less than this share free, a level is no usual height to return to. It is forgotten when space is freed.
+/// Usage with less than this share free does not count as a normal peak. It is forgotten when space is freed.
 const NEAR_LIMIT_FREE_SHARE: f64 = 0.15;
 
 /// The usage of something that has a limit, in bytes.
@@ -46,7 +46,7 @@ pub(super) struct Usage {
     pub(super) limit: u64,
 }
 
-/// Steady growth, and where it leads.
+/// The rate of steady growth, and the time until the limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Growth {
     pub(super) bytes_per_second: f64,
@@ -132,7 +132,7 @@ mod tests {
     const GB: f64 = 1e9;
     const LIMIT: u64 = 100_000_000_000;
 
-    /// The result of each step, for a usage in GB of 100 by the hour.
+    /// The result of each step. `gigabytes` gives the usage of a 100 GB disk at each hour.
     fn run(hours: usize, gigabytes: impl Fn(f64) -> f64) -> Vec<Option<Growth>> {
         let mut detector = GrowthDetector::default();
         let step = |step| {

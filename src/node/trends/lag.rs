@@ -1,7 +1,7 @@
 //! Detects that a member falls further and further behind.
 //!
-//! Only entries that were already there a step earlier count as overdue. Entries in flight therefore never count, however
-//! many a busy cluster has. A member that is catching up is not reported, however far behind it is.
+//! Only entries that were already there a step earlier count as overdue. Entries in flight therefore never count,
+//! however many a busy cluster has. A member that is catching up is not reported, however far behind it is.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ const SHRINKING_MINUTES: usize = 3;
 /// Fewer overdue entries are not reported.
 const OVERDUE_ENTRIES_MIN: u64 = 100;
 
-/// How far a member has come, and how far it should.
+/// The log index that a member has reached, and the one that it should reach.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LogProgress {
     pub(super) reached: u64,
@@ -42,7 +42,7 @@ pub(super) struct LagDetector {
     last_target: Option<u64>,
     /// The overdue entries in each step of the current minute.
     minute: Vec<u64>,
-    /// The least of them in each of the last minutes, oldest first.
+    /// The minimum of overdue entries in each of the last minutes, oldest first.
     minima: VecDeque<u64>,
     is_active: bool,
 }

@@ -1,7 +1,7 @@
 //! Counts served reads and writes by their latency, and slow requests.
 //!
-//! Counting a request is one atomic addition. The Prometheus histograms can't serve here: they don't separate reads from
-//! writes, and their buckets can't be read back.
+//! Counting a request is one atomic addition. The Prometheus histograms can't serve here: they don't separate reads
+//! from writes, and their buckets can't be read back.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -155,7 +155,8 @@ impl Sampler {
         // The lag of a silent member always grows, and `member_unreachable` reports that member.
         let status = raft.status();
         let responds = |id: NodeId| status.heard_from(id).is_some_and(|age| age < STEP + context.timers.election_max);
-        // A member that needs purged entries receives a snapshot, and its position stands still until that is installed.
+        // A member that needs purged entries receives a snapshot, and its position does not advance until that is
+        // installed.
         let purged = status.purged().map_or(0, |position| position.index.get());
         let others =
             replication_progress(raft).into_iter().filter(|(id, _, log)| responds(*id) && log.reached >= purged);

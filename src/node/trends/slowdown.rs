@@ -1,7 +1,8 @@
 //! Detects that a latency has become much higher than its own past.
 //!
-//! The baseline is the median of the first ten minutes. After that it follows the recent median, but doubles in six hours
-//! at most. So neither a fault nor a gradual decline soon becomes the new normal, and a permanent change does in the end.
+//! The baseline is the median of the first ten minutes. After that it follows the recent median, but doubles in six
+//! hours at most. So neither a fault nor a gradual decline soon becomes the new normal, and a permanent change does in
+//! the end.
 
 use std::collections::VecDeque;
 
@@ -31,7 +32,7 @@ const RISE_MIN: f64 = 1.01;
 pub(super) struct SlowdownRule {
     /// A latency up to this many seconds is never slow.
     pub(super) floor: f64,
-    /// Nor is one up to this multiple of the baseline.
+    /// A latency up to this multiple of the baseline is never slow.
     pub(super) factor: f64,
     /// The window is discarded after this many steps without a measurement.
     pub(super) idle_steps_max: usize,

@@ -24,9 +24,9 @@ use crate::transport::memory::{MemoryTransport, Network};
 use crate::transport::{BoxFuture, CallError, Channel, Transport};
 use crate::types::{Key, LeaseId, Member, WallTime};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The members that something is wrong with, by name.
+/// The member that each fault applies to, by name.
 #[derive(Default)]
 struct Faults {
     distant: Option<String>,
@@ -114,7 +114,7 @@ impl Cluster {
     async fn put(&self, key: String, bytes: usize) {
         let put = TxnOp::Put { key: Key::new(key).unwrap(), value: vec![0; bytes].into(), lease: LeaseId::ZERO };
         let txn = Txn { success: vec![put], ..Txn::default() };
-        self.nodes[0].0.write(txn, Principal::Anonymous, None, clock::now() + PATIENCE).await.unwrap();
+        self.nodes[0].0.write(txn, Principal::Anonymous, None, clock::now() + REQUEST_TIMEOUT).await.unwrap();
     }
 
     /// A second sampler on the leader, whose steps take no time. Each step replaces the results of the node's own.
@@ -141,7 +141,7 @@ fn metric(metrics: &Metrics, series: &str) -> Option<f64> {
 async fn a_quota_that_fills_steadily_becomes_an_alarm_and_a_forecast() {
     let cluster = Cluster::start(&["n1"]).await;
     let (node, metrics) = &cluster.nodes[0];
-    node.set_quota("a/".into(), 100_000, false, clock::now() + PATIENCE).await.unwrap();
+    node.set_quota("a/".into(), 100_000, false, clock::now() + REQUEST_TIMEOUT).await.unwrap();
     cluster.put("a/base".into(), 50_000 - 6).await;
     let forecast = || metric(metrics, "quorate_forecast_quota_full_seconds{prefix=\"a/\"}");
     let (mut sampler, _) = cluster.sampler();
@@ -160,7 +160,7 @@ async fn a_quota_that_fills_steadily_becomes_an_alarm_and_a_forecast() {
     assert!(alarms[0].detail.ends_with("full in about 64 minutes"), "{}", alarms[0].detail);
     assert_eq!(forecast().map(f64::round), Some(64.0 * 60.0));
 
-    node.set_quota("a/".into(), 1_000_000, false, clock::now() + PATIENCE).await.unwrap();
+    node.set_quota("a/".into(), 1_000_000, false, clock::now() + REQUEST_TIMEOUT).await.unwrap();
     sampler.step(clock::now()).await;
     assert_eq!(node.local_alarms(), []);
 }

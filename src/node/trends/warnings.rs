@@ -14,7 +14,8 @@ use crate::node::alarms::cause::{Cause, Causes};
 use crate::raft::Timers;
 use crate::types::Member;
 
-/// A busy or shared disk stays below the floor. An idle node has no fsyncs, which does not make its disk well.
+/// A busy or shared disk stays below the floor. An idle node has no fsyncs, which does not mean that its disk has
+/// recovered.
 const FSYNC_RULE: SlowdownRule = SlowdownRule { floor: 0.050, factor: 4.0, idle_steps_max: steps(60) };
 
 /// A round trip includes the wait for a busy member's CPU. A silent member has another alarm.

@@ -1,7 +1,7 @@
 //! The alarms of replica verification.
 //!
-//! Their details name keys, so only administrators see them (`service::monitoring`). Their subjects are visible to every
-//! user and in the metrics, and never name a key.
+//! Their details name keys, so only administrators see them (`service::monitoring`). Their subjects are visible to
+//! every user and in the metrics, and never name a key.
 
 use super::{DifferenceReport, DifferingRange, Verifier};
 use crate::node::alarms::cause::{Cause, Causes};

@@ -1,8 +1,9 @@
-//! Compares the state hash with the other members at equal log positions, and quarantines this replica if it stands alone.
+//! Compares the state hash with the other members at equal log positions, and quarantines this replica if it is
+//! outvoted.
 //!
 //! A member asks about an entry that it applied a moment ago, so that the others have most likely applied it too. A
-//! member that lags asks the others about its own position. Different hashes never become equal again, so a sample finds
-//! every difference.
+//! member that lags asks the others about its own position. Different hashes never become equal again, so a sample
+//! finds every difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -20,7 +21,7 @@ use crate::node::alarms::{AlarmSource, Board};
 use crate::raft::{IntegrityStatus, StateMark};
 use crate::types::{LogIndex, NodeId};
 
-/// How often the alarms are updated, and a replica in doubt is judged.
+/// How often the alarms are updated, and a suspect replica is compared again.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The time between picking a log position and asking for it, in heartbeat intervals. A commit is announced within one.
@@ -30,7 +31,7 @@ const SETTLE_HEARTBEATS: u32 = 2;
 #[derive(Default)]
 pub(super) struct Answers {
     marks: BTreeMap<NodeId, StateMark>,
-    /// Those that have found a fault in their own replica, or have an unconfirmed copy.
+    /// The members that have found a fault in their own replica, or whose replica is an unconfirmed copy.
     unhealthy: BTreeSet<NodeId>,
     quarantined: BTreeSet<NodeId>,
 }
@@ -72,7 +73,7 @@ impl Verifier {
             let counted = (status.replacements, status.snapshot_mismatches);
             if std::mem::replace(&mut mismatches, counted) != counted && status.snapshot_mismatches > 0 {
                 let reason = "a snapshot failed because the stored records do not add up to the state hash";
-                self.doubt(FindingKind::Corrupt, status.replacements, reason.to_owned());
+                self.report_finding(FindingKind::Corrupt, status.replacements, reason.to_owned());
             }
             let is_due = self
                 .config
@@ -113,8 +114,8 @@ impl Verifier {
         }
     }
 
-    /// Records a finding about the state that was current after `replacements` replacements, and has it judged.
-    pub(super) fn doubt(&self, kind: FindingKind, replacements: u64, reason: String) {
+    /// Records a finding about the state that was current after `replacements` replacements, and triggers a comparison.
+    pub(super) fn report_finding(&self, kind: FindingKind, replacements: u64, reason: String) {
         self.note_finding(&mut self.state(), Finding { kind, replacements }, reason);
         self.wake_comparison.notify_one();
     }
@@ -184,7 +185,8 @@ impl Verifier {
         }
     }
 
-    /// Lets a copy vote once all other voters have the same state, or a majority without copies.
+    /// Confirms a replica that was copied from another member, so that it counts in verdicts. That takes the same state
+    /// on all other voters, or on a majority that includes no unconfirmed copy.
     async fn confirm_copy(&self, mine: StateMark, answers: &Answers) {
         let (raft, roster) = (self.raft.clone(), self.raft.roster());
         let mut voters = roster.voters.iter().chain(roster.leaving_voters.iter().flatten());

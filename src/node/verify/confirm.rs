@@ -23,13 +23,13 @@ use crate::types::{KeyRange, LogIndex, NodeId, Revision};
 /// A digest ends after this many bytes of keys and values. All members must use the same limit.
 const DIGEST_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The upload of the log waits this long for a confirmation, where elections are quicker.
+/// The minimum time for which the upload of the log waits for a confirmation. A longer election timeout overrides it.
 const STATE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// Differing digests start scrubs at most this often, because any reader can repeat the request.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
-/// What the other replicas say about data of this one.
+/// Whether the other replicas confirm data of this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Confirmation {
     Confirmed,
@@ -111,7 +111,7 @@ impl Verifier {
             if !first.is_empty() && !first.contains(&id) {
                 let _ = tokio::time::timeout(self.transfers.timers.heartbeat * 2, ask_all.cancelled()).await;
             }
-            (id, self.ask_patiently(id, request.clone()).await)
+            (id, self.ask_with_retries(id, request.clone()).await)
         };
         let mut responses: FuturesUnordered<_> = others.into_iter().map(ask).collect();
         let (mut equal, mut differing) = (BTreeSet::from([self.raft.id()]), BTreeSet::new());

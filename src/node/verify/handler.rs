@@ -26,13 +26,13 @@ use crate::types::{LogPosition, NodeId};
 /// The most slices that are read for other members at a time.
 const SLICE_READS_MAX: usize = 2;
 
-/// The least and the most bytes in a part of a snapshot. Between them, a part is what the limit allows in a second.
+/// The minimum and maximum size of a part of a snapshot. Within them, a part is one second of the bandwidth limit.
 const PART_BYTES: (u64, u64) = (64 * 1024, 4 * 1024 * 1024);
 
 /// An offered snapshot is released once no part was requested for this long.
 const OFFER_KEPT: Duration = Duration::from_secs(120);
 
-/// What this member does for the verification of others.
+/// The limits and the offered snapshots with which this member serves the verification of others.
 pub(super) struct Donor {
     slice_reads: Semaphore,
     bandwidth: ByteRateLimiter,
@@ -57,7 +57,7 @@ impl Donor {
         }
     }
 
-    /// Releases the snapshots that nobody fetches any more.
+    /// Releases the snapshots that are no longer being fetched.
     pub(super) fn expire_offers(&self) {
         self.offers.lock().retain(|_, offer| offer.used_at.elapsed() < OFFER_KEPT);
     }

@@ -26,7 +26,7 @@ pub(in crate::node) const VERIFY: u8 = 0xFC;
 /// Their format.
 const VERSION: u8 = 1;
 
-/// How long a response from memory may take where elections are quicker than this.
+/// The minimum timeout for a response from memory. The election timeout is used if it is longer.
 const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// How long the response about a slice may take.
@@ -113,7 +113,7 @@ impl Verifier {
     /// Sends a request to another member; `None` if it does not answer.
     pub(super) async fn ask(&self, to: NodeId, request: Request) -> Option<Response> {
         let quick = self.transfers.timers.election_min.max(QUICK_TIMEOUT_MIN);
-        // What reads the disk must not take the connections that votes need.
+        // Requests that read the disk must not take the connections that votes need.
         let (channel, timeout) = match request {
             Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => (Channel::Control, quick),
             Request::Digest(_) | Request::Entries(_) | Request::RangeDigest(_) => {

@@ -100,7 +100,7 @@ pub(crate) enum ScrubSpeed {
     Full,
 }
 
-/// What the tasks of verification know.
+/// The state that the verification tasks share.
 #[derive(Default)]
 struct State {
     /// Why this replica is in doubt.
@@ -120,7 +120,7 @@ struct State {
     /// A requested scrub that has not started, and one that has not finished.
     requested: Option<ScrubSpeed>,
     pending: Option<ScrubSpeed>,
-    /// Whether the finding has not been followed by a scrub yet.
+    /// Whether a scrub must still follow the finding.
     needs_self_check: bool,
     /// When differing digests last started scrubs.
     digests_differed_at: Option<Instant>,
@@ -145,7 +145,7 @@ pub(super) struct Verifier {
     config: VerifyConfig,
     name: String,
     raft: RaftNode,
-    /// The cluster, the transport and the timers, and a way to give up leadership.
+    /// The cluster, the transport and the timers, and a way to transfer the leadership.
     transfers: Transfers,
     evidence: Evidence,
     donor: Donor,
@@ -251,7 +251,8 @@ impl Verifier {
         }
     }
 
-    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not answer.
+    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not
+    /// answer.
     pub(super) async fn cluster_status(&self, start: Option<ScrubSpeed>) -> Vec<(NodeId, Option<ReplicaStatus>)> {
         let asked = self.others().into_iter().map(|id| async move {
             match self.ask(id, Request::Status { start }).await {
@@ -313,8 +314,8 @@ impl Verifier {
         }
     }
 
-    /// Transfers the leadership whenever this member has it while it is quarantined. It may be elected again: its log can
-    /// be the only one that a quorum accepts.
+    /// Transfers the leadership whenever this member has it while it is quarantined. It may be elected again: its log
+    /// can be the only one that a quorum accepts.
     async fn yield_leadership(self: Arc<Self>) {
         loop {
             self.raft.integrity().wait_for(|status| status.is_fenced).await;

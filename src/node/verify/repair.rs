@@ -1,8 +1,8 @@
 //! Refills a quarantined replica: from a healthy majority if there is one, and otherwise from its own snapshot and log.
 //!
 //! The marker on the disk is written before anything changes, and removed last. A restart in between therefore starts
-//! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays quarantined.
-//! It is still refilled, because only snapshots of an intact state let it purge its log.
+//! the repair again, and serves nothing meanwhile. After [`REPAIRS_MAX`] repairs in a day, the replica stays
+//! quarantined. It is still refilled, because only snapshots of an intact state let it purge its log.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -38,7 +38,7 @@ enum RefillSource {
 
 /// Refuses a refill that would fill the disk: the member would then exit, and its vote be lost.
 fn check_space(file: &Path, needed: u64) -> io::Result<()> {
-    // Some file systems say that they have no size.
+    // Some file systems report a size of zero.
     match file.parent().and_then(host::disk_space).filter(|disk| disk.size > 0 && disk.free < needed) {
         Some(disk) => Err(io::Error::other(format!(
             "it needs about {} of disk space, and {} are free",
@@ -138,7 +138,7 @@ impl Verifier {
     async fn sources(&self) -> Vec<RefillSource> {
         let (others, roster, mut answers) = (self.others(), self.raft.roster(), Answers::default());
         if let Some(mine) = self.raft.integrity().newest_mark() {
-            let ask = |id| async move { (id, self.ask_patiently(id, Request::Mark(mine.index)).await) };
+            let ask = |id| async move { (id, self.ask_with_retries(id, Request::Mark(mine.index)).await) };
             answers = Answers::of(mine.index, join_all(others.iter().copied().map(ask)).await);
             if let Some(majority) = verdict::witnesses(&roster, &FindingKind::Corrupt, mine, answers.votes()) {
                 self.set_witnesses(&majority);
@@ -172,7 +172,7 @@ impl Verifier {
             })
         };
         let position = self.raft.applied().borrow().position;
-        let (sha256, file_bytes) = match self.ask_patiently(source, Request::Offer(position)).await {
+        let (sha256, file_bytes) = match self.ask_with_retries(source, Request::Offer(position)).await {
             Some(Response::Offer { sha256, file_bytes }) => (sha256, file_bytes),
             other => return Err(failure(other)),
         };

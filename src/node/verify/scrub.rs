@@ -32,7 +32,8 @@ const REST_MAX: Duration = Duration::from_secs(10);
 /// Once compaction has waited this long for a scrub, the records are read at full speed.
 const HOLD_THROTTLED_MAX: Duration = Duration::from_secs(300);
 
-/// The same once its backlog has reached this share of the amount from which writes wait.
+/// The records are also read at full speed once the compaction backlog reaches this percentage of the size at which
+/// writes wait.
 const BACKLOG_PERCENT_MAX: usize = 25;
 
 /// Once compaction has waited this long, the records are left unchecked.
@@ -41,7 +42,7 @@ const HOLD_MAX: Duration = Duration::from_secs(1_800);
 /// A step through a snapshot ends after this many bytes of the file or records.
 const SNAPSHOT_STEP: (u64, usize) = (4 * 1024 * 1024, 16_384);
 
-/// How long the snapshot may take that replaces a corrupt file.
+/// The timeout for the snapshot that replaces a corrupt file.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How often a scrub checks whether its comparison of the state hash is done.
@@ -99,7 +100,7 @@ struct Scrub<'a> {
     verifier: &'a Verifier,
     is_throttled: bool,
     limiter: ByteRateLimiter,
-    /// The state that it checks, by the number of replacements before it.
+    /// Identifies the state that is checked: the number of times that the state had been replaced.
     replacements: u64,
     /// The time worked since the last rest.
     worked: Duration,
@@ -222,7 +223,7 @@ impl Scrub<'_> {
     async fn judge_records(&mut self, checks_index: bool) -> Result<(), Fault> {
         let checked = Box::pin(self.check_records(checks_index)).await;
         if let Err(Fault::Corrupt(what)) = &checked {
-            self.verifier.doubt(FindingKind::Corrupt, self.replacements, what.clone());
+            self.verifier.report_finding(FindingKind::Corrupt, self.replacements, what.clone());
         }
         checked
     }
@@ -231,7 +232,8 @@ impl Scrub<'_> {
         let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
         verifier.set_progress(VerifyPhase::Records, 0, 0);
         let (source, others) = (reader.clone(), verifier.others());
-        // A request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps working.
+        // A request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps
+        // working.
         let turn = others.iter().filter(|id| **id < verifier.raft.id()).count();
         if verifier.state().pending.is_some() {
             tokio::time::sleep(verifier.transfers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
@@ -278,13 +280,13 @@ impl Scrub<'_> {
             members = answered;
             skipped.extend::<BTreeSet<NodeId>>(silent);
             for odd in self.judge_slice(&mine, answers)? {
-                // It must find the difference itself, because no member quarantines another.
+                // That member must find the difference itself, because no member quarantines another.
                 tracing::warn!(member = odd.get(), "a member's keys differ from the majority's; asking it to scrub");
                 verifier.ask(odd, Request::Status { start: Some(ScrubSpeed::Full) }).await;
                 members.remove(&odd);
                 self.has_outvoted = true;
             }
-            // Each other member makes this one read the same slice.
+            // The scrub of each other member makes this node read the same slice again, so that work counts too.
             self.worked *= u32::try_from(members.len() + 1).unwrap_or(1);
             self.rest(mine.bytes, self.is_throttled).await;
             keys += mine.entries.len() as u64;
@@ -310,7 +312,7 @@ impl Scrub<'_> {
             let slice = Slice::Keys { at: reader.applied().revision, start: start.clone(), end: None, values: false };
             let read = self.work(move || reader.read_slice(&slice)).await.inspect_err(|fault| {
                 if let Fault::Corrupt(what) = fault {
-                    verifier.doubt(FindingKind::Corrupt, self.replacements, what.clone());
+                    verifier.report_finding(FindingKind::Corrupt, self.replacements, what.clone());
                 }
             });
             let Ok(mine) = read? else {
@@ -319,7 +321,7 @@ impl Scrub<'_> {
             };
             let covered = &mine.covered;
             let asked = members.iter().copied().map(|id| async move {
-                match verifier.ask_patiently(id, Request::Digest(covered.clone())).await {
+                match verifier.ask_with_retries(id, Request::Digest(covered.clone())).await {
                     Some(Response::Digest(digest)) => Some((id, digest)),
                     _ => None,
                 }
@@ -346,7 +348,7 @@ impl Scrub<'_> {
         }
         let opposed = groups.into_values().max_by_key(BTreeSet::len).unwrap_or_default();
         let reason = format!("the index of keys differs from that of {}", self.verifier.names(&opposed).join(", "));
-        self.verifier.doubt(FindingKind::Keys(opposed), self.replacements, reason.clone());
+        self.verifier.report_finding(FindingKind::Keys(opposed), self.replacements, reason.clone());
         Err(Fault::Corrupt(reason))
     }
 

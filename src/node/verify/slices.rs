@@ -1,8 +1,8 @@
 //! Narrows a difference down to key ranges, by comparing the state with one other member slice by slice.
 //!
-//! It compares the history in the order of revisions, which reads the disk sequentially, and then the keys. Only a slice
-//! whose digest differs is transferred, as hashes of its entries. The search is bounded in time and memory, because a
-//! repair waits for it.
+//! It compares the history in the order of revisions, which reads the disk sequentially, and then the keys. Only a
+//! slice whose digest differs is transferred, as hashes of its entries. The search is bounded in time and memory,
+//! because a repair waits for it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,7 +43,7 @@ struct Search<'a> {
 
 impl Verifier {
     /// Like [`Self::ask`], but gives the member some time to apply the revision that the request names.
-    pub(super) async fn ask_patiently(&self, member: NodeId, request: Request) -> Option<Response> {
+    pub(super) async fn ask_with_retries(&self, member: NodeId, request: Request) -> Option<Response> {
         for _ in 0..ASKS_MAX {
             match self.ask(member, request.clone()).await {
                 Some(Response::Unavailable) => retry_pause().await,
@@ -96,7 +96,8 @@ impl Search<'_> {
     async fn run(&mut self) -> Option<()> {
         let applied = self.verifier.raft.reader().applied();
         // After a difference has changed later results, the replicas may be at different revisions.
-        let theirs = match self.verifier.ask_patiently(self.reference, Request::Mark(applied.position?.index)).await {
+        let theirs = match self.verifier.ask_with_retries(self.reference, Request::Mark(applied.position?.index)).await
+        {
             Some(Response::Mark { mark, .. }) => mark.revision,
             _ => return None,
         };
@@ -148,7 +149,7 @@ impl Search<'_> {
         let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
         verifier.set_progress(VerifyPhase::Narrowing, self.compared, 0);
         let mine: SliceContents = host::blocking(move || reader.read_slice(&slice)).await.ok()?.ok()?.ok()?;
-        let digest = verifier.ask_patiently(self.reference, Request::Digest(mine.covered.clone())).await?;
+        let digest = verifier.ask_with_retries(self.reference, Request::Digest(mine.covered.clone())).await?;
         if digest != Response::Digest(mine.digest()) {
             let Response::Entries(theirs) =
                 verifier.ask(self.reference, Request::Entries(mine.covered.clone())).await?

@@ -27,7 +27,7 @@ pub struct ReplicaStatus {
 /// Whether a replica can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// Nothing speaks against it.
+    /// No fault was found.
     Ok,
     /// It is corrupt or differs from others, but is not quarantined. It still serves.
     Mismatch,
@@ -52,7 +52,7 @@ pub enum VerifyPhase {
     Refilling,
 }
 
-/// How far a job has come.
+/// The progress of a scrub or a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyProgress {
     /// The present step.
@@ -83,9 +83,9 @@ pub struct ScrubSummary {
 pub enum ScrubResult {
     /// Everything is intact.
     Ok,
-    /// Nothing was found, but a part was not checked, for this reason.
+    /// No fault was found, but a part was not checked. Holds the reason.
     Incomplete(String),
-    /// This was found.
+    /// Data is corrupt. Holds a description.
     Corrupt(String),
 }
 
@@ -98,7 +98,7 @@ pub struct DifferenceReport {
     pub log_index: LogIndex,
     /// The revision at that entry.
     pub revision: Revision,
-    /// What was found.
+    /// A description of the difference.
     pub reason: String,
     /// The majority that outvoted this replica, with names; empty without one.
     pub witnesses: Vec<(NodeId, String)>,

@@ -1,4 +1,4 @@
-//! Decides whether a replica stands alone. Pure functions of what the members have answered.
+//! Decides whether a replica is outvoted. Pure functions of the members' responses.
 //!
 //! A group of members counts only if it has two members or more, and a majority of the voters. The voters that agree
 //! with one replica therefore can't outvote each other, and of two replicas neither is ever outvoted.
@@ -12,7 +12,7 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) kind: FindingKind,
-    /// The state that it is about, by the number of replacements before it.
+    /// Identifies the state that the finding is about: the number of times that the state had been replaced.
     pub(super) replacements: u64,
 }
 
@@ -37,7 +37,7 @@ impl Finding {
     }
 }
 
-/// Whether a group of members that agree decides what is right.
+/// Whether a group of members that agree is large enough to outvote a replica.
 pub(super) fn is_majority(roster: &Roster, group: &BTreeSet<NodeId>) -> bool {
     let has_most_of = |voters: &BTreeSet<NodeId>| 2 * voters.intersection(group).count() > voters.len();
     group.len() >= 2 && has_most_of(&roster.voters) && roster.leaving_voters.iter().all(has_most_of)
@@ -52,8 +52,8 @@ pub(super) fn groups<T: Ord>(answers: impl IntoIterator<Item = (NodeId, T)>) -> 
     groups
 }
 
-/// The members that outvote a replica with this finding and mark. `healthy` has the marks of the other members at the same
-/// log position, except those of members that are in doubt themselves.
+/// The members that outvote a replica with this finding and mark. `healthy` has the marks of the other members at the
+/// same log position, except those of members that are in doubt themselves.
 pub(super) fn witnesses(
     roster: &Roster,
     finding: &FindingKind,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_below_the_hash_needs_healthy_witnesses_too() {
+    fn a_fault_that_the_hash_does_not_show_needs_healthy_witnesses_too() {
         let three = roster(&[1, 2, 3]);
         assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
         assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0)]), None);

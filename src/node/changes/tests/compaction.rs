@@ -1,4 +1,4 @@
-//! Tests that a compaction takes nothing from watchers that keep up, and is not held back by those that don't.
+//! Tests that watchers that keep up lose no change to a compaction, and that lagging watchers do not hold it back.
 
 use futures::FutureExt;
 use tokio::time::sleep;
@@ -67,7 +67,7 @@ async fn a_watcher_that_is_behind_holds_history_only_for_a_short_time() {
 }
 
 #[tokio::test]
-async fn a_start_at_the_compaction_revision_has_no_previous_values_whoever_else_watches() {
+async fn a_start_at_the_compaction_revision_has_no_previous_values_even_if_they_are_cached() {
     let mut source = Source::new();
     (1..=3).for_each(|bytes| source.write(vec![put(0, bytes)]));
     let changes = source.changes();
@@ -98,7 +98,7 @@ async fn a_watcher_learns_that_a_snapshot_has_skipped_its_history() {
 }
 
 #[tokio::test]
-async fn a_compaction_during_the_creation_of_a_watch_without_a_start_costs_it_nothing() {
+async fn a_watch_from_the_current_revision_survives_a_compaction_during_its_creation() {
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
     let (mut set, spec) = (WatchSet::new(source.start()), everything(source.revision().get(), true));

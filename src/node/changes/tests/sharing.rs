@@ -8,7 +8,7 @@ use super::*;
 
 const KEYS: usize = 1_000;
 
-/// Notes the thread of each call.
+/// Records the thread of each call.
 #[derive(Clone, Copy)]
 struct CountingFormat(&'static Mutex<Vec<ThreadId>>);
 
@@ -77,7 +77,7 @@ async fn a_watcher_that_puts_changes_back_keeps_none_in_memory_and_gets_the_same
     waiting.put_back(vec![batch]);
     assert_eq!(waiting.delivered(), Revision::new(1));
     write_many_keys(&mut source);
-    take(&mut other, source.revision()).await;
+    read_all(&mut other, source.revision()).await;
     changes.0.selections.clear();
     changes.0.dispatch.lock().newest.clear();
     assert_eq!(selection.strong_count(), 0);

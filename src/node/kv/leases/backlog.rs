@@ -8,11 +8,12 @@ use crate::clock;
 use crate::host;
 use crate::types::{InternalRevision, Term};
 
-/// So many changes are put into the book between two breaks.
+/// The number of changes applied to the lease table before the task yields.
 const STEP_CHANGES: usize = 4_096;
 
 impl LeaseManager {
-    /// Leaves only a few changes for `LeaseTable::catch_up`, which reads them under the lock. That also reports a failing disk.
+    /// Leaves only a few changes for `LeaseTable::catch_up`, which reads them under the lock. That also reports a
+    /// failing disk.
     pub(super) async fn reduce_backlog(&self) {
         if self.backlog_start().is_none() {
             return;
@@ -26,23 +27,23 @@ impl LeaseManager {
         loop {
             {
                 let mut table = self.table.lock();
-                if (table.term, table.turn) != (Some(term), after) {
+                if (table.term, table.internal_revision) != (Some(term), after) {
                     return;
                 }
                 let Some(step) = steps.next() else {
-                    table.turn = to;
+                    table.internal_revision = to;
                     return;
                 };
-                table.note(step, clock::now());
+                table.apply_changes(step, clock::now());
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// The term and the internal revision of the book, if many internal records have changed since.
+    /// The term and the internal revision of the lease table, if many internal records have changed since.
     fn backlog_start(&self) -> Option<(Term, InternalRevision)> {
         let table = self.table.lock();
         let term = table.term?;
-        self.raft.reader().has_many_internal_changes(table.turn).then_some((term, table.turn))
+        self.raft.reader().has_many_internal_changes(table.internal_revision).then_some((term, table.internal_revision))
     }
 }

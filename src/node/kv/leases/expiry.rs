@@ -1,7 +1,7 @@
 //! Divides expired leases into commands.
 //!
-//! From format level 9 on each lease has its own command, and so its own revision, as in etcd. The commands are proposed
-//! together and may share a log entry, so their keys are limited together.
+//! From format level 9 on each lease has its own command, and so its own revision, as in etcd. The commands are
+//! proposed together and may share a log entry, so their keys are limited together.
 
 use super::LeaseManager;
 use crate::host;

@@ -22,7 +22,7 @@ impl LeaseManager {
         table.catch_up(&self.raft, now).ok()?;
         let left = |timer: &LeaseTimer| match timer.is_expiring {
             true => Duration::ZERO,
-            false => timer.ends.saturating_duration_since(now),
+            false => timer.expires_at.saturating_duration_since(now),
         };
         Some(leases.iter().map(|id| table.running.get(id).map(left)).collect())
     }

@@ -1,7 +1,7 @@
 //! Merges the keepalives and lease queries that wait on this node into rounds, each one request to the leader.
 //!
-//! A task of the node runs the rounds. A caller that is not polled, such as a stream whose client does not read, therefore
-//! holds no connection or lock that other callers need.
+//! A task of the node runs the rounds. A caller that is not polled, such as a stream whose client does not read,
+//! therefore holds no connection or lock that other callers need.
 //!
 //! A leader of 0.2.0 or earlier answers one query per request. Under such a leader a round takes a few queries of one
 //! caller, so that each round ends soon and every caller makes progress.
@@ -23,7 +23,7 @@ use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
 use crate::transport::{Channel, Transport};
 use crate::types::{LeaseId, NodeId, Term};
 
-/// The most callers in the queue. Further callers wait for a place.
+/// The capacity of the queue of callers. Further callers wait.
 pub(super) const CALLERS_MAX: usize = 65_536;
 
 /// A round takes no further caller once it has this many queries.
@@ -59,8 +59,8 @@ impl LeaseManager {
         time.ok_or_else(|| Rejection::NoSuchLease { lease }.into())
     }
 
-    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. Under a leader of
-    /// an earlier release, only the first leases have a result, and at least one has.
+    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. Under a leader
+    /// of an earlier release, only the first leases have a result, and at least one has.
     pub(in crate::node) async fn ask_leader_about(
         &self,
         leases: &[LeaseId],
@@ -79,7 +79,8 @@ impl LeaseManager {
             let results = tokio::time::timeout_at(deadline, self.next_round(queries, deadline)).await;
             let timed_out = || Err(if raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
             match results.unwrap_or_else(|_| timed_out()) {
-                // It shared a round that found the leader to be of an earlier release.
+                // This caller's queries were merged into a round, and a leader of an earlier release answered only the
+                // first.
                 Ok(times) if times.is_empty() => {}
                 Ok(times) => return Ok(times),
                 Err(Refusal::NoQuorum) => return Err(WriteError::NoQuorum),
@@ -134,12 +135,13 @@ impl LeaseManager {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
                 let (transport, address) = (&*self.transport, leader.peer_addr.as_str());
-                let (recipient, patience) = ((self.cluster, id), self.raft.failover_silence());
-                let leader = RemoteLeader { transport, address, recipient, patience, deadline };
+                let (recipient, resend_after) = ((self.cluster, id), self.raft.failover_silence());
+                let leader = RemoteLeader { transport, address, recipient, resend_after, deadline };
                 tokio::select! {
                     biased;
                     results = leader.ask(queries, mode) => results,
-                    // Asking twice does no harm, so nothing waits for a former leader, or for TCP's backoff after a cut.
+                    // Asking twice does no harm, so nothing waits for a former leader, or for TCP's backoff after a
+                    // cut.
                     () = self.leader_gone(id) => Err(Refusal::NotLeader),
                     () = self.raft.leader_unresponsive(id, address) => Err(Refusal::NotLeader),
                 }
@@ -180,7 +182,7 @@ struct RemoteLeader<'a> {
     address: &'a str,
     recipient: Recipient,
     /// After this time a request is also sent on a new connection. A firewall may drop the old one silently.
-    patience: Duration,
+    resend_after: Duration,
     deadline: Instant,
 }
 
@@ -200,9 +202,9 @@ impl RemoteLeader<'_> {
         let Some(request) = messages::encode_request(self.recipient, queries, timeout) else { return Ok(Vec::new()) };
         let first = self.transport.call(self.address, Channel::Forward, request.clone(), self.deadline);
         let second = async {
-            tokio::time::sleep(self.patience).await;
+            tokio::time::sleep(self.resend_after).await;
             // Briefly, so that a slow leader does not take the connections of other calls for long.
-            let deadline = self.deadline.min(clock::now() + self.patience);
+            let deadline = self.deadline.min(clock::now() + self.resend_after);
             self.transport.call_fresh(self.address, Channel::Forward, request, deadline).await
         };
         let response = tokio::select! {
@@ -255,8 +257,8 @@ mod tests {
     }
 
     fn remote(transport: &dyn Transport) -> RemoteLeader<'_> {
-        let (recipient, patience) = ((ClusterId::new(1), NodeId::new(1)), Duration::from_secs(1));
-        RemoteLeader { transport, address: "n1", recipient, patience, deadline: clock::now() + 10 * patience }
+        let (recipient, resend_after) = ((ClusterId::new(1), NodeId::new(1)), Duration::from_secs(1));
+        RemoteLeader { transport, address: "n1", recipient, resend_after, deadline: clock::now() + 10 * resend_after }
     }
 
     /// Drops everything on old connections.
@@ -282,7 +284,7 @@ mod tests {
     async fn a_round_passes_a_firewall_that_silently_drops_old_connections() {
         let transport = Firewall(FakeLeader { answers_max: usize::MAX, calls: AtomicUsize::new(0) });
         let (leader, queries) = (remote(&transport), queries(3));
-        let results = tokio::time::timeout(2 * leader.patience, leader.ask(&queries, Mode::Merged)).await;
+        let results = tokio::time::timeout(2 * leader.resend_after, leader.ask(&queries, Mode::Merged)).await;
         assert_eq!(results, Ok(Ok(queries.iter().map(time_of).collect())));
     }
 

@@ -14,7 +14,7 @@ use crate::transport::memory::Network;
 use crate::types::{KeyRange, Member, Selector};
 
 const TTL: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -27,16 +27,16 @@ fn id(id: u64) -> LeaseId {
 }
 
 #[test]
-fn a_lease_ends_when_all_of_its_time_has_passed_since_it_was_last_kept() {
+fn a_lease_expires_one_ttl_after_its_last_keepalive() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);
     assert_eq!(table.take_due(start + 9 * SECOND), []);
     assert!(table.ask(id(1), true, start + 9 * SECOND).is_some());
-    // What was asked earlier takes nothing away.
+    // A keepalive with an earlier arrival time does not shorten the lease.
     assert!(table.ask(id(1), true, start + 5 * SECOND).is_some());
     assert_eq!(table.take_due(start + 18 * SECOND), []);
     assert_eq!(table.take_due(start + 19 * SECOND), [id(1)]);
-    assert_eq!(table.ask(id(1), true, start + 19 * SECOND), None, "its end is proposed");
+    assert_eq!(table.ask(id(1), true, start + 19 * SECOND), None, "its revocation is proposed");
     table.retry_expiry(id(1), start + 20 * SECOND);
     assert_eq!(table.take_due(start + 20 * SECOND), [id(1), id(2)]);
     table.forget(id(1));
@@ -57,7 +57,7 @@ fn slow_revocations_extend_the_other_leases_but_not_for_ever() {
 }
 
 #[test]
-fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
+fn a_lease_renewed_while_its_revocation_is_proposed_gets_its_full_ttl() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
     assert_eq!(table.take_due(start + 10 * SECOND), [id(1)]);
@@ -68,7 +68,7 @@ fn one_that_is_renewed_while_its_end_is_proposed_has_all_of_its_time() {
 }
 
 #[test]
-fn time_in_which_the_leader_stood_still_does_not_count() {
+fn time_in_which_the_leader_was_paused_does_not_count() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
     table.delay(5 * SECOND);
@@ -108,16 +108,16 @@ async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_thei
     sleep(Duration::from_secs(5)).await;
     let write = async |success| {
         let txn = Txn { success, ..Txn::default() };
-        node.write(txn, Principal::Anonymous, None, clock::now() + PATIENCE).await.unwrap();
+        node.write(txn, Principal::Anonymous, None, clock::now() + REQUEST_TIMEOUT).await.unwrap();
     };
     let leases = || (1..=20).map(LeaseId::new);
     write(leases().map(|lease| TxnOp::Grant { lease, ttl_ms: TTL.as_millis() as u64 }).collect()).await;
 
-    // Not together, so that they need more rounds than can be in flight.
+    // The keepalives are staggered, so that they need more rounds than can be in flight.
     let keep = async |lease: LeaseId| {
         sleep(Duration::from_millis(20 * lease.get())).await;
         loop {
-            node.keep_lease_alive(lease, clock::now() + PATIENCE).await.unwrap();
+            node.keep_lease_alive(lease, clock::now() + REQUEST_TIMEOUT).await.unwrap();
             sleep(TTL / 3).await;
         }
     };
@@ -142,6 +142,6 @@ async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_thei
 
     sleep(TTL + Duration::from_secs(1)).await;
     for lease in leases() {
-        assert!(node.lease_time(lease, clock::now() + PATIENCE).await.is_err(), "lease {lease} does not expire");
+        assert!(node.lease_time(lease, clock::now() + REQUEST_TIMEOUT).await.is_err(), "lease {lease} does not expire");
     }
 }

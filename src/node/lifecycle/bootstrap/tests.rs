@@ -12,15 +12,15 @@ use crate::transport::{BoxFuture, PeerHandler};
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One first member: its directory outlives it.
-struct Seat {
+/// An initial member, whose directory survives restarts.
+struct TestMember {
     name: &'static str,
     dir: tempfile::TempDir,
 }
 
-impl Seat {
+impl TestMember {
     fn new(name: &'static str) -> Self {
         Self { name, dir: tempfile::tempdir().unwrap() }
     }
@@ -31,7 +31,7 @@ impl Seat {
         let member = Member { name: self.name.into(), peer_addr: address(self.name), ..Member::default() };
         let local = Arc::new(LocalIdentity::new(member, Some(first.clone()), Arc::new(directory), identity));
         let refuses_identities = false;
-        network.serve(&address(self.name), Arc::new(Front { local: local.clone(), refuses_identities }));
+        network.serve(&address(self.name), Arc::new(Handler { local: local.clone(), refuses_identities }));
         local
     }
 
@@ -40,13 +40,13 @@ impl Seat {
     }
 }
 
-/// Answers for a desk; can lose what would change it.
-struct Front {
+/// Serves a node's bootstrap messages, and can drop those that assign an identity.
+struct Handler {
     local: Arc<LocalIdentity>,
     refuses_identities: bool,
 }
 
-impl PeerHandler for Front {
+impl PeerHandler for Handler {
     fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let adopts = matches!(decode(&request), Ok(Request::Adopt(_)));
         let answer = if adopts && self.refuses_identities { None } else { self.local.handle(&request) };
@@ -64,66 +64,68 @@ fn first_members() -> FirstMembers {
 
 async fn run(local: &LocalIdentity, network: &Network) -> Result<BootstrapOutcome, BootstrapError> {
     let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&local.member.peer_addr));
-    tokio::time::timeout(PATIENCE, form(local, &transport, &first_members())).await.expect("forming hangs")
+    tokio::time::timeout(TEST_TIMEOUT, run_bootstrap(local, &transport, &first_members()))
+        .await
+        .expect("bootstrap hangs")
 }
 
-/// Runs a member for a while in which it can't get to its end, and until it got so far, then kills it.
-async fn run_and_kill(local: &LocalIdentity, network: &Network, so_far: impl Fn() -> bool) {
+/// Runs a bootstrap that can't finish, for a while and until `reached` holds, then cancels it.
+async fn run_and_kill(local: &LocalIdentity, network: &Network, reached: impl Fn() -> bool) {
     let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&local.member.peer_addr));
     let first = first_members();
     let a_while = async {
         tokio::time::sleep(RETRY_PAUSE * 10).await;
-        while !so_far() {
+        while !reached() {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     };
     tokio::select! {
         biased;
-        _ = form(local, &transport, &first) => panic!("it can't get to its end"),
-        in_time = tokio::time::timeout(PATIENCE, a_while) => in_time.expect("it does not get so far"),
+        _ = run_bootstrap(local, &transport, &first) => panic!("bootstrap must not finish"),
+        in_time = tokio::time::timeout(TEST_TIMEOUT, a_while) => in_time.expect("bootstrap does not reach the expected step"),
     }
 }
 
-/// Ends all processes; their directories are free then.
-async fn end(desks: Vec<Arc<LocalIdentity>>, network: &Network) {
-    let ends: Vec<_> = desks.iter().map(Arc::downgrade).collect();
-    drop(desks);
+/// Stops all nodes, which releases the locks of their directories.
+async fn stop_all(locals: Vec<Arc<LocalIdentity>>, network: &Network) {
+    let ends: Vec<_> = locals.iter().map(Arc::downgrade).collect();
+    drop(locals);
     for name in NAMES {
         network.stop(&address(name));
     }
-    // A call that was under way holds the desk that it came to, until its task has had a turn.
+    // A call in flight keeps its node alive until the call's task has run.
     let free = async {
         while ends.iter().any(|local| local.strong_count() > 0) {
             tokio::time::sleep(RETRY_PAUSE / 10).await;
         }
     };
-    tokio::time::timeout(PATIENCE, free).await.expect("somebody holds a desk");
+    tokio::time::timeout(TEST_TIMEOUT, free).await.expect("a stopped node is still referenced");
 }
 
-fn identities(desks: &[Arc<LocalIdentity>]) -> Vec<(ClusterId, NodeId)> {
-    desks.iter().map(|local| local.identity().map(|mine| (mine.cluster, mine.id)).unwrap()).collect()
+fn identities(locals: &[Arc<LocalIdentity>]) -> Vec<(ClusterId, NodeId)> {
+    locals.iter().map(|local| local.identity().map(|mine| (mine.cluster, mine.id)).unwrap()).collect()
 }
 
-fn assert_one_cluster(desks: &[Arc<LocalIdentity>]) {
-    let identities = identities(desks);
+fn assert_one_cluster(locals: &[Arc<LocalIdentity>]) {
+    let identities = identities(locals);
     let cluster = identities[0].0;
-    let expected: Vec<_> = (1..=desks.len() as u64).map(|id| (cluster, NodeId::new(id))).collect();
+    let expected: Vec<_> = (1..=locals.len() as u64).map(|id| (cluster, NodeId::new(id))).collect();
     assert_eq!(identities, expected);
 }
 
 #[tokio::test]
-async fn every_order_of_starts_forms_one_cluster() {
+async fn every_start_order_bootstraps_one_cluster() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let network = Network::new();
-        let seats = NAMES.map(Seat::new);
+        let nodes = NAMES.map(TestMember::new);
         let mut starts = Vec::new();
         for (turn, at) in order.into_iter().enumerate() {
-            let (seat, network) = (&seats[at], &network);
+            let (node, network) = (&nodes[at], &network);
             starts.push(async move {
                 tokio::time::sleep(RETRY_PAUSE * 2 * u32::try_from(turn).unwrap()).await;
-                let local = seat.start(network);
-                let formed = run(&local, network).await.unwrap();
-                (at, local, formed.members)
+                let local = node.start(network);
+                let bootstrapped = run(&local, network).await.unwrap();
+                (at, local, bootstrapped.members)
             });
         }
         let mut done = join_all(starts).await;
@@ -136,89 +138,89 @@ async fn every_order_of_starts_forms_one_cluster() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_dies_half_way_through_goes_on_with_the_same_cluster() {
+async fn a_coordinator_that_crashes_half_way_resumes_with_the_same_cluster() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    network.serve(&address("c"), Arc::new(Front { local: desks[2].clone(), refuses_identities: true }));
-    run_and_kill(&desks[0], &network, || desks[1].identity().is_some()).await;
-    assert!(desks[2].identity().is_none() && desks[0].identity().is_none());
-    let begun = desks[1].identity().unwrap().cluster;
+    let nodes = NAMES.map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    network.serve(&address("c"), Arc::new(Handler { local: locals[2].clone(), refuses_identities: true }));
+    run_and_kill(&locals[0], &network, || locals[1].identity().is_some()).await;
+    assert!(locals[2].identity().is_none() && locals[0].identity().is_none());
+    let begun = locals[1].identity().unwrap().cluster;
 
     // All of them restart, in the state they were in.
-    end(desks, &network).await;
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    let formed = join_all(desks.iter().map(|local| run(local, &network))).await;
-    assert!(formed.iter().all(Result::is_ok));
-    assert_one_cluster(&desks);
-    assert_eq!(desks[0].identity().unwrap().cluster, begun);
+    stop_all(locals, &network).await;
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    let bootstrapped = join_all(locals.iter().map(|local| run(local, &network))).await;
+    assert!(bootstrapped.iter().all(Result::is_ok));
+    assert_one_cluster(&locals);
+    assert_eq!(locals[0].identity().unwrap().cluster, begun);
 }
 
 #[tokio::test]
-async fn a_coordinator_that_dies_before_the_first_membership_goes_on() {
+async fn a_coordinator_that_crashes_before_the_first_membership_resumes() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    let formed = join_all(desks.iter().map(|local| run(local, &network))).await;
-    let members = formed.into_iter().next().unwrap().unwrap().members.unwrap();
-    desks[1].mark_log().unwrap();
-    end(desks, &network).await;
+    let nodes = NAMES.map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    let bootstrapped = join_all(locals.iter().map(|local| run(local, &network))).await;
+    let members = bootstrapped.into_iter().next().unwrap().unwrap().members.unwrap();
+    locals[1].mark_log().unwrap();
+    stop_all(locals, &network).await;
     // "b" has a log by now, but no vote and no entry.
-    std::fs::create_dir(seats[1].dir.path().join("log")).unwrap();
-    std::fs::write(seats[1].dir.path().join("log/chunk.wal"), "header").unwrap();
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
+    std::fs::create_dir(nodes[1].dir.path().join("log")).unwrap();
+    std::fs::write(nodes[1].dir.path().join("log/chunk.wal"), "header").unwrap();
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
     let again = tokio::spawn({
-        let (local, network) = (desks[0].clone(), network.clone());
+        let (local, network) = (locals[0].clone(), network.clone());
         async move { run(&local, &network).await }
     });
-    // As long as "b" does not know whether it ever voted, nothing goes on.
+    // Bootstrap waits for as long as "b" does not know whether it has ever voted.
     tokio::time::sleep(RETRY_PAUSE * 5).await;
     assert!(!again.is_finished());
-    desks[1].set_initialized(false);
+    locals[1].set_initialized(false);
     assert_eq!(again.await.unwrap().unwrap().members.unwrap(), members);
-    assert_one_cluster(&desks);
+    assert_one_cluster(&locals);
 }
 
 #[tokio::test]
-async fn a_member_whose_directory_was_emptied_is_told_so() {
+async fn a_member_whose_directory_was_emptied_learns_that_the_cluster_exists() {
     for wiped in [0, 1] {
         let network = Network::new();
-        let mut seats = NAMES.map(Seat::new);
-        let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-        join_all(desks.iter().map(|local| run(local, &network))).await;
-        desks.iter().for_each(|local| local.set_initialized(true));
-        let cluster = desks[2].identity().unwrap().cluster;
+        let mut nodes = NAMES.map(TestMember::new);
+        let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+        join_all(locals.iter().map(|local| run(local, &network))).await;
+        locals.iter().for_each(|local| local.set_initialized(true));
+        let cluster = locals[2].identity().unwrap().cluster;
 
-        seats[wiped] = Seat::new(NAMES[wiped]);
-        let local = seats[wiped].start(&network);
-        // One of the others is enough to tell.
+        nodes[wiped] = TestMember::new(NAMES[wiped]);
+        let local = nodes[wiped].start(&network);
+        // A response from one other member is enough.
         network.stop(&address(NAMES[1 - wiped]));
-        let Err(error) = run(&local, &network).await else { panic!("a second cluster was formed") };
-        assert!(matches!(&error, BootstrapError::Wiped { cluster: told, .. } if *told == cluster), "{error}");
+        let Err(error) = run(&local, &network).await else { panic!("a second cluster was bootstrapped") };
+        assert!(matches!(&error, BootstrapError::Wiped { cluster: reported, .. } if *reported == cluster), "{error}");
         assert_eq!(local.identity(), None);
     }
 }
 
 #[tokio::test]
-async fn a_wiped_member_waits_where_nobody_can_tell_it() {
+async fn a_node_with_an_empty_directory_waits_until_all_initial_members_respond() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let coordinator = seats[0].start(&network);
+    let nodes = NAMES.map(TestMember::new);
+    let coordinator = nodes[0].start(&network);
     run_and_kill(&coordinator, &network, || true).await;
-    let _second = seats[1].start(&network);
+    let _second = nodes[1].start(&network);
     run_and_kill(&coordinator, &network, || true).await;
-    assert_eq!(coordinator.identity(), None, "all first members must answer");
+    assert_eq!(coordinator.identity(), None, "all initial members must respond");
 }
 
 #[tokio::test]
-async fn differing_lists_and_wrong_addresses_are_told_by_name() {
+async fn errors_name_differing_lists_and_wrong_addresses() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let local = seats[0].start(&network);
+    let nodes = NAMES.map(TestMember::new);
+    let local = nodes[0].start(&network);
     let mut other = first_members();
     other.insert("d".into(), "d:1".into());
-    let _b = seats[1].start_with(&network, &other);
-    let _c = seats[2].start(&network);
+    let _b = nodes[1].start_with(&network, &other);
+    let _c = nodes[2].start(&network);
     let error = run(&local, &network).await.map(drop).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -227,19 +229,19 @@ async fn differing_lists_and_wrong_addresses_are_told_by_name() {
     );
 
     let network = Network::new();
-    let seats = ["a", "b", "x"].map(Seat::new);
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    network.serve(&address("c"), Arc::new(Front { local: desks[2].clone(), refuses_identities: false }));
-    let error = run(&desks[0], &network).await.map(drop).unwrap_err();
+    let nodes = ["a", "b", "x"].map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    network.serve(&address("c"), Arc::new(Handler { local: locals[2].clone(), refuses_identities: false }));
+    let error = run(&locals[0], &network).await.map(drop).unwrap_err();
     assert_eq!(error.to_string(), "c:1 answered as x, but --initial-cluster says c; correct the list");
-    assert!(desks.iter().all(|local| local.identity().is_none()));
+    assert!(locals.iter().all(|local| local.identity().is_none()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn both_nodes_report_differing_lists_whichever_probes_first() {
-    let (network, seats, mut other) = (Network::new(), NAMES.map(Seat::new), first_members());
+    let (network, nodes, mut other) = (Network::new(), NAMES.map(TestMember::new), first_members());
     other.insert("d".into(), "d:1".into());
-    let (early, late) = (seats[0].start(&network), seats[1].start_with(&network, &other));
+    let (early, late) = (nodes[0].start(&network), nodes[1].start_with(&network, &other));
     let exits = async {
         assert!(run(&early, &network).await.is_err());
         network.stop(&address("a"));
@@ -247,7 +249,7 @@ async fn both_nodes_report_differing_lists_whichever_probes_first() {
     let probes_later = async {
         tokio::time::sleep(CALL_TIMEOUT + RETRY_PAUSE).await;
         let transport: Arc<dyn Transport> = Arc::new(network.endpoint(&address("b")));
-        tokio::time::timeout(PATIENCE, form(&late, &transport, &other)).await
+        tokio::time::timeout(TEST_TIMEOUT, run_bootstrap(&late, &transport, &other)).await
     };
     assert!(matches!(tokio::join!(biased; exits, probes_later).1, Ok(Err(BootstrapError::OtherList { .. }))));
 }
@@ -255,66 +257,66 @@ async fn both_nodes_report_differing_lists_whichever_probes_first() {
 #[tokio::test]
 async fn an_identity_of_another_cluster_is_not_overwritten() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
+    let nodes = NAMES.map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
     let foreign = |cluster, id: u64, name: &str| Identity {
         cluster: ClusterId::new(cluster),
         id: NodeId::new(id),
         name: name.into(),
         has_log: false,
     };
-    desks[1].adopt(foreign(71, 2, "b")).unwrap();
-    desks[2].adopt(foreign(72, 3, "c")).unwrap();
-    run_and_kill(&desks[0], &network, || true).await;
-    assert_eq!(desks[0].identity(), None);
-    assert_eq!(identities(&desks[1..]), [(ClusterId::new(71), NodeId::new(2)), (ClusterId::new(72), NodeId::new(3))]);
-    assert!(desks[1].adopt(foreign(71, 3, "b")).is_err(), "nor an id");
-    assert!(desks[1].adopt(foreign(71, 2, "c")).is_err(), "nor a name");
+    locals[1].adopt(foreign(71, 2, "b")).unwrap();
+    locals[2].adopt(foreign(72, 3, "c")).unwrap();
+    run_and_kill(&locals[0], &network, || true).await;
+    assert_eq!(locals[0].identity(), None);
+    assert_eq!(identities(&locals[1..]), [(ClusterId::new(71), NodeId::new(2)), (ClusterId::new(72), NodeId::new(3))]);
+    assert!(locals[1].adopt(foreign(71, 3, "b")).is_err(), "the id can't change");
+    assert!(locals[1].adopt(foreign(71, 2, "c")).is_err(), "the name can't change");
 }
 
 #[tokio::test]
-async fn a_log_is_there_before_it_is_recorded() {
-    let seat = Seat::new("a");
-    let directory = Directory::open(seat.dir.path()).unwrap();
+async fn the_log_is_created_before_the_identity_records_it() {
+    let node = TestMember::new("a");
+    let directory = Directory::open(node.dir.path()).unwrap();
     let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "a".into(), has_log: false };
     directory.write_identity(&identity).unwrap();
-    drop(crate::raft::LogStore::open(&seat.dir.path().join("log"), crate::raft::LogConfig::default()).unwrap());
+    drop(crate::raft::LogStore::open(&node.dir.path().join("log"), crate::raft::LogConfig::default()).unwrap());
     // A crash here ...
     assert_eq!(directory.identity("a").unwrap(), Some(identity.clone()));
-    // ... or here, before Raft has written anything: the start goes on from both.
+    // ... or here, before Raft has written anything: the node can start after either.
     directory.write_identity(&Identity { has_log: true, ..identity }).unwrap();
     assert!(directory.identity("a").is_ok(), "an empty log is not a lost one");
 }
 
 #[tokio::test]
-async fn what_a_node_had_goes_aside_for_a_new_identity_and_not_before() {
-    let seat = Seat::new("a");
-    let directory = Directory::open(seat.dir.path()).unwrap();
+async fn old_data_is_quarantined_only_when_the_new_identity_arrives() {
+    let node = TestMember::new("a");
+    let directory = Directory::open(node.dir.path()).unwrap();
     let old = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "a".into(), has_log: false };
     directory.write_identity(&old).unwrap();
     drop(directory);
-    let local = seat.start(&Network::new());
+    let local = node.start(&Network::new());
     let new = Identity { id: NodeId::new(1_009), ..old.clone() };
-    assert!(local.adopt(new.clone()).is_err(), "it has one");
+    assert!(local.adopt(new.clone()).is_err(), "the node has an identity");
     local.begin_rejoin(Some(old.cluster));
-    let Response::Pristine { first_members, .. } = local.introduce() else { panic!("it waits for an identity") };
-    assert!(first_members.is_empty(), "it forms nothing");
+    let Response::Pristine { first_members, .. } = local.probe_response() else { panic!("it waits for an identity") };
+    assert!(first_members.is_empty(), "a rejoining node does not bootstrap");
     assert_eq!((local.identity(), local.cluster()), (None, Some(old.cluster)));
     assert_eq!(local.directory().identity("a").unwrap(), Some(old), "nothing was touched");
     local.adopt(new.clone()).unwrap();
     assert_eq!(local.directory().identity("a").unwrap(), Some(new));
-    assert!(seat.dir.path().join("damaged-1/identity").exists() && !local.is_rejoining());
+    assert!(node.dir.path().join("damaged-1/identity").exists() && !local.is_rejoining());
 }
 
 #[tokio::test]
-async fn who_waits_to_be_taken_in_again_is_waited_for() {
+async fn bootstrap_waits_for_a_member_that_is_rejoining() {
     let network = Network::new();
-    let seats = NAMES.map(Seat::new);
-    let desks: Vec<_> = seats.iter().map(|seat| seat.start(&network)).collect();
-    desks[1].begin_rejoin(None);
-    // No word of another list: that would end it.
-    run_and_kill(&desks[0], &network, || true).await;
-    assert_eq!(desks[0].identity(), None);
+    let nodes = NAMES.map(TestMember::new);
+    let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
+    locals[1].begin_rejoin(None);
+    // The rejoining node's empty list must not count as a different list, which would fail the bootstrap.
+    run_and_kill(&locals[0], &network, || true).await;
+    assert_eq!(locals[0].identity(), None);
 }
 
 #[test]

@@ -25,7 +25,7 @@ const WRITTEN_PAGES_BYTES: u64 = 128 << 20;
 const OVERLAY_BYTES: usize = 96 << 20;
 const VALUE_CACHE_BYTES: usize = 8 << 20;
 
-/// See the module. Its methods block on the disk.
+/// Builds a new member's data from imported revisions. Its methods block on the disk.
 pub(crate) struct ClusterBuilder {
     machine: StateMachine,
     draft: Draft,
@@ -47,7 +47,7 @@ impl ClusterBuilder {
         let engine = Arc::from(storage::open(&folder, &config)?);
         let machine = StateMachine::open(engine, StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES))?;
         let mut builder = Self { machine, draft, preparation, directory };
-        // A level can always be raised.
+        // Raising the level is never rejected.
         drop(builder.apply(Operation::Raise(Level::NEWEST))?);
         Ok(builder)
     }
@@ -108,16 +108,17 @@ impl ClusterBuilder {
     ) -> Result<NewCluster, RestoreError> {
         let Self { mut machine, draft, preparation, directory } = self;
         machine.finish_adoption(revision);
-        let (place, name) = (preparation.path(), member.name.clone());
+        let (member_dir, name) = (preparation.path(), member.name.clone());
         let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id: FIRST_ID, member };
-        let made = raft::create_cluster(machine, draft, &founder, RevisionBump::By(bump), &place, LogConfig::default());
+        let made =
+            raft::create_cluster(machine, draft, &founder, RevisionBump::By(bump), &member_dir, LogConfig::default());
         let made = made.await?;
         write_identity(
-            &place,
+            &member_dir,
             &Identity { cluster: founder.cluster, id: FIRST_ID, name, has_log: true },
             Level::FIRST,
         )?;
-        directory.take_place(&preparation.complete()?)?;
+        directory.swap_in(&preparation.complete()?)?;
         Ok(NewCluster { founder, made: Some(made), aside: None })
     }
 }

@@ -39,11 +39,11 @@ impl OverlappedRestore {
         let stage = directory.stage();
         fs::create_dir_all(&stage).map_err(swap::failed("create", &stage))?;
         let preparation = swap::begin(directory.0.path())?;
-        let (place, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
+        let (member_dir, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
         let loading = tokio::task::spawn_blocking(move || {
             // No byte arrives if an earlier attempt has staged the snapshot.
             stream.fill_buf().ok()?;
-            let loaded = load(stream, cluster, &stage, &place);
+            let loaded = load(stream, cluster, &stage, &member_dir);
             loaded.inspect_err(|error| tracing::debug!(%error, "stopped loading the snapshot during its download")).ok()
         });
         Ok((Self { directory, preparation, loading, abort: snapshot.abort_guard() }, snapshot))
@@ -65,7 +65,7 @@ impl OverlappedRestore {
         target: RestorePoint,
         member: Member,
         raise: RevisionBump,
-        seen: impl Fn(usize) + Send + 'static,
+        on_progress: impl Fn(usize) + Send + 'static,
     ) -> Result<(RestoredCluster, HashMismatches), RestoreError> {
         let mut mismatches = HashMismatches::default();
         let Self { directory, preparation, loading, abort: _abort } = self;
@@ -74,19 +74,23 @@ impl OverlappedRestore {
                 mismatches = found;
                 Ok(())
             };
-            let replay = ReplayJob { staged, target, seen: Box::new(seen) };
+            let replay = ReplayJob { staged, target, on_progress: Box::new(on_progress) };
             return Ok((directory.restore_with(BuildMemory::AMPLE, replay, member, raise, keep).await?, mismatches));
         };
         let request = Request::new(staged.cluster, target, &member.name);
         let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let replay = move || {
-            rebuild::replay_unchecked(&mut machine, staged.steps(), target, seen).map(|reached| (machine, reached))
+            rebuild::replay_unchecked(&mut machine, staged.steps(), target, on_progress)
+                .map(|reached| (machine, reached))
         };
-        let place = preparation.path();
+        let member_dir = preparation.path();
         let made = async {
             let (machine, (reached, found)) = joined(tokio::task::spawn_blocking(replay)).await?;
             mismatches = found;
-            Ok((raft::create_cluster(machine, draft, &founder, raise, &place, LogConfig::default()).await?, reached))
+            Ok((
+                raft::create_cluster(machine, draft, &founder, raise, &member_dir, LogConfig::default()).await?,
+                reached,
+            ))
         };
         let made = made.await;
         Ok((directory.conclude(preparation, &request, founder, made)?, mismatches))
@@ -97,17 +101,17 @@ async fn joined<T>(thread: JoinHandle<T>) -> T {
     thread.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
-/// Loads a snapshot that is being downloaded to `stage` into the new member's folder `place`.
+/// Loads a snapshot that is being downloaded to `stage` into the new member's folder `member_dir`.
 fn load(
     stream: impl Read,
     cluster: ClusterId,
     stage: &Path,
-    place: &Path,
+    member_dir: &Path,
 ) -> Result<(StateMachine, Draft), RestoreError> {
     let unreadable =
         |error| RebuildError::Snapshot { path: stage.to_owned(), source: Box::new(LoadError::Records(error)) };
     let reader = SnapshotReader::from_stream(stream).map_err(unreadable)?;
-    let (folder, draft) = (raft::first_engine(place)?, raft::begin_snapshot(place)?);
+    let (folder, draft) = (raft::first_engine(member_dir)?, raft::begin_snapshot(member_dir)?);
     let (engine, config) = BuildMemory::AMPLE.open_engine(&folder)?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
     let (machine, draft) = rebuild::load_from(engine, config, cluster, (reader, stage), Some(draft))?;

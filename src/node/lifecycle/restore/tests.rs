@@ -25,17 +25,17 @@ use crate::transport::memory::Network;
 use crate::types::{Revision, WallTime};
 
 /// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a member is restored, and from what.
-struct Scene {
+/// An archive, and a directory to restore it into.
+struct Fixture {
     repository: Repository,
     history: History,
     plan: Plan,
     dir: TempDir,
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let one = |entry: u8| Does::Commands(vec![(10, Txn { success: vec![put(entry, 7)], ..Txn::default() })]);
@@ -52,23 +52,23 @@ impl Scene {
         self.dir.path().join("data")
     }
 
-    fn emptied(&self) -> RestoreDirectory {
+    fn directory(&self) -> RestoreDirectory {
         match RestoreDirectory::open(&self.data_dir()).unwrap() {
-            Restorable::Empty(emptied) => emptied,
-            Restorable::Unfinished(_) => panic!("it is to be empty"),
+            Restorable::Empty(directory) => directory,
+            Restorable::Unfinished(_) => panic!("expected an empty directory"),
         }
     }
 
-    async fn stage(&self, emptied: &RestoreDirectory) -> StagedFiles {
-        let stage = Stage::open(&emptied.stage()).unwrap();
+    async fn stage(&self, directory: &RestoreDirectory) -> StagedFiles {
+        let stage = Stage::open(&directory.stage()).unwrap();
         stage.fill(&self.repository, &self.plan, &Identities::default(), |_| ()).await.unwrap()
     }
 
     async fn restore(&self) -> RestoredCluster {
-        let emptied = self.emptied();
-        let staged = self.stage(&emptied).await;
+        let directory = self.directory();
+        let staged = self.stage(&directory).await;
         let raise = RevisionBump::To(self.plan.revision_unseen(WallTime::ZERO));
-        emptied.restore(staged, self.plan.target, member(), raise, |_| ()).await.unwrap()
+        directory.restore(staged, self.plan.target, member(), raise, |_| ()).await.unwrap()
     }
 
     fn config(&self) -> NodeConfig {
@@ -92,7 +92,7 @@ impl Scene {
         }
     }
 
-    /// What `serve` says where it must not start; it is asked to form a cluster, which an empty directory would do.
+    /// The error with which the node refuses to start. With an empty directory it would bootstrap a cluster instead.
     fn refusal(&self) -> String {
         match Node::open(&self.config(), Arc::new(Network::new().endpoint("n1"))) {
             Err(StartError::Directory(error)) => error.to_string(),
@@ -100,12 +100,12 @@ impl Scene {
         }
     }
 
-    /// The member starts by itself, and has all and only what was archived.
+    /// Asserts that the member starts alone, and has exactly the archived data.
     async fn serves(&self) {
         let node = Node::open(&self.config(), Arc::new(Network::new().endpoint("n1"))).unwrap();
         node.start(&self.config(), &Metrics::new()).await.unwrap();
-        let deadline = clock::now() + PATIENCE;
-        while node.ready(clock::now() + PATIENCE).await.is_err() {
+        let deadline = clock::now() + TEST_TIMEOUT;
+        while node.ready(clock::now() + TEST_TIMEOUT).await.is_err() {
             assert!(clock::now() < deadline, "it never served");
         }
         let unseen = self.plan.revision_unseen(WallTime::ZERO);
@@ -123,17 +123,17 @@ impl Scene {
         };
         let view = node.read(read(None)).await.unwrap();
         assert_eq!(view.view.count(&crate::types::KeyRange::all()).unwrap(), 10);
-        // History below is given up, as clients may have seen other things there.
+        // Earlier history is compacted, because clients may have seen other data at those revisions.
         let compacted = node.read(read(Some(Revision::new(5)))).await.map(drop).unwrap_err();
         assert!(matches!(compacted, ReadError::Compacted { .. }), "{compacted}");
         node.stop().await;
         let mut names = swap::names(&self.data_dir()).unwrap();
         names.sort();
         assert_eq!(names, ["LOCK", "identity", "log", "members", "snapshots", "state"]);
-        // What was built is what is served from: another one would have another number.
+        // The node serves the state that the restore built. A rebuilt one would have another number.
         assert_eq!(swap::names(&self.data_dir().join("state")).unwrap(), ["1"]);
         let [snapshot] = &swap::names(&self.data_dir().join("snapshots")).unwrap()[..] else {
-            panic!("one snapshot, and nothing that is left of making it")
+            panic!("expected one snapshot and no temporary file")
         };
         assert!(snapshot.ends_with(".snapshot"), "{snapshot}");
     }
@@ -144,110 +144,112 @@ fn member() -> Member {
 }
 
 #[tokio::test]
-async fn what_was_archived_is_served_by_a_new_cluster() {
-    let scene = Scene::new().await;
-    let restored = scene.restore().await;
-    assert_eq!((restored.made.keys, restored.reached.position), (10, scene.history.position(12)));
+async fn a_new_cluster_serves_the_archived_data() {
+    let fixture = Fixture::new().await;
+    let restored = fixture.restore().await;
+    assert_eq!((restored.made.keys, restored.reached.position), (10, fixture.history.position(12)));
     assert_eq!(restored.made.position.index.get(), 13);
     assert_ne!(restored.founder.cluster, CLUSTER);
-    scene.serves().await;
-    // And it is not overwritten.
-    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
+    fixture.serves().await;
+    // A second restore does not overwrite the member.
+    let refused = RestoreDirectory::open(&fixture.data_dir()).map(drop).unwrap_err();
     assert!(matches!(refused, RecoverError::NotEmpty(_)), "{refused}");
 }
 
-/// It is only a checkpoint, as on every node.
+/// As on every node, the state store is only a checkpoint.
 #[tokio::test]
-async fn without_the_state_that_was_built_the_snapshot_is_enough() {
-    let scene = Scene::new().await;
-    scene.restore().await;
-    fs::remove_dir_all(scene.data_dir().join("state/1")).unwrap();
-    // The next one has this number: a start begins an empty one, which the log does not continue.
-    fs::create_dir(scene.data_dir().join("state/0")).unwrap();
-    scene.serves().await;
+async fn a_restored_member_starts_from_its_snapshot_if_its_state_store_is_missing() {
+    let fixture = Fixture::new().await;
+    fixture.restore().await;
+    fs::remove_dir_all(fixture.data_dir().join("state/1")).unwrap();
+    // The node starts with this empty store, which the log does not continue. The store that replaces it gets number 1.
+    fs::create_dir(fixture.data_dir().join("state/0")).unwrap();
+    fixture.serves().await;
 }
 
 #[tokio::test]
-async fn a_restore_that_stops_anywhere_is_never_started_and_goes_on() {
-    // While it was fetching.
-    let scene = Scene::new().await;
-    let emptied = scene.emptied();
-    Stage::open(&emptied.stage()).unwrap();
-    fs::write(emptied.stage().join("half.log.part"), "half").unwrap();
-    drop(emptied);
-    let refused = scene.refusal();
+async fn an_interrupted_restore_blocks_the_start_and_can_be_resumed() {
+    // Interrupted during the download.
+    let fixture = Fixture::new().await;
+    let directory = fixture.directory();
+    Stage::open(&directory.stage()).unwrap();
+    fs::write(directory.stage().join("half.log.part"), "half").unwrap();
+    drop(directory);
+    let refused = fixture.refusal();
     assert!(
         refused.contains("holds a restore that was not finished; run the same 'quorate restore' again"),
         "{refused}"
     );
-    scene.restore().await;
-    scene.serves().await;
+    fixture.restore().await;
+    fixture.serves().await;
 
-    // While it was applying.
-    let scene = Scene::new().await;
-    let emptied = scene.emptied();
-    scene.stage(&emptied).await;
-    let place = swap::begin(&scene.data_dir()).unwrap().path();
-    fs::create_dir_all(place.join("state/1")).unwrap();
-    fs::write(place.join("identity"), "not yet").unwrap();
-    drop(emptied);
-    assert!(scene.refusal().contains("was not finished"));
-    scene.restore().await;
-    scene.serves().await;
+    // Interrupted during the replay.
+    let fixture = Fixture::new().await;
+    let directory = fixture.directory();
+    fixture.stage(&directory).await;
+    let member_dir = swap::begin(&fixture.data_dir()).unwrap().path();
+    fs::create_dir_all(member_dir.join("state/1")).unwrap();
+    fs::write(member_dir.join("identity"), "not yet").unwrap();
+    drop(directory);
+    assert!(fixture.refusal().contains("was not finished"));
+    fixture.restore().await;
+    fixture.serves().await;
 
-    // At each step of taking its place.
+    // Interrupted at each step of the swap.
     for stop in 0.. {
-        let scene = Scene::new().await;
-        let emptied = scene.emptied();
-        let staged = scene.stage(&emptied).await;
+        let fixture = Fixture::new().await;
+        let directory = fixture.directory();
+        let staged = fixture.stage(&directory).await;
         let founder = InitialMember { cluster: another_cluster(CLUSTER), id: FIRST_ID, member: member() };
-        let preparation = swap::begin(&scene.data_dir()).unwrap();
-        let raise = RevisionBump::To(scene.plan.revision_unseen(WallTime::ZERO));
-        let replay = ReplayJob { staged, target: RestorePoint::Latest, seen: Box::new(|_| ()) };
-        make(BuildMemory::AMPLE, replay, &founder, raise, &preparation.path(), HashMismatches::check).await.unwrap();
+        let preparation = swap::begin(&fixture.data_dir()).unwrap();
+        let raise = RevisionBump::To(fixture.plan.revision_unseen(WallTime::ZERO));
+        let replay = ReplayJob { staged, target: RestorePoint::Latest, on_progress: Box::new(|_| ()) };
+        build_member(BuildMemory::AMPLE, replay, &founder, raise, &preparation.path(), HashMismatches::check)
+            .await
+            .unwrap();
         let identity = Identity { cluster: founder.cluster, id: FIRST_ID, name: "n1".into(), has_log: true };
         write_identity(&preparation.path(), &identity, Level::FIRST).unwrap();
-        let exchange = preparation.complete().unwrap();
+        let swap = preparation.complete().unwrap();
         let mut is_over = false;
         if stop > 0 {
-            fs::remove_dir_all(scene.data_dir().join(RESTORE_STAGE)).unwrap();
+            fs::remove_dir_all(fixture.data_dir().join(RESTORE_STAGE)).unwrap();
             for _ in 1..stop {
-                is_over = !exchange.advance().unwrap();
+                is_over = !swap.advance().unwrap();
             }
         }
-        drop(emptied);
+        drop(directory);
         if is_over {
             break;
         }
-        match RestoreDirectory::open(&scene.data_dir()) {
+        match RestoreDirectory::open(&fixture.data_dir()) {
             Ok(Restorable::Unfinished(unfinished)) => {
                 drop(unfinished);
-                assert!(scene.refusal().contains("or the same 'quorate restore'"));
-                let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&scene.data_dir()) else {
-                    panic!("it was not changed")
+                assert!(fixture.refusal().contains("or the same 'quorate restore'"));
+                let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&fixture.data_dir()) else {
+                    panic!("the refused start must not change the directory")
                 };
                 assert_eq!(unfinished.finish().unwrap().founder.cluster, founder.cluster);
             }
-            Ok(Restorable::Empty(_)) => panic!("after step {stop} nobody knows of it"),
+            Ok(Restorable::Empty(_)) => panic!("the swap is not found after step {stop}"),
             // The last step was done.
             Err(error) => assert!(matches!(error, RecoverError::NotEmpty(_)), "{error}"),
         }
-        scene.serves().await;
+        fixture.serves().await;
     }
 }
 
 #[tokio::test]
-async fn only_the_same_restore_goes_on_with_what_was_made() {
+async fn only_the_same_restore_can_finish_an_interrupted_swap() {
     for note in [Some(Request::new(CLUSTER, RestorePoint::Latest, "n1")), None] {
-        let scene = Scene::new().await;
-        drop(scene.emptied());
-        let preparation = swap::begin(&scene.data_dir()).unwrap();
+        let fixture = Fixture::new().await;
+        drop(fixture.directory());
+        let preparation = swap::begin(&fixture.data_dir()).unwrap();
         if let Some(note) = &note {
             preparation.write_note(&note.encode()).unwrap();
         }
         preparation.complete().unwrap();
-        let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&scene.data_dir()) else {
-            panic!("all that is new was complete")
+        let Ok(Restorable::Unfinished(unfinished)) = RestoreDirectory::open(&fixture.data_dir()) else {
+            panic!("expected an unfinished swap")
         };
         assert_eq!(unfinished.is_restore_of(CLUSTER, RestorePoint::Latest, "n1").is_ok(), note.is_some());
         // And a recovery does not finish what a restore began.
@@ -264,47 +266,48 @@ async fn only_the_same_restore_goes_on_with_what_was_made() {
             [(other, RestorePoint::Latest, "n1"), (CLUSTER, index, "n1"), (CLUSTER, RestorePoint::Latest, "n2")]
         {
             let refused = unfinished.is_restore_of(cluster, target, name).unwrap_err().to_string();
-            let said = if note.is_some() { "to the end of the archive as n1" } else { "a recovery" };
-            assert!(refused.contains(said) && refused.contains("--data-dir"), "{refused}");
+            let expected = if note.is_some() { "to the end of the archive as n1" } else { "a recovery" };
+            assert!(refused.contains(expected) && refused.contains("--data-dir"), "{refused}");
         }
     }
 }
 
 #[tokio::test]
 async fn the_root_of_a_new_file_system_is_empty() {
-    let scene = Scene::new().await;
-    fs::create_dir_all(scene.data_dir().join("lost+found")).unwrap();
-    drop(scene.emptied());
-    fs::write(scene.data_dir().join("notes.txt"), "mine").unwrap();
-    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
+    let fixture = Fixture::new().await;
+    fs::create_dir_all(fixture.data_dir().join("lost+found")).unwrap();
+    drop(fixture.directory());
+    fs::write(fixture.data_dir().join("notes.txt"), "mine").unwrap();
+    let refused = RestoreDirectory::open(&fixture.data_dir()).map(drop).unwrap_err();
     assert!(matches!(refused, RecoverError::NotEmpty(_)), "{refused}");
 }
 
 #[tokio::test]
 async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
-    let scene = Scene::new().await;
-    let emptied = scene.emptied();
-    let staged = scene.stage(&emptied).await;
-    let log = swap::names(&emptied.stage()).unwrap().into_iter().find(|name| name.ends_with(".log")).unwrap();
-    let path = emptied.stage().join(log);
+    let fixture = Fixture::new().await;
+    let directory = fixture.directory();
+    let staged = fixture.stage(&directory).await;
+    let log = swap::names(&directory.stage()).unwrap().into_iter().find(|name| name.ends_with(".log")).unwrap();
+    let path = directory.stage().join(log);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let error = emptied.restore(staged, RestorePoint::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
+    let error =
+        directory.restore(staged, RestorePoint::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
     assert!(error.is_damage(), "{error}");
-    assert!(scene.refusal().contains("was not finished"));
-    // The damaged file is found and fetched again.
-    scene.restore().await;
-    scene.serves().await;
+    assert!(fixture.refusal().contains("was not finished"));
+    // The corrupt file is detected and downloaded again.
+    fixture.restore().await;
+    fixture.serves().await;
 }
 
 #[tokio::test]
 async fn a_directory_that_holds_anything_is_left_alone() {
-    let scene = Scene::new().await;
-    fs::create_dir(scene.data_dir()).unwrap();
-    fs::write(scene.data_dir().join("precious"), "data").unwrap();
-    let refused = RestoreDirectory::open(&scene.data_dir()).map(drop).unwrap_err();
-    assert!(matches!(&refused, RecoverError::NotEmpty(path) if *path == scene.data_dir()), "{refused}");
-    assert_eq!(fs::read_to_string(scene.data_dir().join("precious")).unwrap(), "data");
+    let fixture = Fixture::new().await;
+    fs::create_dir(fixture.data_dir()).unwrap();
+    fs::write(fixture.data_dir().join("precious"), "data").unwrap();
+    let refused = RestoreDirectory::open(&fixture.data_dir()).map(drop).unwrap_err();
+    assert!(matches!(&refused, RecoverError::NotEmpty(path) if *path == fixture.data_dir()), "{refused}");
+    assert_eq!(fs::read_to_string(fixture.data_dir().join("precious")).unwrap(), "data");
 }

@@ -32,11 +32,11 @@ fn votes(votes: bool) -> MemberPatch {
 }
 
 #[test]
-fn a_member_that_is_removed_loses_its_vote_at_once_and_is_wished_away() {
+fn a_removed_member_loses_its_vote_at_once_and_is_marked_as_leaving() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let plan = Plan::of(&Change::Remove(id(3)), &roster).unwrap();
     assert_eq!((plan.voters, plan.members[&id(3)].wish), (ids(&[1, 2]), DesiredRole::Leave));
-    assert_eq!(plan.members_at_last, ids(&[1, 2]));
+    assert_eq!(plan.final_members, ids(&[1, 2]));
 }
 
 #[test]
@@ -44,31 +44,31 @@ fn a_voter_that_is_demoted_stays_as_a_learner() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let plan = Plan::of(&Change::Update(id(3), votes(false)), &roster).unwrap();
     assert_eq!((&plan.voters, plan.members[&id(3)].wish), (&ids(&[1, 2]), DesiredRole::Stay));
-    assert_eq!(plan.members_at_last, ids(&[1, 2, 3]));
+    assert_eq!(plan.final_members, ids(&[1, 2, 3]));
     let again = Plan::of(&Change::Update(id(3), votes(true)), &roster).unwrap();
     assert!(again.changes_nothing(&roster), "it votes already");
 }
 
 #[test]
-fn a_learner_is_promoted_by_a_wish() {
+fn the_promotion_of_a_learner_is_recorded_as_pending() {
     let roster = roster(&[1, 2, 3, 4], &[1, 2, 3]);
     let plan = Plan::of(&Change::Update(id(4), votes(true)), &roster).unwrap();
-    assert_eq!((plan.voters, plan.voters_at_last), (ids(&[1, 2, 3]), ids(&[1, 2, 3, 4])));
+    assert_eq!((plan.voters, plan.final_voters), (ids(&[1, 2, 3]), ids(&[1, 2, 3, 4])));
     assert_eq!(plan.members[&id(4)].wish, DesiredRole::Vote { replaces: None });
 }
 
 #[test]
-fn one_that_replaces_another_counts_in_its_place_at_last() {
+fn a_replacement_takes_the_old_members_vote_in_the_final_membership() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let new = Member { wish: DesiredRole::Vote { replaces: Some(id(2)) }, ..member(9) };
     let plan = Plan::adding(&roster, id(9), new.clone(), &BTreeSet::new()).unwrap();
-    assert_eq!((&plan.voters, &plan.voters_at_last), (&ids(&[1, 2, 3]), &ids(&[1, 3, 9])));
-    assert_eq!(plan.members_at_last, ids(&[1, 3, 9]));
-    // Were that one removed meanwhile, there is nobody to replace.
+    assert_eq!((&plan.voters, &plan.final_voters), (&ids(&[1, 2, 3]), &ids(&[1, 3, 9])));
+    assert_eq!(plan.final_members, ids(&[1, 3, 9]));
+    // If member 2 is removed meanwhile, there is no member to replace.
     let later = Roster { members: plan.members, ..roster };
     let plan = Plan::of(&Change::Remove(id(2)), &later).unwrap();
     assert_eq!(plan.members[&id(9)].wish, DesiredRole::Vote { replaces: None });
-    assert_eq!(plan.voters_at_last, ids(&[1, 3, 9]));
+    assert_eq!(plan.final_voters, ids(&[1, 3, 9]));
     let nobody = Member { wish: DesiredRole::Vote { replaces: Some(id(7)) }, ..member(9) };
     let refused =
         Plan::adding(&later, id(8), Member { name: "x".into(), peer_addr: "x:1".into(), ..nobody }, &BTreeSet::new());
@@ -76,27 +76,27 @@ fn one_that_replaces_another_counts_in_its_place_at_last() {
 }
 
 #[test]
-fn an_order_to_add_a_member_makes_it_stand_as_was_ordered() {
+fn adding_an_existing_member_gives_it_the_requested_role() {
     let roster = roster(&[1, 2, 3, 4], &[1, 2, 3]);
-    let order = |votes, replaces: Option<u64>| NewMember {
+    let request = |votes, replaces: Option<u64>| NewMember {
         name: "n4".into(),
         votes,
         replaces: replaces.map(|old| MemberRef::Id(id(old))),
         ..NewMember::default()
     };
-    assert!(Plan::as_ordered(&roster, id(4), &order(false, None)).unwrap().changes_nothing(&roster));
-    let plan = Plan::as_ordered(&roster, id(4), &order(true, None)).unwrap();
-    assert_eq!(plan.voters_at_last, ids(&[1, 2, 3, 4]));
-    let plan = Plan::as_ordered(&roster, id(4), &order(true, Some(2))).unwrap();
-    assert_eq!((plan.voters, plan.voters_at_last), (ids(&[1, 2, 3]), ids(&[1, 3, 4])));
-    // One that votes already takes the place of another at once.
-    let plan = Plan::as_ordered(&roster, id(1), &NewMember { name: "n1".into(), ..order(true, Some(2)) }).unwrap();
+    assert!(Plan::re_adding(&roster, id(4), &request(false, None)).unwrap().changes_nothing(&roster));
+    let plan = Plan::re_adding(&roster, id(4), &request(true, None)).unwrap();
+    assert_eq!(plan.final_voters, ids(&[1, 2, 3, 4]));
+    let plan = Plan::re_adding(&roster, id(4), &request(true, Some(2))).unwrap();
+    assert_eq!((plan.voters, plan.final_voters), (ids(&[1, 2, 3]), ids(&[1, 3, 4])));
+    // A member that already votes replaces another at once.
+    let plan = Plan::re_adding(&roster, id(1), &NewMember { name: "n1".into(), ..request(true, Some(2)) }).unwrap();
     assert_eq!((&plan.voters, plan.members[&id(2)].wish), (&ids(&[1, 3]), DesiredRole::Leave));
-    let gone = Plan::as_ordered(&roster, id(1), &NewMember { name: "n1".into(), ..order(true, Some(9)) }).unwrap();
+    let gone = Plan::re_adding(&roster, id(1), &NewMember { name: "n1".into(), ..request(true, Some(9)) }).unwrap();
     assert!(gone.changes_nothing(&roster), "it was replaced before");
     let leaving = Plan::of(&Change::Remove(id(4)), &roster).unwrap();
     let later = Roster { members: leaving.members, ..roster };
-    assert!(matches!(Plan::as_ordered(&later, id(4), &order(false, None)), Err(Refusal::Conflict(_))));
+    assert!(matches!(Plan::re_adding(&later, id(4), &request(false, None)), Err(Refusal::Conflict(_))));
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn the_last_voter_stays_even_by_force() {
 }
 
 #[test]
-fn a_change_that_leaves_too_few_reachable_voters_is_refused_with_the_figures() {
+fn a_change_that_leaves_too_few_reachable_voters_is_refused_with_the_counts() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
-    // 3 is down: taking 2 out would leave 1 and 3, of which both must agree.
+    // Member 3 is down. Removing 2 would leave 1 and 3, and a quorum would need both.
     let plan = Plan::of(&Change::Remove(id(2)), &roster).unwrap();
     let Err(Refusal::WouldLoseQuorum(why)) = plan.check_quorum(&roster, &ids(&[1, 2])) else { panic!() };
     assert!(
@@ -132,7 +132,7 @@ fn a_change_that_leaves_too_few_reachable_voters_is_refused_with_the_figures() {
 }
 
 #[test]
-fn names_and_addresses_are_nobody_elses() {
+fn names_and_addresses_are_unique_and_the_number_of_members_is_limited() {
     let roster = roster(&[1, 2], &[1, 2]);
     let refused = |member| match Plan::adding(&roster, id(9), member, &BTreeSet::new()) {
         Err(Refusal::Conflict(why)) => why,
@@ -150,13 +150,13 @@ fn names_and_addresses_are_nobody_elses() {
 }
 
 #[test]
-fn an_unknown_member_is_refused_with_those_there_are() {
+fn the_error_for_an_unknown_member_lists_the_members() {
     let refused = Plan::of(&Change::Remove(id(9)), &roster(&[1, 2], &[1, 2])).unwrap_err();
     assert_eq!(refused.to_string(), "there is no member 9; the members are 1 (n1), 2 (n2)");
 }
 
 #[test]
-fn a_member_that_leaves_gets_no_vote_any_more() {
+fn a_leaving_member_cannot_be_promoted() {
     let roster = roster(&[1, 2, 3], &[1, 2]);
     let leaving = Plan::of(&Change::Remove(id(3)), &roster).unwrap();
     let later = Roster { members: leaving.members, ..roster };
@@ -164,7 +164,7 @@ fn a_member_that_leaves_gets_no_vote_any_more() {
 }
 
 #[test]
-fn figures_tell_what_each_data_centre_is_worth() {
+fn quorums_show_which_data_centres_may_fail() {
     let roster = roster(&[1, 2, 3, 4, 5], &[1, 2, 3, 5]);
     let quorums = Quorums::of(&roster.members, &roster.voters, &ids(&[1, 2, 3]));
     assert_eq!((quorums.voters, quorums.needed, quorums.reachable), (4, 3, 3));
@@ -187,7 +187,7 @@ fn changes() -> impl Strategy<Value = Change> {
 
 proptest! {
     #[test]
-    fn every_plan_leaves_a_group_that_can_agree(
+    fn every_accepted_plan_leaves_a_reachable_quorum(
         voters in prop::collection::btree_set(0..8u64, 1..6),
         learners in prop::collection::btree_set(0..8u64, 0..4),
         reachable in prop::collection::btree_set(0..8u64, 0..8),
@@ -198,7 +198,7 @@ proptest! {
         let reachable = reachable.into_iter().map(NodeId::new).collect();
         let roster = roster(&members, &voters);
         let Ok(plan) = Plan::of(&change, &roster) else { return Ok(()) };
-        prop_assert!(!plan.voters.is_empty() && !plan.voters_at_last.is_empty());
+        prop_assert!(!plan.voters.is_empty() && !plan.final_voters.is_empty());
         prop_assert!(plan.voters.iter().all(|voter| plan.members.contains_key(voter)));
         prop_assert!(plan.voters.symmetric_difference(&roster.voters).count() <= 1);
         if plan.check_quorum(&roster, &reachable).is_ok() && plan.voters != roster.voters {
@@ -207,66 +207,66 @@ proptest! {
     }
 }
 
-/// The order of member 3 that has lost its data.
+/// The join request of member 3 after it has lost its data.
 fn returning(votes: bool) -> NewMember {
     let was = member(3);
     let replaces = Some(MemberRef::Name(was.name.clone()));
     NewMember { name: was.name, peer_addr: was.peer_addr, votes, replaces, ..NewMember::default() }
 }
 
-/// What member 3 becomes under an id in such a group.
+/// Plans the rejoin of member 3 under the id `number`.
 fn returned(roster: &Roster, number: u64, new: &NewMember) -> Result<Plan, Refusal> {
-    let earlier = earlier_lives(roster, new);
-    let wish = match life_to_resume(roster, new, &earlier)? {
-        Some(life) => wish_for_return(roster, life),
+    let earlier = former_ids(roster, new);
+    let wish = match entry_to_resume(roster, new, &earlier)? {
+        Some(entry) => rejoin_role(roster, entry),
         None => DesiredRole::Vote { replaces: None },
     };
     Plan::adding(roster, id(number), Member { wish, ..member(3) }, &earlier)
 }
 
 #[test]
-fn a_member_that_lost_its_data_becomes_what_it_was_in_its_own_place() {
+fn a_member_that_lost_its_data_rejoins_in_its_old_role() {
     let voters = roster(&[1, 2, 3], &[1, 2, 3]);
-    // Whatever its flags say: they were for its first day.
+    // The flags do not matter: they applied only to the first join.
     let flags = [returning(false), returning(true), NewMember { replaces: None, ..returning(false) }];
     for new in &flags {
         let plan = returned(&voters, 9, new).unwrap();
-        assert_eq!((&plan.voters, &plan.voters_at_last), (&ids(&[1, 2, 3]), &ids(&[1, 2, 9])));
-        assert_eq!(plan.members_at_last, ids(&[1, 2, 9]));
+        assert_eq!((&plan.voters, &plan.final_voters), (&ids(&[1, 2, 3]), &ids(&[1, 2, 9])));
+        assert_eq!(plan.final_members, ids(&[1, 2, 9]));
 
-        // Again, before that one had caught up: both that it was leave.
+        // The node loses its data again before it has caught up. Both of its former ids leave.
         let again = Roster { members: plan.members, ..voters.clone() };
         let plan = returned(&again, 10, new).unwrap();
-        assert_eq!((plan.members[&id(9)].wish, plan.members_at_last), (DesiredRole::Leave, ids(&[1, 2, 10])));
+        assert_eq!((plan.members[&id(9)].wish, plan.final_members), (DesiredRole::Leave, ids(&[1, 2, 10])));
     }
     let learner = roster(&[1, 2, 3, 4], &[1, 2, 4]);
     let plan = returned(&learner, 9, &returning(true)).unwrap();
     assert_eq!((plan.members[&id(9)].wish, plan.members[&id(3)].wish), (DesiredRole::Stay, DesiredRole::Leave));
-    assert_eq!((plan.voters_at_last, plan.members_at_last), (ids(&[1, 2, 4]), ids(&[1, 2, 4, 9])));
+    assert_eq!((plan.final_voters, plan.final_members), (ids(&[1, 2, 4]), ids(&[1, 2, 4, 9])));
 }
 
 #[test]
-fn a_member_that_was_removed_comes_back_only_if_it_is_told_to() {
+fn a_removed_member_rejoins_only_with_an_explicit_join() {
     let mut roster = roster(&[1, 2, 3], &[1, 2]);
     roster.members.get_mut(&id(3)).unwrap().wish = DesiredRole::Leave;
     let refused = returned(&roster, 9, &returning(true)).unwrap_err();
     assert!(refused.to_string().contains("started with --join"), "{refused}");
     let plan = returned(&roster, 9, &NewMember { replaces: None, ..returning(true) }).unwrap();
-    assert_eq!((plan.members[&id(3)].wish, plan.voters_at_last), (DesiredRole::Leave, ids(&[1, 2, 9])));
+    assert_eq!((plan.members[&id(3)].wish, plan.final_voters), (DesiredRole::Leave, ids(&[1, 2, 9])));
 }
 
 #[test]
-fn only_who_says_that_it_comes_back_may_do_so_under_another_address() {
+fn only_a_rejoin_request_may_reuse_a_name_at_another_address() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     let elsewhere = |new| NewMember { peer_addr: "h33:7481".into(), ..new };
-    assert_eq!(earlier_lives(&roster, &elsewhere(returning(true))), ids(&[3]));
+    assert_eq!(former_ids(&roster, &elsewhere(returning(true))), ids(&[3]));
     let stranger = elsewhere(NewMember { replaces: None, ..returning(true) });
     let refused = returned(&roster, 9, &stranger).unwrap_err();
     assert!(refused.to_string().contains("n3 is the name of member 3 already"), "{refused}");
 }
 
 #[test]
-fn while_a_name_stands_twice_its_bearers_can_be_changed_but_not_replaced_by_it() {
+fn members_that_share_a_name_can_be_updated_by_id_but_not_replaced_by_name() {
     let before = roster(&[1, 2, 3], &[1, 2, 3]);
     let twice = Roster { members: returned(&before, 9, &returning(true)).unwrap().members, ..before };
     let zone = MemberPatch { zone: Some("dc9".into()), ..MemberPatch::default() };
@@ -276,7 +276,7 @@ fn while_a_name_stands_twice_its_bearers_can_be_changed_but_not_replaced_by_it()
 }
 
 #[test]
-fn who_comes_back_to_a_group_that_does_not_know_it_is_told_why_not() {
+fn a_rejoin_under_an_unknown_name_is_refused_with_the_reason() {
     let roster = roster(&[1, 2], &[1, 2]);
     let refused = returned(&roster, 9, &returning(true)).unwrap_err().to_string();
     assert!(refused.contains("n3 is no longer a member") && refused.contains("The members are n1, n2"), "{refused}");

@@ -17,7 +17,7 @@ fn at(index: u64) -> LogPosition {
 
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// Voters 1 to 3, and 4 as a learner; the membership is of entry 50.
+/// Voters 1 to 3, and 4 as a learner. The membership is at log index 50.
 fn roster() -> Roster {
     let member = |number| Member { name: format!("n{number}"), peer_addr: format!("h{number}"), ..Member::default() };
     Roster {
@@ -29,23 +29,23 @@ fn roster() -> Roster {
     }
 }
 
-fn wishing(number: u64, wish: DesiredRole) -> Roster {
+fn with_role(number: u64, wish: DesiredRole) -> Roster {
     let mut roster = roster();
     roster.members.get_mut(&id(number)).unwrap().wish = wish;
     roster
 }
 
-/// 1 leads, its last entry is 1,000, and everybody is there with all of it.
-fn facts() -> LeaderView {
-    let seen = MemberProgress { reachable: true, matched: Some(at(1_000)), ..MemberProgress::default() };
-    let others = (2..=4).map(|number| (id(number), seen)).collect();
+/// Member 1 leads, its last index is 1,000, and all members are reachable and caught up.
+fn view() -> LeaderView {
+    let progress = MemberProgress { reachable: true, matched: Some(at(1_000)), ..MemberProgress::default() };
+    let others = (2..=4).map(|number| (id(number), progress)).collect();
     LeaderView { me: id(1), last: 1_000, others, silence: SILENCE }
 }
 
-fn with(number: u64, seen: MemberProgress) -> LeaderView {
-    let mut facts = facts();
-    facts.others.insert(id(number), seen);
-    facts
+fn with(number: u64, progress: MemberProgress) -> LeaderView {
+    let mut view = view();
+    view.others.insert(id(number), progress);
+    view
 }
 
 fn silent(seconds: u64) -> MemberProgress {
@@ -64,76 +64,76 @@ fn never() -> MemberPolicy {
 const VOTE: DesiredRole = DesiredRole::Vote { replaces: None };
 
 #[test]
-fn nothing_is_done_where_nothing_is_wished_for_or_a_change_is_under_way() {
-    assert_eq!(next_step(&roster(), &facts(), &never()), None);
-    let open = Roster { committed: false, ..wishing(4, VOTE) };
-    assert_eq!(next_step(&open, &facts(), &never()), None);
+fn there_is_no_step_without_a_pending_role_or_during_a_change() {
+    assert_eq!(next_step(&roster(), &view(), &never()), None);
+    let open = Roster { committed: false, ..with_role(4, VOTE) };
+    assert_eq!(next_step(&open, &view(), &never()), None);
     let joint = Roster { leaving_voters: Some(ids(&[1, 2])), ..open };
-    assert_eq!(next_step(&joint, &facts(), &never()), None);
+    assert_eq!(next_step(&joint, &view(), &never()), None);
 }
 
 #[test]
 fn a_joint_membership_of_an_earlier_leader_is_ended() {
-    let joint = Roster { leaving_voters: Some(ids(&[1, 2])), ..wishing(4, VOTE) };
-    let step = next_step(&joint, &facts(), &never()).unwrap();
+    let joint = Roster { leaving_voters: Some(ids(&[1, 2])), ..with_role(4, VOTE) };
+    let step = next_step(&joint, &view(), &never()).unwrap();
     assert_eq!((step.members, step.voters), (joint.members, joint.voters));
 }
 
 #[test]
 fn a_learner_votes_once_it_has_caught_up() {
-    let behind = MemberProgress { matched: Some(at(1_000 - LAG_ENTRIES_MAX - 1)), ..facts().others[&id(4)] };
-    assert_eq!(next_step(&wishing(4, VOTE), &with(4, behind), &never()), None);
-    assert_eq!(next_step(&wishing(4, VOTE), &with(4, silent(0)), &never()), None, "it does not answer");
-    let step = next_step(&wishing(4, VOTE), &facts(), &never()).unwrap();
+    let behind = MemberProgress { matched: Some(at(1_000 - LAG_ENTRIES_MAX - 1)), ..view().others[&id(4)] };
+    assert_eq!(next_step(&with_role(4, VOTE), &with(4, behind), &never()), None);
+    assert_eq!(next_step(&with_role(4, VOTE), &with(4, silent(0)), &never()), None, "it does not answer");
+    let step = next_step(&with_role(4, VOTE), &view(), &never()).unwrap();
     assert_eq!((step.voters, step.members[&id(4)].wish), (ids(&[1, 2, 3, 4]), DesiredRole::Stay));
-    let mut two_down = facts();
+    let mut two_down = view();
     two_down.others.extend([(id(2), silent(0)), (id(3), silent(0))]);
-    assert_eq!(next_step(&wishing(4, VOTE), &two_down, &never()), None, "2 of 4 are no quorum");
+    assert_eq!(next_step(&with_role(4, VOTE), &two_down, &never()), None, "2 of 4 are no quorum");
 }
 
 #[test]
-fn one_that_replaces_another_does_so_in_one_change() {
-    let roster = wishing(4, DesiredRole::Vote { replaces: Some(id(3)) });
-    let step = next_step(&roster, &facts(), &never()).unwrap();
+fn a_replacement_moves_the_vote_in_one_change() {
+    let roster = with_role(4, DesiredRole::Vote { replaces: Some(id(3)) });
+    let step = next_step(&roster, &view(), &never()).unwrap();
     assert_eq!(step.voters, ids(&[1, 2, 4]));
     assert_eq!((step.members[&id(4)].wish, step.members[&id(3)].wish), (DesiredRole::Stay, DesiredRole::Leave));
     let gone = Roster { voters: ids(&[1, 2]), ..roster };
     let mut gone = gone;
     gone.members.remove(&id(3));
-    assert_eq!(next_step(&gone, &facts(), &never()).unwrap().voters, ids(&[1, 2, 4]), "it was removed meanwhile");
+    assert_eq!(next_step(&gone, &view(), &never()).unwrap().voters, ids(&[1, 2, 4]), "it was removed meanwhile");
 }
 
 #[test]
-fn a_leader_that_is_replaced_hands_over_first() {
-    let roster = wishing(4, DesiredRole::Vote { replaces: Some(id(1)) });
-    assert_eq!(next_step(&roster, &facts(), &never()), None);
-    assert!(replaces_leader(&roster, &facts()));
+fn a_leader_that_is_replaced_transfers_the_leadership_first() {
+    let roster = with_role(4, DesiredRole::Vote { replaces: Some(id(1)) });
+    assert_eq!(next_step(&roster, &view(), &never()), None);
+    assert!(replaces_leader(&roster, &view()));
     assert!(!replaces_leader(&roster, &with(4, silent(0))), "not before the other has caught up");
 }
 
 #[test]
-fn a_member_that_leaves_goes_once_it_has_heard_so_or_can_not() {
-    let roster = wishing(4, DesiredRole::Leave);
-    let deaf = MemberProgress { matched: Some(at(49)), ..facts().others[&id(4)] };
-    assert_eq!(next_step(&roster, &with(4, deaf), &never()), None);
-    assert_eq!(next_step(&roster, &with(4, silent(1)), &never()), None, "a new leader has heard nobody yet");
-    let stuck = MemberProgress { leaving: SILENCE * LEAVING_SILENCES_MAX, ..deaf };
-    for facts in [facts(), with(4, silent(2)), with(4, stuck)] {
-        let step = next_step(&roster, &facts, &never()).unwrap();
+fn a_leaving_member_is_removed_once_it_knows_or_is_down_or_stuck() {
+    let roster = with_role(4, DesiredRole::Leave);
+    let lagging = MemberProgress { matched: Some(at(49)), ..view().others[&id(4)] };
+    assert_eq!(next_step(&roster, &with(4, lagging), &never()), None);
+    assert_eq!(next_step(&roster, &with(4, silent(1)), &never()), None, "a new leader waits for a response");
+    let stuck = MemberProgress { leaving: SILENCE * LEAVING_SILENCES_MAX, ..lagging };
+    for view in [view(), with(4, silent(2)), with(4, stuck)] {
+        let step = next_step(&roster, &view, &never()).unwrap();
         assert_eq!((step.members.contains_key(&id(4)), step.voters), (false, ids(&[1, 2, 3])));
     }
 }
 
 #[test]
-fn a_silent_member_is_taken_out_only_where_that_is_wanted_and_enough_others_stay() {
+fn an_unreachable_member_is_removed_only_if_the_policy_allows_it_and_enough_voters_remain() {
     let policy = |voters_min| MemberPolicy { remove_silent_after: Some(Duration::from_secs(100)), voters_min };
-    assert_eq!(next_step(&roster(), &with(4, silent(9_999)), &never()), None, "nobody wants it");
+    assert_eq!(next_step(&roster(), &with(4, silent(9_999)), &never()), None, "automatic removal is disabled");
     assert_eq!(next_step(&roster(), &with(4, silent(99)), &policy(1)), None, "not yet");
     let step = next_step(&roster(), &with(4, silent(100)), &policy(3)).unwrap();
     assert_eq!(
         (step.members[&id(4)].wish, &step.voters),
         (DesiredRole::Leave, &ids(&[1, 2, 3])),
-        "a learner is no loss"
+        "a learner does not count towards voters_min"
     );
     assert_eq!(next_step(&roster(), &with(3, silent(100)), &policy(3)), None, "two voters are below the floor");
     let step = next_step(&roster(), &with(3, silent(100)), &policy(2)).unwrap();
@@ -146,14 +146,18 @@ fn a_silent_member_is_taken_out_only_where_that_is_wanted_and_enough_others_stay
     let mut floor = with(3, silent(100));
     floor.others.insert(id(4), silent(100));
     let step = next_step(&roster(), &floor, &policy(3)).unwrap();
-    assert_eq!(step.members[&id(4)].wish, DesiredRole::Leave, "a voter that stays hides nobody behind it");
+    assert_eq!(
+        step.members[&id(4)].wish,
+        DesiredRole::Leave,
+        "a voter that must stay does not block the removal of a learner"
+    );
     let mut most_are_away = with(3, silent(100));
     most_are_away.others.insert(id(2), silent(100));
     assert_eq!(next_step(&roster(), &most_are_away, &policy(1)), None, "no quorum is left");
 }
 
 #[test]
-fn a_voter_of_greater_priority_shall_lead_if_it_can() {
+fn an_eligible_voter_with_a_higher_priority_is_the_preferred_leader() {
     let priorities = |of: &[(u64, u8)]| {
         let mut roster = roster();
         for (number, priority) in of {
@@ -161,27 +165,27 @@ fn a_voter_of_greater_priority_shall_lead_if_it_can() {
         }
         roster
     };
-    assert_eq!(preferred_leader(&roster(), &facts()), None, "all are equal");
-    assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &facts()), Some(id(3)));
-    assert_eq!(preferred_leader(&priorities(&[(1, 5), (3, 5)]), &facts()), None, "no better than this one");
-    assert_eq!(preferred_leader(&priorities(&[(2, 5), (3, 5)]), &facts()), Some(id(2)), "the first of equals");
+    assert_eq!(preferred_leader(&roster(), &view()), None, "all are equal");
+    assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &view()), Some(id(3)));
+    assert_eq!(preferred_leader(&priorities(&[(1, 5), (3, 5)]), &view()), None, "no better than this one");
+    assert_eq!(preferred_leader(&priorities(&[(2, 5), (3, 5)]), &view()), Some(id(2)), "the first of equals");
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, silent(0))), None, "it does not answer");
     assert_eq!(preferred_leader(&priorities(&[(2, 1), (3, 5)]), &with(3, silent(0))), Some(id(2)), "the next best");
-    assert_eq!(preferred_leader(&priorities(&[(4, 5)]), &facts()), None, "a learner can't lead");
-    let behind = MemberProgress { matched: Some(at(100)), ..facts().others[&id(3)] };
+    assert_eq!(preferred_leader(&priorities(&[(4, 5)]), &view()), None, "a learner can't lead");
+    let behind = MemberProgress { matched: Some(at(100)), ..view().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(3, 5)]), &with(3, behind)), None, "it lacks entries");
-    let full = MemberProgress { lacks_space: true, ..facts().others[&id(3)] };
+    let full = MemberProgress { lacks_space: true, ..view().others[&id(3)] };
     assert_eq!(preferred_leader(&priorities(&[(2, 1), (3, 5)]), &with(3, full)), Some(id(2)), "its disk is full");
     let mut replaced = priorities(&[(3, 5)]);
     replaced.members.get_mut(&id(4)).unwrap().wish = DesiredRole::Vote { replaces: Some(id(3)) };
-    assert_eq!(preferred_leader(&replaced, &facts()), None, "it is on its way out");
+    assert_eq!(preferred_leader(&replaced, &view()), None, "it is being replaced");
     let open = Roster { committed: false, ..priorities(&[(3, 5)]) };
-    assert_eq!(preferred_leader(&open, &facts()), None, "not while the members change");
+    assert_eq!(preferred_leader(&open, &view()), None, "not while the members change");
 }
 
 #[test]
-fn a_node_that_runs_under_its_old_id_after_all_has_the_new_one_taken_out() {
-    let mut roster = wishing(4, DesiredRole::Vote { replaces: Some(id(3)) });
+fn the_new_id_of_a_rejoining_node_is_removed_if_its_old_id_responds() {
+    let mut roster = with_role(4, DesiredRole::Vote { replaces: Some(id(3)) });
     let old = roster.members[&id(3)].clone();
     let away = with(4, silent(5));
     assert_eq!(next_step(&roster, &away, &never()), None, "a replacement that is away is waited for");
@@ -195,8 +199,8 @@ fn a_node_that_runs_under_its_old_id_after_all_has_the_new_one_taken_out() {
 }
 
 #[test]
-fn an_unstarted_member_gets_no_vote_whoever_answers_at_its_address() {
+fn an_unstarted_member_is_not_promoted_even_if_its_address_responds() {
     let mut roster = roster();
     roster.members.insert(id(4), Member::unstarted(id(4), "h4".into(), DesiredRole::Vote { replaces: None }));
-    assert_eq!(next_step(&roster, &facts(), &never()), None);
+    assert_eq!(next_step(&roster, &view(), &never()), None);
 }

@@ -41,7 +41,7 @@ fn the_bytes_of_format_two_stay_readable() {
 }
 
 #[test]
-fn a_newer_format_and_what_is_no_forming_message_are_refused_by_name() {
+fn errors_name_an_unknown_format_and_a_foreign_message() {
     let refused = |bytes: &[u8]| decode::<Request>(bytes).unwrap_err();
     for other in [1, 3] {
         let why = refused(&[0xF0, other, 0]);

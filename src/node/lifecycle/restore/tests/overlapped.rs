@@ -7,10 +7,10 @@ use crate::backup::stage::StageError;
 use crate::encryption::DataFile;
 use crate::storage::growing_file::GrowingFile;
 
-impl Scene {
+impl Fixture {
     /// Starts a restore and downloads `plan`, as the command does.
     async fn download(&self, plan: &Plan) -> (OverlappedRestore, Result<StagedFiles, StageError>) {
-        let (restore, snapshot) = OverlappedRestore::begin(self.emptied(), CLUSTER).unwrap();
+        let (restore, snapshot) = OverlappedRestore::begin(self.directory(), CLUSTER).unwrap();
         (restore, self.fill(plan, Some(snapshot)).await)
     }
 
@@ -28,11 +28,11 @@ impl Scene {
 
 #[tokio::test]
 async fn the_snapshot_is_loaded_from_the_download_and_not_read_again() {
-    let scene = Scene::new().await;
-    let (restore, staged) = scene.download(&scene.plan).await;
+    let fixture = Fixture::new().await;
+    let (restore, staged) = fixture.download(&fixture.plan).await;
     let staged = staged.unwrap();
     fs::remove_file(&staged.snapshot).unwrap();
-    scene.finish_and_serve(restore, staged).await;
+    fixture.finish_and_serve(restore, staged).await;
 }
 
 #[tokio::test]
@@ -40,44 +40,44 @@ async fn an_object_that_fails_its_last_check_leaves_no_state_and_the_restore_can
     // The objects are valid, so only their SHA-256 at the end of the download shows the mismatch.
     let spoilers: [fn(&mut Plan); 2] = [|plan| plan.full.sha256.0[0] ^= 1, |plan| plan.segments[1].sha256.0[0] ^= 1];
     for spoil in spoilers {
-        let scene = Scene::new().await;
-        let mut plan = scene.plan.clone();
+        let fixture = Fixture::new().await;
+        let mut plan = fixture.plan.clone();
         spoil(&mut plan);
-        let (restore, staged) = scene.download(&plan).await;
+        let (restore, staged) = fixture.download(&plan).await;
         let error = staged.unwrap_err().to_string();
         assert!(error.contains("SHA-256 does not match"), "{error}");
         restore.abandon().await;
-        let mut names = swap::names(&scene.data_dir()).unwrap();
+        let mut names = swap::names(&fixture.data_dir()).unwrap();
         names.sort();
         assert_eq!(names, ["LOCK", RESTORE_STAGE]);
-        assert!(scene.refusal().contains("was not finished"));
-        let (restore, staged) = scene.download(&scene.plan).await;
-        scene.finish_and_serve(restore, staged.unwrap()).await;
+        assert!(fixture.refusal().contains("was not finished"));
+        let (restore, staged) = fixture.download(&fixture.plan).await;
+        fixture.finish_and_serve(restore, staged.unwrap()).await;
     }
 }
 
 #[tokio::test]
 async fn a_snapshot_from_an_earlier_attempt_is_loaded_from_its_file() {
-    let scene = Scene::new().await;
-    scene.stage(&scene.emptied()).await;
-    let (restore, staged) = scene.download(&scene.plan).await;
-    scene.finish_and_serve(restore, staged.unwrap()).await;
+    let fixture = Fixture::new().await;
+    fixture.stage(&fixture.directory()).await;
+    let (restore, staged) = fixture.download(&fixture.plan).await;
+    fixture.finish_and_serve(restore, staged.unwrap()).await;
 }
 
 #[tokio::test]
 async fn a_download_that_breaks_during_the_load_is_loaded_again_after_its_retry() {
-    let scene = Scene::new().await;
-    let (restore, snapshot) = OverlappedRestore::begin(scene.emptied(), CLUSTER).unwrap();
-    let whole = fs::read(&scene.history.fulls[0].1).unwrap();
-    let first_attempt = Arc::new(DataFile::create(&scene.dir.path().join("broken")).unwrap());
+    let fixture = Fixture::new().await;
+    let (restore, snapshot) = OverlappedRestore::begin(fixture.directory(), CLUSTER).unwrap();
+    let whole = fs::read(&fixture.history.fulls[0].1).unwrap();
+    let first_attempt = Arc::new(DataFile::create(&fixture.dir.path().join("broken")).unwrap());
     first_attempt.write_all_at(&whole, 0).unwrap();
     snapshot.extend_to(&first_attempt, whole.len() as u64 - 1);
-    let deadline = clock::now() + PATIENCE;
-    while !scene.data_dir().join("recovery-1.tmp/state/1").exists() {
+    let deadline = clock::now() + TEST_TIMEOUT;
+    while !fixture.data_dir().join("recovery-1.tmp/state/1").exists() {
         assert!(clock::now() < deadline, "the load does not start before the download ends");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     drop(snapshot);
-    let staged = scene.fill(&scene.plan, None).await.unwrap();
-    scene.finish_and_serve(restore, staged).await;
+    let staged = fixture.fill(&fixture.plan, None).await.unwrap();
+    fixture.finish_and_serve(restore, staged).await;
 }

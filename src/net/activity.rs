@@ -15,33 +15,33 @@ use tokio_util::sync::CancellationToken;
 
 use super::stalls::{Stalls, Unsent};
 
-/// How often connections are looked at: the grain of their timeouts.
+/// The interval between sweeps, and so the resolution of connection timeouts.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// A response is stalled after the idle timeout divided by this without progress: 3 s by default.
 const STALL_DIVISOR: u32 = 25;
 
-/// Nothing of the first request has come yet.
+/// No byte of the first request has arrived yet.
 const FRESH: u8 = 0;
-/// Between requests, or sending an answer.
+/// Between requests, or sending a response.
 const IDLE: u8 = 1;
-/// The head of a request has begun to come.
+/// The headers of a request are arriving.
 const HEAD: u8 = 2;
-/// A request is worked on.
+/// A request is being handled.
 const BUSY: u8 = 3;
 
-/// What a connection is at, and since when.
+/// The phase of a connection, and when that phase began.
 #[derive(Debug)]
 pub(crate) struct Activity {
     phase: AtomicU8,
     /// In ticks of the [`Sweeper`].
     since: AtomicU64,
-    /// How many requests are worked on.
-    at_work: AtomicUsize,
+    /// The number of requests being handled.
+    active_requests: AtomicUsize,
     /// Whether the current HTTP/1.1 request can be silent for any time.
     is_long_call: AtomicBool,
     ticks: Arc<AtomicU64>,
-    /// Cancelled once the connection took too long.
+    /// Cancelled when the connection exceeds the timeout of its phase.
     pub(crate) overdue: CancellationToken,
     /// Cancelled once the connection is to be closed to free the memory of a response that the client does not read.
     pub(crate) stalled: CancellationToken,
@@ -54,12 +54,12 @@ impl Activity {
         self.stalls.track(reset.unwrap_or_else(|| self.stalled.clone()), self.stalled.clone())
     }
 
-    /// From now on it has the time of an idle connection, whatever came before.
+    /// Restarts the idle timeout, whatever the current phase is.
     pub(crate) fn mark_idle(&self) {
         self.enter(IDLE);
     }
 
-    /// Whether a request is worked on.
+    /// Whether a request is being handled.
     pub(crate) fn is_busy(&self) -> bool {
         self.phase.load(Ordering::Relaxed) == BUSY
     }
@@ -79,15 +79,15 @@ impl Activity {
         self.phase.store(phase, Ordering::Relaxed);
     }
 
-    /// A request has been read and is worked on.
+    /// Records that a request has been read and is being handled.
     fn request_begins(&self) {
-        self.at_work.fetch_add(1, Ordering::Relaxed);
+        self.active_requests.fetch_add(1, Ordering::Relaxed);
         self.enter(BUSY);
     }
 
-    /// Its answer is handed over to be sent.
+    /// Records that the response to a request is ready to be sent.
     fn request_ends(&self) {
-        if self.at_work.fetch_sub(1, Ordering::Relaxed) == 1 {
+        if self.active_requests.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.enter(IDLE);
         }
     }
@@ -99,14 +99,14 @@ impl Activity {
     }
 
     pub(crate) fn bytes_sent(&self) {
-        // Bytes of the next request may lie behind the answer that is sent; its time begins when the answer is gone.
+        // The next request may already be arriving. Its header timeout must not run until this response is sent.
         if matches!(self.phase.load(Ordering::Relaxed), HEAD | IDLE) {
             self.enter(IDLE);
         }
     }
 }
 
-/// A request of a connection, for as long as it is worked on.
+/// Keeps a connection in the busy phase while one of its requests is handled.
 pub(crate) struct ActiveRequest(Arc<Activity>);
 
 impl ActiveRequest {
@@ -122,7 +122,7 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Looks after all connections of one listener.
+/// Enforces the timeouts of all connections of one listener.
 #[derive(Debug)]
 pub(crate) struct Sweeper {
     ticks: Arc<AtomicU64>,
@@ -165,7 +165,7 @@ impl Sweeper {
         let activity = Arc::new(Activity {
             phase: AtomicU8::new(FRESH),
             since: AtomicU64::new(self.ticks.load(Ordering::Relaxed)),
-            at_work: AtomicUsize::new(0),
+            active_requests: AtomicUsize::new(0),
             is_long_call: AtomicBool::new(false),
             ticks: Arc::clone(&self.ticks),
             overdue: CancellationToken::new(),
@@ -207,7 +207,7 @@ impl Sweeper {
 mod tests {
     use super::*;
 
-    /// Sweeps `ticks` times and tells whether the connection is overdue.
+    /// Sweeps `ticks` times and returns whether the connection is overdue.
     fn overdue_after(sweeper: &Sweeper, activity: &Activity, ticks: u64) -> bool {
         (0..ticks).for_each(|_| sweeper.sweep());
         activity.overdue.is_cancelled()
@@ -223,7 +223,7 @@ mod tests {
         dribbling.activity.bytes_received();
         assert!(!overdue_after(&sweeper, &dribbling.activity, 2));
         dribbling.activity.bytes_received();
-        assert!(overdue_after(&sweeper, &dribbling.activity, 1), "more bytes of one head gain no time");
+        assert!(overdue_after(&sweeper, &dribbling.activity, 1), "more header bytes do not extend the timeout");
 
         let working = sweeper.track();
         working.activity.bytes_received();
@@ -232,7 +232,7 @@ mod tests {
         working.activity.request_ends();
         assert!(!overdue_after(&sweeper, &working.activity, 4));
         working.activity.bytes_sent();
-        assert!(!overdue_after(&sweeper, &working.activity, 5), "an answer that is taken gains time");
+        assert!(!overdue_after(&sweeper, &working.activity, 5), "reading the response extends the timeout");
         assert!(overdue_after(&sweeper, &working.activity, 1));
     }
 

@@ -9,29 +9,29 @@ use std::sync::atomic::Ordering;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Mutex, Notify};
 
-/// The count. A clone shares it. `W` says what there is not enough of, to whoever is refused.
+/// A counter with a limit. Clones share it. `W` is the error for a rejected caller, and names the exhausted resource.
 #[derive(Debug, Clone)]
 pub(crate) struct Limiter<W = ()>(Arc<Count<W>>);
 
 #[derive(Debug)]
 struct Count<W> {
-    /// Counted in a gauge, so that it can be shown as it is.
+    /// A gauge, so that the count can be exported directly as a metric.
     taken: Gauge,
     limit: usize,
-    what: W,
-    /// Held by the first of those that wait.
-    turn: Mutex<()>,
+    error: W,
+    /// Held by the waiter at the head of the queue.
+    queue: Mutex<()>,
     released: Notify,
 }
 
-/// A share of a [`Limiter`], given back on drop.
+/// A share of a [`Limiter`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit<W = ()> {
     count: Arc<Count<W>>,
     share: usize,
 }
 
-/// As the gauge counts.
+/// Converts a share to the gauge's integer type.
 fn signed(share: usize) -> i64 {
     i64::try_from(share).unwrap_or(i64::MAX)
 }
@@ -48,35 +48,35 @@ impl<W: Copy> Count<W> {
     fn take_if(&self, share: usize, allowed: impl Fn(i64, i64) -> bool) -> Result<(), W> {
         let fits = |taken: i64| taken.checked_add(signed(share)).filter(|sum| allowed(taken, *sum));
         let taken = self.taken.inner().fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
-        taken.map(drop).map_err(|_| self.what)
+        taken.map(drop).map_err(|_| self.error)
     }
 }
 
 impl<W: Copy> Limiter<W> {
-    pub(crate) fn new(limit: usize, what: W) -> Self {
-        Self::with_gauge(limit, what, Gauge::default())
+    pub(crate) fn new(limit: usize, error: W) -> Self {
+        Self::with_gauge(limit, error, Gauge::default())
     }
 
-    /// One whose count is a gauge's, which nobody else may change.
-    pub(crate) fn with_gauge(limit: usize, what: W, taken: Gauge) -> Self {
-        Self(Arc::new(Count { taken, limit, what, turn: Mutex::new(()), released: Notify::new() }))
+    /// A limiter that counts in the gauge `taken`. No other code may change that gauge.
+    pub(crate) fn with_gauge(limit: usize, error: W, taken: Gauge) -> Self {
+        Self(Arc::new(Count { taken, limit, error, queue: Mutex::new(()), released: Notify::new() }))
     }
 
     fn permit(&self, share: usize) -> Permit<W> {
         Permit { count: Arc::clone(&self.0), share }
     }
 
-    /// Takes a share of the limit, or says that there is none.
+    /// Acquires `share`, or fails if that would exceed the limit.
     pub(crate) fn enter(&self, share: usize) -> Result<Permit<W>, W> {
         self.0.take(share).map(|()| self.permit(share))
     }
 
-    /// As [`Self::enter`], but whoever comes alone gets in, however large.
+    /// Like [`Self::enter`], but admits a share of any size while nothing else is held.
     pub(crate) fn enter_or_alone(&self, share: usize) -> Result<Permit<W>, W> {
         self.0.take_if(share, |taken, sum| taken == 0 || sum <= signed(self.0.limit)).map(|()| self.permit(share))
     }
 
-    /// Takes a share whatever is taken already.
+    /// Acquires `share` even if that exceeds the limit.
     pub(crate) fn enter_over_limit(&self, share: usize) -> Permit<W> {
         self.0.taken.inc_by(signed(share));
         self.permit(share)
@@ -84,49 +84,48 @@ impl<W: Copy> Limiter<W> {
 
     /// Waits in arrival order until [`Self::enter_or_alone`] succeeds.
     pub(crate) async fn wait(&self, share: usize) -> Permit<W> {
-        let _turn = self.0.turn.lock().await;
+        let _queue_head = self.0.queue.lock().await;
         loop {
             if let Ok(permit) = self.enter_or_alone(share) {
                 return permit;
             }
-            // Remembers what was given back since the last look.
+            // `Notify` stores a wakeup, so a release since the check above is not missed.
             self.0.released.notified().await;
         }
     }
 
     /// Whether any caller of [`Self::wait`] is waiting.
     pub(crate) fn has_waiters(&self) -> bool {
-        self.0.turn.try_lock().is_err()
+        self.0.queue.try_lock().is_err()
     }
 
     /// Whether a share could be taken now.
     pub(crate) fn check_capacity(&self, share: usize) -> Result<(), W> {
         let fits = self.taken().checked_add(share).is_some_and(|sum| sum <= self.0.limit);
-        if fits { Ok(()) } else { Err(self.0.what) }
+        if fits { Ok(()) } else { Err(self.0.error) }
     }
 
-    /// How much is taken.
+    /// The sum of all permits.
     pub(crate) fn taken(&self) -> usize {
         self.0.taken()
     }
 }
 
 impl<W> Permit<W> {
-    /// How much is held.
     pub(crate) fn size(&self) -> usize {
         self.share
     }
 }
 
 impl<W: Copy> Permit<W> {
-    /// Takes more; on refusal what was held stays held.
+    /// Adds `more` to the permit. On failure, the permit keeps its size.
     pub(crate) fn grow(&mut self, more: usize) -> Result<(), W> {
         self.count.take(more)?;
         self.share += more;
         Ok(())
     }
 
-    /// Holds exactly this much from now on, even beyond the limit: for what is there already and can't be refused any more.
+    /// Resizes the permit to `share`, even over the limit. For resources that are already in use and can't be rejected.
     pub(crate) fn settle(&mut self, share: usize) {
         self.count.taken.inc_by(signed(share) - signed(self.share));
         if std::mem::replace(&mut self.share, share) > share {
@@ -147,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_takes_up_to_its_limit_and_forgets_nothing() {
+    fn permits_are_granted_up_to_the_limit_and_released_on_drop() {
         let limiter = Limiter::new(10, ());
         let first = limiter.enter(7).unwrap();
         assert!(limiter.enter(4).is_err());
@@ -160,12 +159,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_gets_in_by_turns() {
+    async fn waiters_are_admitted_in_arrival_order() {
         let limiter = Limiter::new(10, ());
         let held = limiter.enter(6).unwrap();
         let (mut large, mut small) = (Box::pin(limiter.wait(8)), Box::pin(limiter.wait(1)));
         assert!(futures::poll!(&mut large).is_pending());
-        assert!(futures::poll!(&mut small).is_pending(), "there is room for it, but others were first");
+        assert!(futures::poll!(&mut small).is_pending(), "it fits, but an earlier waiter is ahead of it");
         drop(held);
         let (large, small) = tokio::join!(large, small);
         assert_eq!((large.size(), small.size(), limiter.taken()), (8, 1, 9));

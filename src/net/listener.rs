@@ -11,19 +11,19 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Connections that the system keeps until they are accepted. What comes beyond it is dropped, and tried again by the
-/// client's system only after a second; a crowd that comes all at once must fit. The system may set a lower limit.
+/// The length of the kernel's accept queue. The kernel drops further connection attempts, and clients retry only after
+/// a second, so a burst must fit. The kernel may apply a lower limit.
 const BACKLOG: u32 = 4_096;
 
-/// The pause after the system could not give a connection (no descriptors or memory left, as a rule), so as not to spin.
+/// The pause after a failed accept, usually for lack of file descriptors or memory. It prevents a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Listens on the first of a name's addresses that can be had.
+/// Resolves `address`, and listens on the first result that can be bound.
 pub(crate) async fn listen(address: &str) -> io::Result<TcpListener> {
     let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
     for address in lookup_host(address).await? {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A port that a process of before has left connections on can be taken at once.
+        // Allows binding while connections of a previous process linger on the port.
         socket.set_reuseaddr(true)?;
         match socket.bind(address).and_then(|()| socket.listen(BACKLOG)) {
             Ok(listener) => return Ok(listener),
@@ -33,13 +33,12 @@ pub(crate) async fn listen(address: &str) -> io::Result<TcpListener> {
     Err(last)
 }
 
-/// The next connection, with who opened it; `None` from `shutdown` on.
+/// Returns the next connection and its remote address; `None` after `shutdown`.
 pub(crate) async fn accept(listener: &TcpListener, shutdown: &CancellationToken) -> Option<(TcpStream, SocketAddr)> {
     loop {
         match shutdown.run_until_cancelled(listener.accept()).await? {
             Ok(accepted) => return Some(accepted),
-            // The one connection is gone, the listener is well.
-            Err(error) if of_one_connection(error.kind()) => {
+            Err(error) if is_connection_error(error.kind()) => {
                 tracing::debug!(%error, "connection aborted before it was accepted");
             }
             Err(error) => {
@@ -51,8 +50,8 @@ pub(crate) async fn accept(listener: &TcpListener, shutdown: &CancellationToken)
     }
 }
 
-/// Limits the bytes that the kernel queues without having sent them. It would otherwise accept megabytes and report the socket
-/// writable only when a third of them is gone, so a slow reader would look like one that has stopped.
+/// Limits the bytes that the kernel queues without having sent them. It would otherwise accept megabytes and report the
+/// socket writable only when a third of them is gone, so a slow reader would look like one that has stopped.
 pub(crate) fn limit_unsent(stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 * 1024);
@@ -61,7 +60,7 @@ pub(crate) fn limit_unsent(stream: &TcpStream) {
 }
 
 /// Whether a failed accept is about the connection and not about the listener or the system.
-fn of_one_connection(kind: io::ErrorKind) -> bool {
+fn is_connection_error(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(kind, ConnectionAborted | ConnectionRefused | ConnectionReset)
 }

@@ -14,7 +14,7 @@ use crate::host::files::{Connection, ConnectionKind};
 pub(crate) enum ExceededLimit {
     Total,
     Address,
-    /// Of those that this process may have for all that it serves.
+    /// The process's budget of file descriptors, which all listeners share.
     Files,
 }
 
@@ -47,7 +47,7 @@ impl ConnectionSlots {
     }
 
     pub(crate) fn take(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionSlot, ExceededLimit> {
-        // An IPv4 address is one address, however the listening socket writes it.
+        // An IPv4-mapped IPv6 address counts as its IPv4 address.
         let ip = ip.to_canonical();
         let mut taken = self.taken.lock();
         if taken.total >= self.total_max {
@@ -77,7 +77,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// Counts something in a gauge for as long as it lives, also if it is cancelled.
+/// Increments a gauge and decrements it on drop, so that cancellation leaves the count correct.
 pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {

@@ -7,17 +7,17 @@ use std::io;
 
 use crate::host;
 
-/// How much nicer such threads are: about a third of a request thread's weight when both want to run. With 10, a tenth, a
-/// rebuild beside a compiler on two cores took 16 s instead of 3.
+/// The nice increment of background threads. It gives them about a third of a request thread's CPU weight. With 10 (a
+/// tenth of the weight), a rebuild that shared two cores with a compiler took 16 s instead of 3 s.
 const BACKGROUND_NICE: i32 = 5;
 
-/// The nicest there is.
+/// The highest nice value, which is the lowest priority.
 const NICE_MAX: i32 = 19;
 
-/// Lowers the priority of the calling thread, for good. Measured for checkpoints with 64 and 256 writers on two cores, at
-/// 10: p99 down by a fifth, 4 % more writes.
+/// Permanently lowers the priority of the calling thread. For checkpoints with 64 and 256 writers on two cores, a nice
+/// increment of 10 cut p99 latency by a fifth and raised write throughput by 4 %.
 pub fn lower_thread_priority() {
-    // On Linux this is a setting of the calling thread; where it is one of the process, none is better.
+    // Only Linux sets the priority per thread. Elsewhere this would slow down the whole process.
     if !cfg!(target_os = "linux") {
         return;
     }
@@ -27,10 +27,10 @@ pub fn lower_thread_priority() {
     }
 }
 
-/// Runs blocking work to completion on such a thread, even if the caller is cancelled.
+/// Runs blocking work to completion on a low-priority thread, even if the caller is cancelled.
 ///
 /// # Errors
-/// There is no thread to be had, or the work panicked.
+/// The thread can't be spawned, or the work panicked.
 pub(super) async fn run<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -39,7 +39,7 @@ pub(super) async fn run<T: Send + 'static>(
         return Ok(host::blocking(work).await?);
     }
     let thread = std::thread::Builder::new().name(name.into());
-    // Tokio's own thread waits for it, so that the runtime does not end before the work.
+    // A thread of Tokio's blocking pool joins it, so that the runtime does not shut down before the work is done.
     let waiting = tokio::task::spawn_blocking(move || {
         let thread = thread.spawn(|| {
             lower_thread_priority();
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_result_comes_back_from_a_thread_that_stands_back() {
+    async fn work_runs_on_a_thread_with_lower_priority() {
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let here = nice();
         let there = run("test", nice).await.unwrap();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_an_error_of_who_waits() {
+    async fn a_panic_is_returned_to_the_caller_as_an_error() {
         let error = run("the work", || -> () { panic!("on purpose") }).await.unwrap_err();
         assert!(error.to_string().starts_with("the work panicked"), "{error}");
     }

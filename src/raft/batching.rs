@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use crate::clock;
 
-/// There is a turn for so many requests of the last round ...
-const REQUESTS_PER_TURN: usize = 2;
+/// The task yields once for this many requests in the last round.
+const REQUESTS_PER_YIELD: usize = 2;
 
-/// ... up to so many ...
-const TURNS_MAX: usize = 8;
+/// The most yields before one round.
+const YIELDS_MAX: usize = 8;
 
-/// ... and no further one after this time: the other tasks may be busy with what fills no round.
+/// The task stops yielding after this time, because other tasks may be busy with unrelated work.
 const TIME_MAX: Duration = Duration::from_millis(1);
 
 /// Lets other requests join the next round, depending on how many the last round served.
 pub(super) async fn let_batch_fill(served: usize) {
     let until = clock::now() + TIME_MAX;
-    for _ in (0..(served / REQUESTS_PER_TURN).min(TURNS_MAX)).take_while(|_| clock::now() < until) {
-        // Tokio looks at the sockets before it comes back here.
+    for _ in (0..(served / REQUESTS_PER_YIELD).min(YIELDS_MAX)).take_while(|_| clock::now() < until) {
+        // Tokio polls the sockets before it resumes this task.
         tokio::task::yield_now().await;
     }
 }
@@ -30,20 +30,20 @@ pub(super) async fn let_batch_fill(served: usize) {
 mod tests {
     use super::*;
 
-    async fn turns(served: usize, each: Duration) -> usize {
-        let (mut gathering, mut turns) = (std::pin::pin!(let_batch_fill(served)), 0);
+    async fn yields(served: usize, each: Duration) -> usize {
+        let (mut gathering, mut yields) = (std::pin::pin!(let_batch_fill(served)), 0);
         while futures::poll!(&mut gathering).is_pending() {
             tokio::time::advance(each).await;
-            turns += 1;
+            yields += 1;
         }
-        turns
+        yields
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lone_client_does_not_wait_and_a_crowd_not_for_long() {
-        assert_eq!(turns(1, Duration::ZERO).await, 0);
-        assert_eq!(turns(6, Duration::ZERO).await, 3);
-        assert_eq!(turns(1_000, Duration::ZERO).await, TURNS_MAX);
-        assert_eq!(turns(1_000, TIME_MAX).await, 1);
+    async fn a_single_client_never_waits_and_yields_under_load_are_bounded() {
+        assert_eq!(yields(1, Duration::ZERO).await, 0);
+        assert_eq!(yields(6, Duration::ZERO).await, 3);
+        assert_eq!(yields(1_000, Duration::ZERO).await, YIELDS_MAX);
+        assert_eq!(yields(1_000, TIME_MAX).await, 1);
     }
 }

@@ -22,7 +22,7 @@ use crate::clock;
 pub(super) struct RaftCollector {
     pub(super) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     pub(super) leadership: Leadership,
-    /// Silent for so long, a leader counts as none.
+    /// After this long without contact with the leader, the node reports that it has no leader.
     pub(super) silence: Duration,
     pub(super) state: StateAccess,
     pub(super) log: LogStore,
@@ -34,7 +34,7 @@ impl fmt::Debug for RaftCollector {
     }
 }
 
-/// A gauge by name, help and value; a value that is not known is left out.
+/// The name, help text and value of a gauge. An unknown value is omitted.
 type Reading = (&'static str, &'static str, Option<f64>);
 
 impl RaftCollector {
@@ -45,14 +45,14 @@ impl RaftCollector {
         let lag = raft.local_committed.as_ref().map(|id| id.index.saturating_sub(applied.unwrap_or(0)));
         let quorum = raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_secs_f64());
         let leads = f64::from(u8::from(self.leadership.leads()));
-        let knows = f64::from(u8::from(self.leadership.leader_heard(self.silence) != Leader::None));
+        let has_leader = f64::from(u8::from(self.leadership.leader_heard(self.silence) != Leader::None));
         vec![
             ("raft_term", "Current term", number(Some(raft.current_term.get()))),
             ("raft_is_leader", "Whether this node is the leader and has a quorum", Some(leads)),
             (
                 "raft_has_leader",
                 "Whether this node is the leader with a quorum, or has recently heard from a leader",
-                Some(knows),
+                Some(has_leader),
             ),
             ("raft_last_log_index", "Last entry in the log", number(raft.last_log_index)),
             (

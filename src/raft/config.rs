@@ -10,10 +10,11 @@ use super::log_store::LogConfig;
 use super::store::generations::Engines;
 use crate::state::StateConfig;
 
-/// Below this the network is taken for a local one.
+/// Up to this round-trip time, the network counts as local.
 const LAN_RTT: Duration = Duration::from_millis(10);
 
-/// Heartbeats on a local network. Also the least time openraft gives one heartbeat, so it must cover a slow fsync.
+/// The heartbeat interval on a local network. openraft also uses it as a heartbeat's timeout, so it must cover a slow
+/// fsync.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
 /// The shortest election timeout on a local network.
@@ -28,13 +29,13 @@ pub const RTT_MAX: Duration = Duration::from_secs(2);
 /// Heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
-    /// The round-trip time that they were made for.
+    /// The round-trip time that the timers were derived from.
     pub rtt: Duration,
     /// How often the leader sends heartbeats when nothing else is sent.
     pub heartbeat: Duration,
     /// The least time without a leader after which a follower campaigns.
     pub election_min: Duration,
-    /// The greatest such time; also the lease that keeps a healthy leader from being disturbed.
+    /// The longest election timeout. It is also the leader lease, which protects a healthy leader from elections.
     pub election_max: Duration,
 }
 
@@ -48,7 +49,7 @@ impl Timers {
     }
 }
 
-/// Silent for this many longest election timeouts, a leader counts as gone.
+/// A leader counts as lost after it has been silent for this many longest election timeouts.
 const SILENCE_ELECTIONS: u32 = 2;
 
 /// A member is cut off after this many longest election timeouts without a leader or an election. A connected majority
@@ -74,22 +75,22 @@ impl Timers {
         self.failover_silence() / SILENCE_STEPS
     }
 
-    /// How long a leader may be silent before it is not called leader any more: in a connected majority another one was
-    /// elected by then.
+    /// How long a leader may be silent before this node stops reporting it as leader. A connected majority has elected
+    /// a new one by then.
     #[must_use]
     pub fn leader_silence(&self) -> Duration {
         self.election_max * SILENCE_ELECTIONS
     }
 
-    /// The greatest round-trip time for which they are long enough: a quarter more than they are made for, because what is
-    /// measured has the members' work in it.
+    /// The longest measured round-trip time that these timers tolerate. It has a margin of 25 %, because measurements
+    /// include the members' processing time.
     #[must_use]
     pub fn rtt_max(&self) -> Duration {
         self.election_min / ELECTION_PER_RTT * 5 / 4
     }
 
-    /// Whether members are so far from each other that time passes on the way rather than at its ends: then more is sent
-    /// while answers are awaited, which on a local network only costs.
+    /// Whether network latency dominates processing time. If so, requests are pipelined, which only adds overhead on a
+    /// local network.
     #[must_use]
     pub fn far(&self) -> bool {
         self.rtt > LAN_RTT
@@ -105,7 +106,7 @@ impl Default for Timers {
 /// Settings of a Raft node.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
-    /// The node's directory; `log/`, `state/` and `snapshots/` lie in it.
+    /// The data directory, which contains `log/`, `state/` and `snapshots/`.
     pub data_dir: PathBuf,
     /// Timers.
     pub timers: Timers,
@@ -117,9 +118,9 @@ pub struct RaftConfig {
     pub engine_cache_bytes: usize,
     /// A snapshot is built once the log since the last one outgrows this and the last snapshot's size, in bytes.
     pub snapshot_log_bytes: u64,
-    /// What all snapshots that this node sends to members may take together, in bytes a second.
+    /// The rate limit for all snapshots that this node sends, in bytes per second.
     pub catchup_bytes_per_second: u64,
-    /// What the state is kept in.
+    /// The storage engine of the state store.
     pub engines: Engines,
 }
 
@@ -130,7 +131,7 @@ const LEARNER_LAG_MAX: u64 = 20_000;
 const APPEND_ENTRIES_MAX: u64 = 1_024;
 
 impl RaftConfig {
-    /// For tests: little memory, the timers of a local network, and no snapshot by itself.
+    /// For tests: small caches, the timers of a local network, and no automatic snapshots.
     #[cfg(test)]
     pub(crate) fn small(data_dir: &std::path::Path) -> Self {
         Self {
@@ -148,7 +149,7 @@ impl RaftConfig {
     /// The configuration for openraft.
     ///
     /// # Errors
-    /// openraft's own check of the relations, which hold for every [`Timers`].
+    /// openraft rejects the relation between the timeouts. That never happens with derived [`Timers`].
     pub(super) fn openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let Timers { heartbeat, election_min, election_max, .. } = self.timers;
@@ -159,21 +160,26 @@ impl RaftConfig {
             election_timeout_max: ms(election_max),
             // A node that was cut off must not raise the term of a healthy group when it comes back.
             enable_pre_vote: Some(true),
-            // A restarted leader may not resume without an election: its read index would be of another life.
+            // A restarted leader must win an election again. Otherwise its read index could be stale.
             enable_leader_restore: Some(false),
-            // Its fixed pauses would outlast a network cut. `replication::quorum_watch` withholds the heartbeats instead.
+            // Its fixed pauses would outlast a network cut. `replication::quorum_watch` withholds the heartbeats
+            // instead.
             quorum_loss_probe_interval: None,
-            // A member whose disk lied comes back with less than it acknowledged; what can be noticed of it at home is refused there
-            // (`log_store::end_mark`). openraft warns of this setting, because such a member may vote for a leader without
-            // committed entries. It may do so whatever is set here: this alone decides what the leader does that notices. With
-            // it, the leader forgets how far the member was: nothing is committed by what the member had once, what is committed
-            // stays so, and what is missing is sent again, which ends the danger. Without it, the leader goes on counting what is
-            // not there, and so may commit with less than a quorum, and never sends it again (with assertions, it panics).
-            // Votes that the member has forgotten are gone all the same, so it has to be replaced: `lost_entries` reports it.
+            // A member whose disk lost fsynced data restarts with fewer entries than it acknowledged. If it can detect
+            // that locally, it rejects its log (`log_store::end_mark`). openraft warns about this setting, because such
+            // a member may vote for a candidate that lacks committed entries. But it may do so regardless: the setting
+            // only decides how a leader reacts.
+            //
+            // With the setting, the leader resets the member's match index. Lost entries no longer count towards a
+            // quorum, committed entries stay committed, and the missing ones are sent again, which ends the risk.
+            // Without it, the leader keeps counting the lost entries, may commit without a quorum, and never resends
+            // them (with debug assertions, it panics).
+            //
+            // The member may also have lost votes, so it must still be replaced: `lost_entries` reports it.
             allow_log_reversion: Some(true),
-            // Snapshots are asked for by size of the log (`maintenance`), not by count of entries.
+            // `maintenance` triggers snapshots by the size of the log, not by the number of entries.
             snapshot_policy: openraft::SnapshotPolicy::Never,
-            // The log is removed on request alone: openraft knows neither its size nor what members still need of it.
+            // The log is purged only on request: openraft knows neither its size nor which entries members still need.
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: APPEND_ENTRIES_MAX,
             replication_lag_threshold: LEARNER_LAG_MAX,

@@ -18,7 +18,7 @@ impl Default for Fatal {
 }
 
 impl Fatal {
-    /// Raises it; only the first reason is kept.
+    /// Reports a fatal failure. Only the first reason is kept.
     pub fn raise(&self, reason: &str) {
         self.0.send_if_modified(|kept| {
             let first = kept.is_none();
@@ -30,20 +30,20 @@ impl Fatal {
         });
     }
 
-    /// The reason, if it was raised.
+    /// The reason of the first fatal failure, if there was one.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0.borrow().clone()
     }
 
-    /// Waits until it is raised.
+    /// Waits for a fatal failure, and returns its reason.
     pub async fn raised(&self) -> String {
         let mut receiver = self.0.subscribe();
         let reason = receiver.wait_for(Option::is_some).await.ok().flatten();
         reason.unwrap_or_default()
     }
 
-    /// An error if it was raised.
+    /// Returns an error if there was a fatal failure.
     pub(super) fn check(&self) -> io::Result<()> {
         self.reason().map_or(Ok(()), |reason| Err(io::Error::other(reason)))
     }

@@ -30,7 +30,7 @@ pub(crate) struct StateMark {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IntegrityStatus {
     pub(crate) is_fenced: bool,
-    /// The number of replacements when it was last fenced.
+    /// The value of `replacements` when the replica was last fenced.
     fenced_state: u64,
     /// Whether its state hash differs from another member's, and no majority shares it.
     pub(crate) is_disputed: bool,
@@ -41,22 +41,22 @@ pub(crate) struct IntegrityStatus {
 }
 
 impl IntegrityStatus {
-    /// Whether it still has the state for which it was fenced. No snapshot is taken of that state.
+    /// Whether the replica still has the state for which it was fenced. No snapshot is taken of that state.
     pub(crate) fn has_fenced_state(&self) -> bool {
         self.is_fenced && self.replacements == self.fenced_state
     }
 }
 
-/// See the module. Clones are the same.
+/// The fence and the recent state marks of this replica. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Integrity(Arc<Shared>);
+pub(crate) struct Integrity(Arc<IntegrityState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct IntegrityState {
     /// A copy from `status`, because every request reads it.
     is_fenced: AtomicBool,
     status: latest_value::Sender<IntegrityStatus>,
-    /// By rising index.
+    /// Sorted by index.
     marks: Mutex<VecDeque<StateMark>>,
     /// Held while a snapshot of the local state is written, and while a refill replaces the snapshots.
     snapshots: tokio::sync::Mutex<()>,

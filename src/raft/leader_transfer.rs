@@ -24,16 +24,16 @@ use crate::types::NodeId;
 /// Why a leadership transfer failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaderTransferError {
-    /// This node does not lead; perhaps this one does.
+    /// This node is not the leader. Holds the leader's id, if known.
     #[error("this node is not the leader")]
     NotLeader(Option<NodeId>),
-    /// Another transfer has not ended.
+    /// Another transfer is in progress.
     #[error("another leadership transfer is in progress")]
     Busy,
     /// The voters were notified, but no leader was elected within the deadline, as far as this node knows.
     #[error("no leader was elected within the deadline")]
     Unknown,
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
 }
@@ -65,7 +65,7 @@ pub(super) struct LeaderTransfer {
     metrics: TransferMetrics,
 }
 
-/// The one transfer under way; over when dropped.
+/// Marks a transfer as in progress until it is dropped.
 struct TransferGuard<'a>(&'a AtomicBool);
 
 impl<'a> TransferGuard<'a> {
@@ -89,9 +89,9 @@ impl LeaderTransfer {
         Self { raft, leadership, busy: Arc::default(), metrics }
     }
 
-    /// Has `to` take over, and waits until a leader is elected, no longer than to `deadline`; returns which one it is.
+    /// Transfers leadership to `to`, and waits for the election until `deadline`. Returns the elected leader.
     pub(super) async fn transfer(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
-        let turn = TransferGuard::take(&self.busy).ok_or(LeaderTransferError::Busy)?;
+        let guard = TransferGuard::take(&self.busy).ok_or(LeaderTransferError::Busy)?;
         let mut changes = self.leadership.subscribe();
         let leader = self.leadership.leader();
         if leader != Leader::Me {
@@ -105,7 +105,7 @@ impl LeaderTransfer {
             loop {
                 match self.leadership.leader() {
                     Leader::Other(id, _) => return id,
-                    // Deposed, and elected again because the other could not be.
+                    // This node stepped down, and was re-elected because the target did not win.
                     Leader::Me if self.leadership.term() > term => return self.leadership.me(),
                     Leader::Me | Leader::None => changes.changed().await,
                 }
@@ -116,7 +116,7 @@ impl LeaderTransfer {
             elected = tokio::time::timeout_at(deadline, elected) => elected.ok(),
             () = self.leadership.cut_off() => None,
         };
-        drop(turn);
+        drop(guard);
         match elected {
             Some(id) if id == to => self.metrics.moved.inc(),
             Some(_) | None => self.metrics.failed.inc(),

@@ -4,10 +4,10 @@
 //! leader until it hears of a successor. Here it counts as no leader, and waiting requests are rejected at once instead
 //! of at their deadlines.
 //!
-//! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a new term.
-//! With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member that
-//! is cut off lets no request wait for a leader, so that its clients try another member. A member whose disk is too
-//! full for the leader's entries is cut off too, because its watches would stop without an error.
+//! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a
+//! new term. With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A
+//! member that is cut off lets no request wait for a leader, so that its clients try another member. A member whose
+//! disk is too full for the leader's entries is cut off too, because its watches would stop without an error.
 //!
 //! The result is a hint, not a proof: another member may be the leader by now.
 
@@ -29,7 +29,7 @@ use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::types::{Member, NodeId, Term};
 
-/// Who leads.
+/// The leader, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leader {
     /// This node.
@@ -55,7 +55,7 @@ impl Outage {
     }
 }
 
-/// It has not happened yet.
+/// The timestamp of an event that has not happened yet.
 const NEVER: u64 = u64::MAX;
 
 /// A leader repeats rejected data sooner than this. Otherwise that data was a duplicate, or from a deposed leader.
@@ -63,21 +63,21 @@ const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// A leader has lost its quorum after this many consecutive checks without one. A leader that was suspended thus has
 /// time to hear from the others before it rejects requests.
-const LOST_LOOKS: u32 = 2;
+const QUORUM_LOSS_CHECKS: u32 = 2;
 
 /// The time, in leases, within which a leader is elected after a failed leadership transfer. Writes wait that long.
 const TRANSFER_LEASES: u32 = 3;
 
-/// Asks openraft's metrics. Cheap to clone.
+/// This node's view of the leadership, based on openraft's metrics. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Leadership {
     me: NodeId,
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    /// When the leader last called, in milliseconds since `epoch`; [`NEVER`] in this life.
+    /// When the leader last contacted this node, in milliseconds since `epoch`; [`NEVER`] if not since startup.
     heard_ms: Arc<AtomicU64>,
     epoch: Instant,
-    /// When this node last began to hand over, as `heard_ms`.
-    handed_ms: Arc<AtomicU64>,
+    /// When this node last began a leadership transfer, in the same unit.
+    transfer_began_ms: Arc<AtomicU64>,
     /// Counts the calls of a leader that is not known to lack a quorum.
     contacts: Arc<AtomicU64>,
     /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
@@ -88,7 +88,7 @@ pub(super) struct Leadership {
     checkpoint_wait_ms: Arc<AtomicU64>,
     /// When this node rejected the leader's last entries or snapshot for lack of disk space.
     rejected_ms: Arc<AtomicU64>,
-    /// What [`Self::watch_quorum`] found.
+    /// The latest result of [`Self::watch_quorum`].
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
 }
@@ -102,7 +102,7 @@ impl Leadership {
             metrics,
             heard_ms: never(),
             epoch: clock::now(),
-            handed_ms: never(),
+            transfer_began_ms: never(),
             contacts,
             leader_lacks_quorum,
             leader_is_unreachable: Arc::default(),
@@ -113,7 +113,7 @@ impl Leadership {
         }
     }
 
-    /// The leader called: it is alive, and reaches this node.
+    /// Records a message from the leader, which is therefore alive and can reach this node.
     pub(super) fn heard(&self) {
         self.note(&self.heard_ms);
         self.detector.contact();
@@ -158,9 +158,10 @@ impl Leadership {
         is_recent(&self.rejected_ms) || is_recent(&self.checkpoint_wait_ms)
     }
 
-    /// This node begins to hand over: it asks for no confirmation any more, and that it gets none means nothing.
+    /// Records the start of a leadership transfer. The leader stops its heartbeats then, so missing acknowledgements do
+    /// not mean a lost quorum.
     pub(super) fn begin_transfer(&self) {
-        self.note(&self.handed_ms);
+        self.note(&self.transfer_began_ms);
     }
 
     fn note(&self, moment: &AtomicU64) {
@@ -168,7 +169,7 @@ impl Leadership {
         moment.store(now, Ordering::Relaxed);
     }
 
-    /// The time since a moment that was noted; `None` if none was.
+    /// The time since a recorded timestamp; `None` if it was never set.
     fn since(&self, moment: &AtomicU64) -> Option<Duration> {
         let noted = Some(moment.load(Ordering::Relaxed)).filter(|noted| *noted != NEVER)?;
         Some((self.epoch + Duration::from_millis(noted)).elapsed())
@@ -185,14 +186,15 @@ impl Leadership {
         let (lease, pause) = (timers.election_max, timers.heartbeat);
         let (mut last_seen, mut without_leader) = ((0, self.term()), Duration::ZERO);
         let mut changes = self.subscribe();
-        let mut found = 0;
+        let mut failed_checks = 0;
         let mut unconfirmed = None;
         loop {
-            let news = tokio::time::timeout(pause, changes.changed());
-            let Some(news) = shutdown.run_until_cancelled(news).await else { return };
+            let change = tokio::time::timeout(pause, changes.changed());
+            let Some(change) = shutdown.run_until_cancelled(change).await else { return };
             // A change can only end the streak, because only the periodic checks count towards it.
-            let looked = u32::from(news.is_err());
-            let begin_transfer = self.since(&self.handed_ms).is_some_and(|begun| begun < lease * TRANSFER_LEASES);
+            let checks = u32::from(change.is_err());
+            let is_transferring =
+                self.since(&self.transfer_began_ms).is_some_and(|begun| begun < lease * TRANSFER_LEASES);
             let age = match confirmed_age(&raft.borrow_watched()) {
                 // Elected, and no member has responded since.
                 Some(None) => Some(unconfirmed.get_or_insert_with(clock::now).elapsed()),
@@ -201,14 +203,14 @@ impl Leadership {
                     known.flatten()
                 }
             };
-            let overdue = !begin_transfer && age.is_some_and(|age| age > lease);
-            found = if overdue { found + looked } else { 0 };
-            let lost = found >= LOST_LOOKS;
+            let overdue = !is_transferring && age.is_some_and(|age| age > lease);
+            failed_checks = if overdue { failed_checks + checks } else { 0 };
+            let lost = failed_checks >= QUORUM_LOSS_CHECKS;
             let seen = (self.contacts.load(Ordering::SeqCst), self.term());
             // Counted in checks, so that time in which this process was suspended does not count.
             without_leader = match std::mem::replace(&mut last_seen, seen) == seen {
-                true if lost => without_leader.max(lease) + pause * looked,
-                true if self.leader() != Leader::Me => without_leader + pause * looked,
+                true if lost => without_leader.max(lease) + pause * checks,
+                true if self.leader() != Leader::Me => without_leader + pause * checks,
                 _ => Duration::ZERO,
             };
             self.publish(Outage { lost_quorum: lost, cut_off: without_leader >= timers.cut_off_after() }, seen.0);
@@ -255,11 +257,11 @@ impl Leadership {
         self.leader() == Leader::Me && !self.outage.borrow().lost_quorum
     }
 
-    /// As [`Self::leader`], but this node counts as none if it has lost its quorum, and so does another leader that was
-    /// silent for longer than `silence`: openraft goes on naming it until the next one is elected, which without a quorum
-    /// is never.
+    /// Like [`Self::leader`], but reports no leader if this node leads without a quorum, or if the leader has been
+    /// silent for longer than `silence`. openraft keeps reporting the old leader until a new one is elected, which
+    /// never happens without a quorum.
     pub(super) fn leader_heard(&self, silence: Duration) -> Leader {
-        // After a start the vote on disk names a leader of the last life.
+        // After a restart, the vote on disk names a leader that this process has not heard from.
         let silent = self.since(&self.heard_ms).is_none_or(|heard| heard > silence);
         let outage = *self.outage.borrow();
         match self.leader() {
@@ -272,20 +274,20 @@ impl Leadership {
     /// Logs each change of leader, until `shutdown`.
     pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
         let mut changes = self.subscribe();
-        let mut told = None;
+        let mut logged = None;
         loop {
             let leader = self.leader_heard(silence);
-            if leader.is_known() != told.is_some() || told.as_ref().is_some_and(|told| *told != leader) {
+            if leader.is_known() != logged.is_some() || logged.as_ref().is_some_and(|logged| *logged != leader) {
                 match &leader {
                     Leader::Me => tracing::info!("this node is now the leader"),
                     Leader::Other(id, member) => tracing::info!(leader = member.name, id = id.get(), "following"),
                     Leader::None => tracing::warn!("no contact with a leader"),
                 }
-                told = leader.is_known().then_some(leader);
+                logged = leader.is_known().then_some(leader);
             }
             // Silence causes no notification, so it is polled.
-            let news = tokio::time::timeout(silence, changes.changed());
-            if shutdown.run_until_cancelled(news).await.is_none() {
+            let change = tokio::time::timeout(silence, changes.changed());
+            if shutdown.run_until_cancelled(change).await.is_none() {
                 return;
             }
         }
@@ -308,13 +310,13 @@ impl Leadership {
         self.me
     }
 
-    /// The members, as the newest entry has them that this node knows to be committed.
+    /// The newest membership that this node knows to be committed.
     pub(super) fn committed_roster(&self) -> Roster {
         let metrics = self.metrics.borrow_watched();
         Roster::of(&metrics.committed_membership_config, &metrics.committed_membership_config)
     }
 
-    /// The members, as the newest entry has them that this node has.
+    /// The newest membership in this node's log, committed or not.
     pub(super) fn roster(&self) -> Roster {
         let metrics = self.metrics.borrow_watched();
         Roster::of(&metrics.membership_config, &metrics.committed_membership_config)
@@ -347,16 +349,18 @@ impl Leadership {
         self.metrics.borrow_watched().vote.leader_id.term
     }
 
-    /// A receiver that sees changes from now on. Subscribe first, then ask [`Self::leader`], so that no change is missed.
+    /// A receiver that sees changes from now on. Subscribe first, then ask [`Self::leader`], so that no change is
+    /// missed.
     pub(super) fn subscribe(&self) -> LeadershipChanges {
         let mut metrics = self.metrics.clone();
-        // A clone has the age of what it was cloned from: bring it up to date.
+        // A clone inherits the version that the original has seen, so mark the current value as seen.
         drop(metrics.borrow_and_update());
         LeadershipChanges(metrics)
     }
 }
 
-/// How long ago a quorum has confirmed this leader of others, `Some(None)` if none ever has; `None` if it is no such leader.
+/// The time since a quorum last acknowledged this leader; `Some(None)` if none has yet. `None` if this node is not the
+/// leader, or is the only voter.
 fn confirmed_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Option<Duration>> {
     leads_others(metrics).then(|| metrics.last_quorum_acked.as_ref().map(|at| at.elapsed()))
 }
@@ -379,11 +383,11 @@ impl Leader {
     }
 }
 
-/// Waits for a change of leadership, or of a few other things that change as rarely.
+/// Waits for a change of the leader, the vote, the role or the membership.
 pub struct LeadershipChanges(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
 
 impl LeadershipChanges {
-    /// Waits for the next change; for ever once Raft has stopped.
+    /// Waits for the next change. Never returns once Raft has stopped.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending::<()>().await;

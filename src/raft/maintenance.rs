@@ -5,8 +5,8 @@
 //!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
 //!   and when an idle node has a log that is several times as large as that snapshot.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
-//! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is kept, and
-//!   the log is purged up to it.
+//! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is
+//!   kept, and the log is purged up to it.
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
 //! - Files of abandoned snapshot transfers are removed.
 
@@ -108,14 +108,15 @@ struct DiskCheck {
 }
 
 impl LogKeeper {
-    /// Asks for a snapshot whenever the log since the last one is long enough, and removes what is not worth keeping.
+    /// Triggers a snapshot whenever the log since the last one is large enough, and purges entries that are not
+    /// retained.
     async fn run(self) {
         let mut ticks = tokio::time::interval(SIZE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // What an earlier life left in the log counts as not yet covered: too early a snapshot is only work.
+        // The log found at startup counts as not covered by a snapshot. At worst, a snapshot is taken too early.
         let mut covered = 0;
         let mut position = self.state.snapshots.newest().map(|file| file.meta().position);
-        let (mut asked_at, mut looked_at) = (None, clock::now());
+        let (mut written_at_trigger, mut state_checked_at) = (None, clock::now());
         let found = self.log.size_on_disk();
         let written = || found + self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
         let mut written_at_check = written();
@@ -129,9 +130,10 @@ impl LogKeeper {
             let (newest_position, newest_bytes) = (newest.map(|file| file.0), newest.map_or(0, |file| file.1));
             if newest_position != position {
                 (position, newest_since) = (newest_position, clock::now());
-                covered = asked_at.take().unwrap_or(written_before);
+                covered = written_at_trigger.take().unwrap_or(written_before);
             }
-            // After a restart, the log that was found may be covered already. The same snapshot again would free nothing.
+            // After a restart, the log that was found may be covered already. The same snapshot again would free
+            // nothing.
             let is_current = newest_position == Some(self.state.applied().borrow().position);
             let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
             let disk = self.measure_disk(newest_bytes, uncovered).await;
@@ -167,23 +169,24 @@ impl LogKeeper {
             }
             let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
                 || is_short && self.has_compacted_since(is_current);
-            if clock::now().duration_since(looked_at) >= STATE_CHECK_INTERVAL {
+            if clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL {
                 self.state.reader().check_for_purged_chunks();
                 due = due || self.state.snapshots.newest().is_some_and(|newest| self.is_outgrown(&newest));
-                looked_at = clock::now();
+                state_checked_at = clock::now();
             }
             if !due {
                 continue;
             }
             // A snapshot at the same position covers no more log.
-            asked_at = asked_at.or((!is_current).then(written));
+            written_at_trigger = written_at_trigger.or((!is_current).then(written));
             if self.raft.trigger().snapshot().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a simulation.
+    /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a
+    /// simulation.
     async fn measure_disk(&self, newest_bytes: u64, uncovered: u64) -> Option<DiskCheck> {
         if host::is_simulated() {
             return None;
@@ -216,12 +219,12 @@ impl LogKeeper {
 
     /// Whether a new snapshot would be much smaller than the newest, and may replace it.
     fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
-        let today = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
-        let is_outgrown = |today| retention::is_outgrown(newest.file_bytes(), today);
-        is_outgrown(0) && !self.state.reader().is_compacting() && is_outgrown(today()) && newest.mark_outgrown()
+        let state_bytes = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
+        let is_outgrown = |state_bytes| retention::is_outgrown(newest.file_bytes(), state_bytes);
+        is_outgrown(0) && !self.state.reader().is_compacting() && is_outgrown(state_bytes()) && newest.mark_outgrown()
     }
 
-    /// Up to where the log should be removed now, if at all.
+    /// The index up to which the log should be purged now, if any.
     fn removable(
         &self,
         due_bytes: u64,
@@ -259,7 +262,7 @@ pub(super) fn watch_leadership(
     host::spawn(tasks, leadership.clone().watch_quorum(raft.metrics(), timers, shutdown.clone()));
 }
 
-/// What this node knows of the others; nothing where it does not lead.
+/// The replication progress of the other members; empty unless this node is the leader.
 fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
     let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != me);
     let heard = |id| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
@@ -272,7 +275,7 @@ async fn remove_leftovers(receiver: Arc<Mutex<Receiver>>, state: StateAccess) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        // Who installs a snapshot holds it for as long as that takes.
+        // This lock is held for the whole installation of a snapshot.
         let mut receiver = receiver.lock().await;
         let applied = state.applied().borrow().position;
         if let Err(error) = receiver.remove_outdated(applied).await {
@@ -290,12 +293,12 @@ async fn freshness(barrier: ReadBarrier) {
         if barrier.freshness().staleness().is_some_and(|age| age < FRESHNESS_INTERVAL) {
             continue;
         }
-        // Without a leader there is no proof to be had; the next tick tries again.
+        // This fails without a leader. The next tick retries.
         let _ = barrier.wait(clock::now() + FRESHNESS_TIMEOUT).await;
     }
 }
 
-/// Raises the alarm if the log store or openraft has stopped for a local failure.
+/// Reports a fatal error if the log store or openraft has stopped because of a local failure.
 async fn watch_for_fatal_errors(raft: openraft::Raft<TypeConfig, StateStore>, log: LogStore, fatal: Fatal) {
     let stopped = async {
         let mut metrics = raft.metrics();

@@ -21,18 +21,18 @@ use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::clock::Instant;
 use crate::types::{LogPosition, Member, NodeId};
 
-/// The members at one moment: who they are and who votes.
+/// The membership at one moment: all members, and which of them vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roster {
     /// The log entry that set it; `None` before the first.
     pub position: Option<LogPosition>,
     /// Whether that entry is known to be committed.
     pub committed: bool,
-    /// Everybody, voters and learners.
+    /// All members, voters and learners.
     pub members: BTreeMap<NodeId, Member>,
-    /// Those that vote; of a joint membership those that shall.
+    /// The voters; in a joint membership, those of the new configuration.
     pub voters: BTreeSet<NodeId>,
-    /// Of a joint membership: those that voted before, and still must agree as well.
+    /// In a joint membership, the voters of the old configuration. A majority of them is still required.
     pub leaving_voters: Option<BTreeSet<NodeId>>,
 }
 
@@ -49,33 +49,33 @@ impl Roster {
         }
     }
 
-    /// Whether a change is under way that nobody knows the end of yet.
+    /// Whether no membership change is in progress: this membership is committed and not joint.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.committed && self.leaving_voters.is_none()
     }
 }
 
-/// Why the members were not changed, or are not known to be.
+/// Why a membership change failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This node does not lead, or gives the leadership away.
+    /// This node is not the leader, or is transferring its leadership.
     #[error("this node is not the leader")]
     NotLeader,
-    /// Another change has not ended, or the membership is not the one that was seen.
+    /// Another change is in progress, or the membership has changed since the caller read it.
     #[error("another membership change is in progress")]
     Busy,
-    /// It may come about, or not.
+    /// The change may or may not take effect.
     #[error("{0}")]
     Unknown(String),
-    /// openraft does not make such a change.
+    /// openraft rejects the change as invalid.
     #[error("{0}")]
     Refused(String),
 }
 
 type WriteFailure = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
-/// Changes the members of `seen`; returns when the change is committed, no later than at `deadline`.
+/// Changes the membership, if it is still the one set at `seen`. Waits for the commit until `deadline`.
 pub(super) async fn change(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     tasks: &TaskTracker,
@@ -85,23 +85,23 @@ pub(super) async fn change(
     deadline: Instant,
 ) -> Result<(), ChangeError> {
     let goal = (members.clone(), voters.clone());
-    let aim =
+    let changes =
         ChangeMembers::Batch(vec![ChangeMembers::ReplaceAllNodes(members), ChangeMembers::ReplaceAllVoters(voters)]);
     let as_seen = Precondition::LastMembershipLogId { last_membership_log_id: seen.map(LogId::from) };
     // In a separate task, because cancelling it between two steps would leave a joint membership.
     let changing = raft.clone();
     // A demoted voter stays as a learner, so that it learns of the change.
-    let steps = tasks.spawn(async move { changing.change_membership_if(aim, true, [as_seen]).await });
+    let steps = tasks.spawn(async move { changing.change_membership_if(changes, true, [as_seen]).await });
     match tokio::time::timeout_at(deadline, steps).await {
         Ok(Ok(Ok(_))) => Ok(()),
         Ok(Ok(Err(error))) => {
-            // Only the error of the last step comes back; the one before it may have been made.
+            // The error is that of the last step. An earlier step may have taken effect.
             let now = roster(raft);
             let begun = now.position != seen && (now.members, now.voters) == goal;
             Err(if begun {
                 ChangeError::Unknown("the change was started, and the next leader continues it".into())
             } else {
-                of_failure(error)
+                to_change_error(error)
             })
         }
         Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped during the change".into())),
@@ -109,7 +109,7 @@ pub(super) async fn change(
     }
 }
 
-/// The members, as the newest entry has them that this node has.
+/// The newest membership in this node's log, committed or not.
 fn roster(raft: &openraft::Raft<TypeConfig, StateStore>) -> Roster {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -123,8 +123,8 @@ pub(super) async fn fresh_index(
 ) -> Result<u64, ChangeError> {
     match tokio::time::timeout_at(deadline, raft.write_blank()).await {
         Ok(Ok(written)) => Ok(written.log_id.index),
-        Ok(Err(error)) => Err(match of_failure(error) {
-            // Whether the entry came about is of no interest.
+        Ok(Err(error)) => Err(match to_change_error(error) {
+            // It does not matter whether the blank entry was committed.
             ChangeError::Unknown(_) => ChangeError::NotLeader,
             error => error,
         }),
@@ -132,7 +132,7 @@ pub(super) async fn fresh_index(
     }
 }
 
-fn of_failure(error: WriteFailure) -> ChangeError {
+fn to_change_error(error: WriteFailure) -> ChangeError {
     let error = match error {
         RaftError::APIError(error) => error,
         RaftError::Fatal(_) => return ChangeError::Unknown("this node stopped during the change".into()),

@@ -89,8 +89,8 @@ impl RaftNode {
     /// Waits until [`Self::is_initialized`] holds, or Raft has stopped.
     pub async fn wait_initialized(&self) {
         let mut metrics = self.0.raft.metrics();
-        // Looked up in the metrics, as openraft decides it: to ask openraft would have it send new metrics, and so on without
-        // end.
+        // Applies openraft's own condition to the metrics. Calling openraft would publish new metrics, and cause a busy
+        // loop.
         let has_state = |metrics: &RaftMetrics<TypeConfig>| {
             let touched = metrics.last_log_index.is_some() || metrics.vote.leader_id.term != Term::default();
             touched || metrics.running_state.is_err()
@@ -98,7 +98,7 @@ impl RaftNode {
         while !has_state(&metrics.borrow_and_update()) && metrics.changed().await.is_ok() {}
     }
 
-    /// Writes the first membership of a new cluster. Done before, it changes nothing.
+    /// Writes the first membership of a new cluster. Does nothing if the node is already initialized.
     ///
     /// # Errors
     /// Raft has stopped, or this node is not among the members.
@@ -115,7 +115,7 @@ impl RaftNode {
         self.0.server.read_index.lease.enable();
     }
 
-    /// What is known of the members' clocks, by which this node stamps commands when it leads.
+    /// The readings of the members' clocks. As leader, this node uses them to timestamp commands.
     #[must_use]
     pub fn clocks(&self) -> &Clocks {
         &self.0.server.read_index.peers.clocks
@@ -129,13 +129,13 @@ impl RaftNode {
         self.0.barrier.wait(deadline).await
     }
 
-    /// The local data is no older than this, proven on this node's clock alone; `None` if nothing is proven yet.
+    /// An upper bound for the age of the local data, measured on this node's clock alone; `None` if there is none yet.
     #[must_use]
     pub fn staleness(&self) -> Option<Duration> {
         self.0.barrier.freshness().staleness()
     }
 
-    /// Reads of the local state.
+    /// A reader of the local state.
     #[must_use]
     pub fn reader(&self) -> Arc<StateReader> {
         self.0.state.reader()
@@ -189,7 +189,7 @@ impl RaftNode {
         self.0.leadership.leader()
     }
 
-    /// As [`Self::leader`], but this node counts as none if it has lost its quorum, and so does another member that was
+    /// Like [`Self::leader`], but reports no leader if this node leads without a quorum, or if the leader has been
     /// silent for longer than `silence`.
     #[must_use]
     pub fn leader_heard(&self, silence: Duration) -> Leader {
@@ -237,11 +237,11 @@ impl RaftNode {
         self.0.leadership.subscribe()
     }
 
-    /// Makes `members` the members and `voters` the voters, if this node leads and the members still are those of the
-    /// entry at `seen`. Returns when that is committed, no later than at `deadline`.
+    /// Sets the members and the voters, if this node is the leader and the membership is still the one set at `seen`.
+    /// Waits for the commit until `deadline`.
     ///
     /// # Errors
-    /// [`ChangeError`]; only [`ChangeError::Unknown`] leaves open whether it comes about.
+    /// [`ChangeError`]. Only after [`ChangeError::Unknown`] may the change still take effect.
     pub async fn change_members(
         &self,
         seen: Option<LogPosition>,
@@ -269,13 +269,13 @@ impl RaftNode {
         }
     }
 
-    /// From now on this node does not ask for votes any more.
+    /// Stops this node from starting elections.
     pub fn stop_campaigning(&self) {
         self.0.may_campaign.store(false, Ordering::Relaxed);
         self.0.raft.runtime_config().elect(false);
     }
 
-    /// Returns once no command that another member has forwarded is worked on here.
+    /// Waits until this node has finished all commands that other members have forwarded to it.
     pub async fn forwarded_done(&self) {
         self.0.server.forwarded.wait().await;
     }
@@ -327,13 +327,13 @@ impl RaftNode {
     /// A snapshot that holds at least everything applied before the call.
     ///
     /// # Errors
-    /// It was not built by `deadline`, or this node stops.
+    /// The snapshot was not built by `deadline`, or this node is stopping.
     pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotHandle, BarrierError> {
         let wanted = self.0.state.applied().borrow().position;
         self.snapshot_of(wanted, deadline).await
     }
 
-    /// A snapshot that reaches this position at least.
+    /// A snapshot that covers at least the position `wanted`.
     pub(crate) async fn snapshot_of(
         &self,
         wanted: Option<LogPosition>,
@@ -347,8 +347,8 @@ impl RaftNode {
             if let Some(newest) = self.0.state.snapshots.newest().filter(covers) {
                 return Ok(newest);
             }
-            // Asking again while one is being built changes nothing; one that was begun earlier may not reach far enough.
-            // Not at every news: the question is news by itself, and would be asked again at once.
+            // Trigger repeatedly: a trigger is ignored while a snapshot is being built, and that snapshot may be too
+            // old. But not on every metrics update, because each trigger causes one.
             if asked_at.is_none_or(|asked| asked + SNAPSHOT_POLL <= clock::now()) {
                 self.0.raft.trigger().snapshot().await.map_err(|_| BarrierError::Stopping)?;
                 asked_at = Some(clock::now());
@@ -367,14 +367,14 @@ impl RaftNode {
         &self.0.fatal
     }
 
-    /// Stops Raft and every task of it. What was acknowledged is on disk already.
+    /// Stops Raft and all its tasks. Acknowledged writes are already on disk.
     pub async fn stop(&self) {
         self.0.shutdown.cancel();
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
         self.0.tasks.wait().await;
-        // Only the committed mark may wait for the disk still; without it the next start replays less by itself.
+        // Only the committed mark can still be unsynced. Without it, the next start replays fewer entries on its own.
         if let Err(error) = self.0.log.sync().await {
             tracing::warn!(%error, "can't sync the log during shutdown");
         }

@@ -28,7 +28,7 @@ impl rand_core::TryRng for HostRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        // The upper half: the better one of most generators.
+        // In most generators, the upper bits are of better quality.
         Ok((host::random() >> 32) as u32)
     }
 

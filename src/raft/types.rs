@@ -27,7 +27,7 @@ openraft::declare_raft_types!(
 pub type LeaderId = leader_id_adv::LeaderId<Term, NodeId>;
 /// Identifies one log entry for ever; the same as a [`LogPosition`].
 pub type LogId = openraft::LogId<LeaderId>;
-/// Who was voted for, and whether a quorum has.
+/// The candidate that a node has voted for, and whether a quorum has granted that vote.
 pub type Vote = openraft::Vote<LeaderId>;
 /// What an entry carries: nothing, a batch of commands, or a membership.
 pub type Payload = openraft::EntryPayload<state::Batch, NodeId, Member>;
@@ -44,7 +44,7 @@ pub type Snapshot<D> = openraft::Snapshot<LeaderId, NodeId, Member, D>;
 /// Where the log begins and ends.
 pub type LogState = openraft::LogState<TypeConfig>;
 
-/// What applying one entry answers: one outcome a command of its batch, none for blank and membership entries.
+/// The result of applying one entry: one outcome per command, and none for blank and membership entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyReply(pub Vec<state::Outcome>);
 

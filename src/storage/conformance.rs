@@ -19,18 +19,19 @@ pub trait Medium {
     /// The engine under test.
     type Engine: Engine;
 
-    /// Opens the engine on what was left here; the first time it is empty. Never called while another one is open.
+    /// Opens the engine on this medium's data, which is empty the first time. Never called while another engine is
+    /// open.
     ///
     /// # Errors
-    /// What opening the engine returns.
+    /// The engine can't be opened.
     fn open(&self) -> Result<Self::Engine, Error>;
 }
 
 /// Keys in the check of pinned scans; each gets a new version in every round.
 const PINNED_KEYS: u64 = 300;
-/// Rounds that the writer of that check makes: each is a version of every key, a round of deletes and some flushes.
+/// The rounds of the writer thread in the concurrent checks.
 const PINNED_ROUNDS: u64 = 40;
-/// Pairs in a page of that check: small enough that a leaf is left and entered again many times.
+/// Pairs per page in those checks: few enough that many pages start within the same leaf.
 const PINNED_PAGE: usize = 37;
 
 /// Runs every part, each on a fresh medium.
@@ -90,7 +91,7 @@ pub fn keys_are_put_overwritten_and_deleted<M: Medium>(medium: &M) {
     assert_eq!(engine.get(b"b").expect("get"), None);
     engine.commit(vec![delete("b"), put("empty", "")]).expect("commit");
     assert_eq!(engine.get(b"empty").expect("get"), Some(Bytes::new()));
-    engine.commit(Vec::new()).expect("an empty batch is no mistake");
+    engine.commit(Vec::new()).expect("an empty batch is valid");
     assert_eq!(keys_of(engine.scan(everything(Order::Ascending)).expect("scan")), ["a", "empty"]);
 }
 
@@ -166,7 +167,7 @@ fn is_inside(key: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
 /// If the engine breaks the contract.
 pub fn scans_stop_behind_the_pair_that_passes_the_bytes<M: Medium>(medium: &M) {
     let engine = open(medium);
-    // Ten bytes a pair.
+    // Each pair takes ten bytes.
     engine.commit(["a", "b", "c", "d"].map(|name| put(name, "123456789")).to_vec()).expect("commit");
     for (bytes_max, expected) in [(0, 1), (9, 1), (10, 2), (19, 2), (20, 3), (39, 4), (usize::MAX, 4)] {
         for order in [Order::Ascending, Order::Descending] {
@@ -176,8 +177,7 @@ pub fn scans_stop_behind_the_pair_that_passes_the_bytes<M: Medium>(medium: &M) {
     }
 }
 
-/// Flushed and unflushed batches are all there after a clean close, whole, over several openings; the size on disk is
-/// known.
+/// Flushed and unflushed batches survive a clean close, across several reopenings. The size on disk is reported.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -231,7 +231,7 @@ pub fn emptied_ranges_stay_empty_and_can_be_filled_again<M: Medium>(medium: &M) 
     }
 }
 
-/// Values from nothing to some megabytes survive a reopening byte by byte.
+/// Values from zero bytes to several megabytes are unchanged after reopening.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -250,7 +250,7 @@ pub fn large_values_come_back_whole<M: Medium>(medium: &M) {
     }
 }
 
-/// A batch of the limit is taken, one above is refused without effect, and the engine goes on.
+/// A batch at the size limit is accepted. A larger one is rejected without effect, and the engine stays usable.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -300,8 +300,8 @@ fn paged(engine: &impl Engine, order: Order) -> Vec<(u64, u64)> {
     found
 }
 
-/// The reason for versioned records: while a thread adds newer versions between the older ones and flushes, a paged scan
-/// returns exactly the versions up to the revision that was complete when it began, and then what is newer.
+/// Versioned records rely on this. While a thread inserts newer versions and flushes, a paged scan returns exactly the
+/// versions up to the revision that was complete when it began, plus possibly newer ones.
 ///
 /// # Panics
 /// If the engine breaks the contract.

@@ -17,13 +17,13 @@ pub enum Error {
     /// An I/O error.
     #[error("{action}: {source}")]
     Io {
-        /// What was tried, as a verb with its object.
+        /// The operation that failed, as a verb with its object.
         action: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// What was read back is not what was written.
+    /// Stored data is corrupt.
     #[error("corrupt data: {0}")]
     Damaged(String),
     /// The directory is held by another process.
@@ -76,7 +76,7 @@ pub enum Write {
     Delete(Bytes),
 }
 
-/// Writes that happen all or not at all; at most [`BATCH_OPERATIONS_MAX`], keys in rising order for speed.
+/// Writes that are applied atomically; at most [`BATCH_OPERATIONS_MAX`]. Sorted keys are faster.
 pub type Batch = Vec<Write>;
 
 /// Which end of the range a scan starts from.
@@ -88,14 +88,14 @@ pub enum Order {
     Descending,
 }
 
-/// What a scan covers and how much of it is wanted at once.
+/// The range, order and limits of a scan.
 #[derive(Debug, Clone, Copy)]
 pub struct Scan<'a> {
     /// Lower bound.
     pub start: Bound<&'a [u8]>,
     /// Upper bound.
     pub end: Bound<&'a [u8]>,
-    /// Which end first.
+    /// The direction of the scan.
     pub order: Order,
     /// The most pairs returned. Fewer are returned only at the end of the range or once `bytes_max` is passed.
     pub limit: usize,
@@ -111,8 +111,8 @@ pub trait Engine: Send + Sync {
     /// [`Error`], local and fatal.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// The pairs of a range in order. Not a snapshot: a concurrent batch may be seen in part, but every pair that exists
-    /// all through the call and lies in the part that was covered is returned.
+    /// The pairs of a range, in order. This is not a snapshot: a concurrent batch may be partly visible. Every pair in
+    /// the scanned part of the range that exists throughout the call is returned.
     ///
     /// # Errors
     /// [`Error`], local and fatal.
@@ -146,7 +146,7 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Where long values go; `None` if this engine takes them only as rows.
+    /// The storage for large values; `None` if this engine stores them only as rows.
     fn values(&self) -> Option<&dyn Values> {
         None
     }
@@ -166,7 +166,7 @@ pub(super) fn check_batch(batch: &Batch) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether no key can lie between the bounds, also when they are the wrong way round, on which `BTreeMap` panics.
+/// Whether no key can be within the bounds. That includes reversed bounds, on which `BTreeMap` panics.
 pub(super) fn is_empty_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     match (start, end) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,

@@ -1,7 +1,7 @@
 //! A file that one thread reads while another still writes it, so that a snapshot is loaded during its transfer.
 //!
-//! The file is the buffer: the writer never waits for the reader, and memory use is constant. The reader sees the end of
-//! the file only after the writer has completed it. If the writer is dropped before that, the next read fails.
+//! The file is the buffer: the writer never waits for the reader, and memory use is constant. The reader sees the end
+//! of the file only after the writer has completed it. If the writer is dropped before that, the next read fails.
 
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt as _;
@@ -15,7 +15,7 @@ use crate::encryption::DataFile;
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 #[derive(Default)]
-struct Shared {
+struct WriteProgress {
     progress: Mutex<Progress>,
     changed: Condvar,
 }
@@ -30,7 +30,7 @@ struct Progress {
     is_aborted: bool,
 }
 
-impl Shared {
+impl WriteProgress {
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress.lock());
         self.changed.notify_all();
@@ -38,21 +38,21 @@ impl Shared {
 }
 
 /// The writer's side. Dropping it before [`Self::complete`] aborts the reader.
-pub(crate) struct GrowingFile(Arc<Shared>);
+pub(crate) struct GrowingFile(Arc<WriteProgress>);
 
 /// The reader's side. A read blocks until there are more bytes.
 pub(crate) struct GrowingFileReader {
-    shared: Arc<Shared>,
+    shared: Arc<WriteProgress>,
     at: u64,
 }
 
 /// Aborts the reader when it is dropped, even if the file is complete.
-pub(crate) struct AbortGuard(Arc<Shared>);
+pub(crate) struct AbortGuard(Arc<WriteProgress>);
 
 impl GrowingFile {
     /// Returns both sides of a file that has no bytes yet.
     pub(crate) fn pair() -> (Self, BufReader<GrowingFileReader>) {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<WriteProgress>::default();
         (Self(Arc::clone(&shared)), BufReader::with_capacity(READ_BUFFER_BYTES, GrowingFileReader { shared, at: 0 }))
     }
 

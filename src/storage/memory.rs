@@ -23,16 +23,17 @@ const FILE_BYTES: u64 = if cfg!(test) { 500 } else { 64 * 1024 };
 /// A call that can be made to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultPoint {
-    /// [`Engine::get`], [`Engine::scan`] and what reads [`Values`], counted together. A failed read leaves the engine usable.
+    /// [`Engine::get`], [`Engine::scan`] and reads of [`Values`], counted together. A failed read leaves the engine
+    /// usable.
     Read,
-    /// [`Engine::commit`] and what changes [`Values`], counted together: nothing of it is applied, and the engine is unusable
-    /// until [`MemoryEngine::crash`].
+    /// [`Engine::commit`] and writes to [`Values`], counted together. The failed call has no effect, and the engine is
+    /// unusable until [`MemoryEngine::crash`].
     Commit,
     /// [`Engine::flush`]: nothing becomes durable, and the engine is unusable until [`MemoryEngine::crash`].
     Flush,
 }
 
-/// The calls left until a point fails; `None` is never.
+/// The number of calls until each fault point fails; `None` if no fault is set.
 #[derive(Debug, Default)]
 struct Faults {
     read: Option<u64>,
@@ -49,7 +50,7 @@ impl Faults {
         }
     }
 
-    /// Counts one call at `point`; whether this is the one that fails.
+    /// Counts one call at `point`, and returns whether it must fail.
     fn should_fail(&mut self, point: FaultPoint) -> bool {
         let slot = self.slot(point);
         match slot {
@@ -68,7 +69,7 @@ impl Faults {
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// What the engine holds. `visible` is always `durable` with `unflushed` applied.
+/// The engine's contents. `visible` is always `durable` with `unflushed` applied.
 #[derive(Debug, Default)]
 struct EngineState {
     visible: Map,
@@ -87,7 +88,7 @@ struct LongValues {
     files: BTreeMap<u64, BTreeMap<u64, (ValueOwner, Bytes)>>,
     /// The file for the next value. File numbers are never reused.
     current: u64,
-    /// What was appended since the last flush, each with the number of unflushed batches before it.
+    /// The values appended since the last flush, each with the number of unflushed batches before it.
     unflushed: Vec<(usize, Location)>,
 }
 
@@ -97,11 +98,11 @@ impl LongValues {
         last.map_or(PREAMBLE_BYTES, |(offset, (_, value))| location(file, *offset, value).end())
     }
 
-    /// Values appended before a surviving batch stay whole. Later ones keep only their first half.
+    /// Keeps the values that were appended before a surviving batch. Of the later values, the older half survives.
     fn crash(&mut self, kept: usize) {
         let unflushed = std::mem::take(&mut self.unflushed);
-        let behind = unflushed.partition_point(|(before, _)| *before < kept);
-        for (_, Location { file, offset, .. }) in unflushed.iter().skip(behind + (unflushed.len() - behind) / 2) {
+        let durable = unflushed.partition_point(|(before, _)| *before < kept);
+        for (_, Location { file, offset, .. }) in unflushed.iter().skip(durable + (unflushed.len() - durable) / 2) {
             if let Some(values) = self.files.get_mut(file) {
                 values.remove(offset);
             }
@@ -127,7 +128,7 @@ impl MemoryEngine {
         Self::default()
     }
 
-    /// The batches a crash may lose.
+    /// The number of batches that a crash may lose.
     #[must_use]
     pub fn unflushed(&self) -> usize {
         self.state.read().unflushed.len()
@@ -139,9 +140,8 @@ impl MemoryEngine {
         self.state.read().rows_read.load(Ordering::Relaxed)
     }
 
-    /// What a power cut leaves: the last flushed state and the first `keep` batches committed after it (all of them if
-    /// there are fewer), since batches become durable whole and in order. Clears faults and a failure. Returns how many
-    /// unflushed batches survived.
+    /// Simulates a power cut. Keeps the last flushed state and up to `keep` later batches, because batches become
+    /// durable whole and in order. Clears injected faults and a failure. Returns how many unflushed batches survived.
     pub fn crash(&self, keep: usize) -> usize {
         let mut state = self.state.write();
         let mut unflushed = std::mem::take(&mut state.unflushed);
@@ -157,7 +157,8 @@ impl MemoryEngine {
         kept
     }
 
-    /// Makes the `nth` call from now at `point` fail; 0 and 1 are both the next. Replaces an earlier fault at this point.
+    /// Makes the `nth` call from now at `point` fail; 0 and 1 are both the next. Replaces an earlier fault at this
+    /// point.
     pub fn fail(&self, point: FaultPoint, nth: u64) {
         *self.state.write().faults.slot(point) = Some(nth);
     }
@@ -192,7 +193,7 @@ impl MemoryEngines {
         self.0.lock().remove(path);
     }
 
-    /// All of them, by path.
+    /// All engines, sorted by path.
     #[must_use]
     pub fn all(&self) -> Vec<MemoryEngine> {
         self.0.lock().values().cloned().collect()

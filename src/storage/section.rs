@@ -51,15 +51,15 @@ impl<E: Deref<Target: Engine> + Send + Sync> Engine for Section<E> {
             Bound::Unbounded => Bound::Excluded(self.end()),
             bound => bound,
         };
-        // The prefix counts there, but not here.
+        // The underlying engine counts the prefix towards `bytes_max`, but this section must not.
         let bytes_max = scan.bytes_max.saturating_add(scan.limit.saturating_mul(self.prefix.len()));
         let (start, end) = (start.as_ref().map(|key| &key[..]), end.as_ref().map(|key| &key[..]));
         let mut pairs = self.whole.scan(Scan { start, end, bytes_max, ..scan })?;
         let mut bytes = 0;
         let fits = pairs.iter_mut().take_while(|(key, value)| {
-            let goes_on = bytes <= scan.bytes_max;
+            let is_within_limit = bytes <= scan.bytes_max;
             bytes += key.len() - self.prefix.len() + value.len();
-            goes_on
+            is_within_limit
         });
         let fits = fits.map(|(key, _)| *key = key.slice(self.prefix.len()..)).count();
         pairs.truncate(fits);

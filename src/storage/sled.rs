@@ -1,8 +1,8 @@
 //! [`SledEngine`]: the engine on one tree of sled 1.0.0-alpha.124.
 //!
-//! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread, because
-//! sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`], the caller discards
-//! the directory and rebuilds it.
+//! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread,
+//! because sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`], the
+//! caller discards the directory and rebuilds it.
 //!
 //! # Workarounds for this version of sled
 //!
@@ -81,7 +81,7 @@ use super::values::Values;
 use super::watchdog::Watchdog;
 use crate::host::page_cache;
 
-/// Records in a leaf at most. Part of the stored format: sled refuses a directory made with another one.
+/// The most records in a leaf. Part of the stored format: sled rejects a directory created with another value.
 const LEAF_FANOUT: usize = 64;
 
 /// The zstd level of leaves on disk; negative ones trade size for speed.
@@ -93,13 +93,13 @@ const LEAF_FIXED_BYTES: u64 = 16 * LEAF_FANOUT as u64 + 512;
 /// A low estimate of the bytes of keys and values in memory per compressed byte on disk.
 const EXPANSION: u64 = 3;
 
-/// The timed flush in milliseconds: so long that it never comes (see above). About 292 million years.
+/// sled's flush interval in milliseconds: about 292 million years, so that it never expires (see above).
 const FLUSH_EVERY_MS_NEVER: usize = i64::MAX as usize;
 
-/// Opening may use `open_timeout` once more for each so many bytes of sled's metadata, about half a million leaves.
+/// The CPU limit for opening grows by `open_timeout` per this many bytes of metadata, about half a million leaves.
 const METADATA_BYTES_PER_TIMEOUT: u64 = 32 * 1024 * 1024;
 
-/// The pause between two tries for a directory that a dying process still holds.
+/// The pause between attempts to lock a directory that an exiting process still holds.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The size of the slots in which sled may truncate a leaf (see above), the affected length, and the offset of the
@@ -124,8 +124,8 @@ pub struct SledConfig {
     /// Whether opening reads every record once (about 0.6 µs each). sled reads leaves on demand, and some corruption
     /// then makes it spin forever. Worthwhile after an unclean stop.
     pub verify: bool,
-    /// How much CPU time opening may use without progress before the directory counts as corrupt; more for a large store.
-    /// Waiting for the disk does not count. The stuck thread runs until the process exits.
+    /// How much CPU time opening may use without progress before the directory counts as corrupt; more for a large
+    /// store. Waiting for the disk does not count. The stuck thread runs until the process exits.
     pub open_timeout: Duration,
     /// How long to wait for a directory that another process holds: the system releases the lock of a killed process
     /// late.
@@ -154,7 +154,7 @@ impl Default for SledConfig {
     }
 }
 
-/// sled's handle is `Send` but not `Sync`: one clone for each thread that has ever called, reused after it ended.
+/// sled's handle is `Send` but not `Sync`, so each calling thread gets a clone. Clones of exited threads are reused.
 struct Handles {
     local: ThreadLocal<Db>,
     prototype: Mutex<Db>,
@@ -170,12 +170,12 @@ impl Handles {
     }
 }
 
-/// What was flushed since the store was opened.
+/// The totals of all flushes since the store was opened.
 #[derive(Debug, Default)]
 struct FlushTotals {
     leaves: u64,
     compressed_bytes: u64,
-    /// Of the keys and values that were put: values that repeat themselves take far more memory than disk.
+    /// The uncompressed size of the written keys and values. Compressible values take far more memory than disk space.
     plain_bytes: u64,
 }
 
@@ -213,7 +213,7 @@ impl FirstFailure {
     }
 
     /// The error for every call after the failure.
-    fn again(&self) -> Error {
+    fn repeat_error(&self) -> Error {
         let action = format!("use the store after a failure ({})", self.text);
         match self.kind {
             Some(kind) => Error::Io { action, source: kind.into() },
@@ -234,7 +234,7 @@ pub struct SledEngine {
     writer: Mutex<FlushTotals>,
     /// Why the engine may not be used any more.
     broken: Arc<OnceLock<FirstFailure>>,
-    /// The reads and commits that are under way.
+    /// Watches the reads and commits in progress.
     calls: Watchdog,
     /// Synced before each flush, because the flushed rows may refer to them.
     values: ValueFiles,
@@ -295,7 +295,7 @@ impl SledEngine {
         let handles = self.handles.read();
         let handles = match (self.broken.get(), handles.as_ref()) {
             (None, Some(handles)) => handles,
-            (failure, _) => return Err(failure.map_or_else(FirstFailure::closed, FirstFailure::again)),
+            (failure, _) => return Err(failure.map_or_else(FirstFailure::closed, FirstFailure::repeat_error)),
         };
         match catch_unwind(AssertUnwindSafe(|| work(handles.db()))) {
             Ok(Ok(value)) => Ok(value),
@@ -304,7 +304,7 @@ impl SledEngine {
         }
     }
 
-    /// As [`Self::call`], for what should not take long.
+    /// Like [`Self::call`], under the watchdog. For calls that should be short.
     fn short_call<T>(&self, action: &str, work: impl FnOnce(&Db) -> io::Result<T>) -> Result<T, Error> {
         let _call = self.calls.begin();
         self.call(action, work)
@@ -313,7 +313,7 @@ impl SledEngine {
     /// Records the file stamps with `how`, unless the engine is broken.
     fn stamp(&self, how: fn(&Path) -> io::Result<()>) -> Result<(), Error> {
         if let Some(failure) = self.broken.get() {
-            return Err(failure.again());
+            return Err(failure.repeat_error());
         }
         how(&self.path).map_err(|source| self.mark_broken(classify(&self.path, "record the file stamps of", source)))
     }
@@ -354,18 +354,18 @@ impl SledEngine {
     fn reopen(&self) -> Result<(), Error> {
         let mut handles = self.handles.write();
         let old = handles.take();
-        // A panic here leaves the lock with what was not dropped, which the opening reports.
+        // After a panic here, a leaked handle may still hold the lock. Opening then reports that.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
-        self.stamp(stamps::rest_synced)?;
-        let trusting = SledConfig { verify: false, ..self.config.clone() };
-        let db = open_with_retry(&self.path, &trusting, |_| Ok(())).map_err(|error| self.mark_broken(error))?;
+        self.stamp(stamps::sync_and_record)?;
+        let unverified = SledConfig { verify: false, ..self.config.clone() };
+        let db = open_with_retry(&self.path, &unverified, |_| Ok(())).map_err(|error| self.mark_broken(error))?;
         *handles = Some(Handles::new(db));
         Ok(())
     }
 }
 
 impl Drop for SledEngine {
-    /// Flushes and closes. What cannot be flushed is left to the next start, which has the log.
+    /// Flushes and closes. If the flush fails, the next start replays the missing writes from the log.
     fn drop(&mut self) {
         let flushed = self.before_flush().and_then(|()| self.call("flush", flush));
         let handles = self.handles.get_mut().take();
@@ -418,14 +418,15 @@ fn prepare(path: &Path, sync: SyncFiles) -> Result<(), Error> {
 
 /// Starts the watchdog, which marks the engine as broken if a call is stuck.
 fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>) -> Result<Watchdog, Error> {
-    let (path, limit, tell, broken) = (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
-    let found = move || {
+    let (path, limit, on_endless, broken) =
+        (path.to_owned(), config.endless_after, config.on_endless, Arc::clone(broken));
+    let on_stuck = move || {
         let text = format!("sled is stuck in a call to {}, after {limit:?} of CPU time", path.display());
         let error = Error::Damaged(text);
         let _ = broken.set(FirstFailure::of(&error));
-        tell(&path, &error);
+        on_endless(&path, &error);
     };
-    Watchdog::watch(limit, found)
+    Watchdog::watch(limit, on_stuck)
         .map_err(|source| Error::Io { action: "start the store's watchdog thread".to_owned(), source })
 }
 
@@ -483,7 +484,7 @@ fn classify(path: &Path, action: &str, source: io::Error) -> Error {
             Error::Damaged(format!("{action} {}: {source}", path.display()))
         }
         _ => {
-            // sled says where it met an error of the system, and keeps only its kind.
+            // sled wraps an OS error in a message with its source location, and drops the error code.
             let os_error = source.raw_os_error().is_none().then(|| parse_os_error(&source.to_string())).flatten();
             Error::Io { action: format!("{action} {}", path.display()), source: os_error.unwrap_or(source) }
         }
@@ -494,8 +495,8 @@ fn classify(path: &Path, action: &str, source: io::Error) -> Error {
 fn panicked(path: &Path, action: &str, text: &str) -> Error {
     let os_error =
         parse_os_error(text).map(|source| Error::Io { action: format!("{action} {}", path.display()), source });
-    let damage = || Error::Damaged(format!("sled panicked: {action} {}: {text}", path.display()));
-    os_error.filter(Error::is_resource_error).unwrap_or_else(damage)
+    let corruption = || Error::Damaged(format!("sled panicked: {action} {}: {text}", path.display()));
+    os_error.filter(Error::is_resource_error).unwrap_or_else(corruption)
 }
 
 /// Extracts an OS error from a message, in either of the standard library's formats.
@@ -527,7 +528,7 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
         db.check_error()?;
         return db.apply_batch(puts);
     }
-    // The last write of a key wins, and puts and deletes part ways below: so each key may be left only once.
+    // Puts and deletes are applied separately below, so keep only the last write of each key.
     let last: BTreeMap<&[u8], Option<&[u8]>> = batch
         .iter()
         .map(|write| match write {
@@ -541,7 +542,7 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
             puts.insert(*key, *value);
         }
     }
-    // A batch of sled does not look at the error its background thread may have left, the other calls do.
+    // Unlike sled's other calls, `apply_batch` does not check for an error of the background thread.
     db.check_error()?;
     db.apply_batch(puts)?;
     for (key, value) in &last {
@@ -555,7 +556,8 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
 /// The batch for sled, if it has only puts of distinct keys in order, as checkpoints nearly always write.
 fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
     let (mut puts, mut last) = (::sled::Batch::default(), None);
-    // From the end: the batch is a tree whose nodes are searched from the left, so that the least key finds its place at once.
+    // In reverse, because the batch is a B-tree whose nodes are searched from the left. A new smallest key is found
+    // fastest.
     for write in batch.iter().rev() {
         let Write::Put(key, value) = write else { return None };
         if last.replace(key).is_some_and(|last| last <= key) {
@@ -568,7 +570,7 @@ fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
 
 fn flush(db: &Db) -> io::Result<::sled::FlushStats> {
     let stats = db.flush()?;
-    // An error in sled's background thread does not come out of the flush itself.
+    // `flush` does not return an error of sled's background thread.
     db.check_error()?;
     Ok(stats)
 }
@@ -604,7 +606,7 @@ pub(crate) fn allocated_bytes(directory: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
-/// What changing one row of the store in this directory can write. sled has a file for each size of leaf.
+/// The most bytes that changing one row of the store in this directory can write. sled has one file per leaf size.
 pub(crate) fn largest_page_bytes(directory: &Path) -> u64 {
     let slabs = std::fs::read_dir(directory.join("slabs")).into_iter().flatten().flatten();
     let used = slabs.filter(|slab| slab.metadata().is_ok_and(|metadata| metadata.len() > 0));
@@ -638,7 +640,8 @@ impl Engine for SledEngine {
         let mut flushed = self.writer.lock();
         let stats = self.flush_checked()?;
         flushed.add(&stats);
-        // A leaf that was flushed often is counted often: so the estimate is held against the size of the leaves as well.
+        // The totals count a leaf once per flush, so the estimate from the leaves' size on disk must exceed the limit
+        // too.
         let limit = self.config.pinned_bytes;
         if flushed.memory_bytes(flushed.compressed_bytes) > limit
             && flushed.memory_bytes(self.bytes_below("slabs")?) > limit
@@ -647,7 +650,7 @@ impl Engine for SledEngine {
             *flushed = FlushTotals::default();
             return Ok(());
         }
-        self.stamp(if stats.write_batch.truncated_files > 0 { stamps::rest_synced } else { stamps::rest })
+        self.stamp(if stats.write_batch.truncated_files > 0 { stamps::sync_and_record } else { stamps::record })
     }
 
     /// Bytes that the file system has allocated; about a hundred `stat` calls.
@@ -681,14 +684,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_machine_lacks_is_no_damage_however_sled_tells_it() {
+    fn resource_errors_are_not_corruption_in_any_of_sleds_formats() {
         let path = Path::new("state/1");
         let os_error = io::Error::other("sled:heap.rs:792 -> Too many open files (os error 24)");
         assert!(classify(path, "open", os_error).is_resource_error());
         let unwrapped =
             "called `Result::unwrap()` on an `Err` value: Os { code: 28, kind: StorageFull, message: \"No space\" }";
         assert!(panicked(path, "open", unwrapped).is_resource_error());
-        // A disk that can't be read is rebuilt from.
+        // A read error is not a lack of resources, so it leads to a rebuild.
         for text in ["Input/output error (os error 5)", "Os { code: 5, kind: x }", "assertion failed", "(os error )"] {
             assert!(matches!(panicked(path, "open", text), Error::Damaged(_)), "{text}");
             assert!(!classify(path, "open", io::Error::other(text)).is_resource_error(), "{text}");

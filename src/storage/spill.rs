@@ -5,7 +5,7 @@
 //! with the process, so it needs no stable format and no recovery. It is not encrypted.
 //!
 //! ```text
-//! entry: XXH3 of the rest, seeded with the place (8) | length of the key (2) | of the value (2) | key | value | zeros to a unit
+//! entry: XXH3 of the rest, seeded with the position (8) | key length (2) | value length (2) | key | value | padding
 //! ```
 //!
 //! - A lookup returns the last value put for the key, or nothing. Any disk error is a miss.
@@ -52,7 +52,7 @@ const LIVE_DIVISOR: u64 = 8;
 /// The disk's size divided by this must stay free in addition to the capacity, so that the cache never fills the disk.
 const FREE_DIVISOR: u64 = 5;
 
-/// So must this multiple of the store's size, which covers what a node reserves for snapshots and compaction.
+/// This multiple of the store's size must also stay free. It covers the node's reserve for snapshots and compaction.
 const FREE_STORE_TIMES: u64 = 2;
 
 /// From the high bits: position (40 bits) and length (8) in units, and part of the key's hash (16). The oldest entry
@@ -73,7 +73,7 @@ impl Slot {
         usize::from((self.0 >> 16) as u8) * UNIT
     }
 
-    fn fits(self, hash: u64) -> bool {
+    fn matches(self, hash: u64) -> bool {
         self.0 != 0 && self.0 as u16 == hash as u16
     }
 }
@@ -81,7 +81,7 @@ impl Slot {
 /// A ring buffer. Positions count all bytes ever written, and wrap around in the file.
 #[derive(Default)]
 struct Ring {
-    /// Of [`Slot`]s; among those of a hash at most one fits it.
+    /// A set-associative table of [`Slot`]s. At most one slot in a set matches a hash.
     table: Vec<u64>,
     file: Option<Arc<File>>,
     /// The position at which `waiting` starts.
@@ -100,7 +100,7 @@ impl Ring {
     }
 
     fn find(&mut self, hash: u64) -> Option<&mut u64> {
-        self.ways(hash).iter_mut().find(|slot| Slot(**slot).fits(hash))
+        self.ways(hash).iter_mut().find(|slot| Slot(**slot).matches(hash))
     }
 
     fn forget(&mut self, hash: u64) {
@@ -112,7 +112,7 @@ impl Ring {
 pub struct Spill {
     folder: PathBuf,
     capacity: u64,
-    /// Bytes of the disk that must stay free, by its size.
+    /// Returns the bytes that must stay free, given the disk's size.
     reserve: fn(u64) -> u64,
     /// Held while the file is written or discarded. Locked before `ring`.
     writing: Mutex<()>,
@@ -152,9 +152,9 @@ impl Spill {
         let (&[a, b, c, d], rest) = summed.split_first_chunk()?;
         let (found, rest) = rest.split_at_checked(u16::from_le_bytes([a, b]).into())?;
         let len = rest.get(..u16::from_le_bytes([c, d]).into())?.len();
-        let is_sound = u64::from_le_bytes(*sum) == xxh3_64_with_seed(summed, slot.position()) && found == key;
+        let is_valid = u64::from_le_bytes(*sum) == xxh3_64_with_seed(summed, slot.position()) && found == key;
         let at = HEAD_BYTES + key.len();
-        is_sound.then(|| Bytes::from(entry).slice(at..at + len))
+        is_valid.then(|| Bytes::from(entry).slice(at..at + len))
     }
 
     /// Sets the value of a key, given in pieces. It only changes memory, so it may be called under locks. Call
@@ -187,7 +187,7 @@ impl Spill {
         }
     }
 
-    /// Forgets a key.
+    /// Removes a key.
     pub fn remove(&self, key: &[u8]) {
         self.ring.lock().forget(xxh3_64(key));
     }
@@ -233,7 +233,8 @@ impl Spill {
     /// Blocks on the disk.
     pub fn maintain(&self) {
         let file = self.ring.lock().file.clone();
-        // Not to keep it: without a seccomp filter, sled syncs all file systems when it reopens, and reads wait.
+        // Not for durability: without a seccomp filter, sled syncs all file systems when it reopens, and reads wait for
+        // that.
         let has_failed = file.is_some_and(|file| file.sync_data().is_err());
         let _writing = self.writing.lock();
         let ring = self.ring.lock();
@@ -284,7 +285,7 @@ mod tests {
         }
     }
 
-    /// How many keys have their value; none has another one.
+    /// Counts the cached keys, and asserts that each has the right value.
     fn found(spill: &Spill) -> u32 {
         let found = (0..KEYS).map(u32::to_le_bytes).filter_map(|key| Some((spill.get(&key)?, key)));
         found.inspect(|(value, key)| assert_eq!(*value, key.repeat(100))).count() as u32
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_gives_its_last_value_or_none_however_often_the_ring_goes_round() {
+    fn a_key_returns_its_last_value_or_none_when_the_ring_wraps_around() {
         let ((spill, folder), mut random) = (spill(), SmallRng::seed_from_u64(1));
         let (mut model, mut hits) = (BTreeMap::new(), 0);
         for step in 0..40_000_u32 {
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_cut_off_is_a_miss() {
+    fn a_corrupt_or_truncated_entry_is_a_miss() {
         let (spill, _folder) = spill();
         fill(&spill);
         assert_eq!(found(&spill), KEYS);
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn room_comes_back_once_most_keys_are_gone() {
+    fn disk_space_is_freed_once_most_keys_are_removed() {
         let (spill, _folder) = spill();
         fill(&spill);
         spill.maintain();
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_getting_full_is_left_alone_until_it_has_room_again() {
+    fn the_cache_uses_no_file_while_the_disk_is_nearly_full() {
         let (mut spill, _folder) = spill();
         fill(&spill);
         spill.reserve = |size| size;

@@ -16,9 +16,9 @@
 //!
 //! An earlier, truncated, missing or swapped slab or newest metadata log is detected before sled opens the store.
 //!
-//! `tar` rounds modification times to seconds, and `cp -r` drops them. Rounded times can't be accepted: a flush rewrites a
-//! slab within one second without changing its size. So closing the store also records a checksum of each file, and a
-//! file with another time passes if its contents match. Without checksums, such a copy is rebuilt.
+//! `tar` rounds modification times to seconds, and `cp -r` drops them. Rounded times can't be accepted: a flush
+//! rewrites a slab within one second without changing its size. So closing the store also records a checksum of each
+//! file, and a file with another time passes if its contents match. Without checksums, such a copy is rebuilt.
 //!
 //! This check does not detect:
 //!
@@ -45,11 +45,11 @@ const NAME: &str = "stamps";
 const MAGIC: [u8; 4] = *b"QSTP";
 const VERSION: u8 = 1;
 
-/// The file is written over in place, in whole blocks: it does not need room on a disk that is full.
+/// The file is overwritten in place, in whole blocks, so it needs no new space on a full disk.
 const BLOCK_BYTES: usize = 4_096;
 
-/// A file that is newer than the beginning of a flush by more was not written by it. Where a disk is so slow, and dies
-/// just then, the state is rebuilt.
+/// A file modified more than this long after a flush began was not written by that flush. If a slower flush is
+/// interrupted by a crash, the state is rebuilt.
 const FLUSH_SECONDS_MAX: i64 = 60;
 
 /// How long checksums may delay a shutdown. A store that takes longer to read gets none.
@@ -59,7 +59,7 @@ const CHECKSUM_BUFFER_BYTES: usize = 256 * 1024;
 /// The XXH3 of a file, little-endian.
 type Checksum = [u8; 8];
 
-/// What a file is known by.
+/// The size and modification time of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     bytes: u64,
@@ -74,19 +74,19 @@ impl Stamp {
 
     const NOTHING: Self = Self { bytes: 0, seconds: i64::MIN, nanoseconds: 0 };
 
-    /// Whether a file that looked like this may look like `now` behind the writes of a flush that began at `began`, also
-    /// within one tick of the clock.
+    /// Whether a flush that started at `began` can have changed this stamp to `now`. The time may be unchanged, if the
+    /// write was within the same clock tick.
     fn may_become(self, now: Self, began: i64) -> bool {
         (now.seconds, now.nanoseconds) >= (self.seconds, self.nanoseconds)
             && (now == self || now.seconds <= began.saturating_add(FLUSH_SECONDS_MAX))
     }
 }
 
-/// The files that have anything in them.
+/// The stamps of the non-empty files.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct StampedFiles {
     slabs: BTreeMap<String, Stamp>,
-    /// The newest log of metadata, by its number.
+    /// The newest metadata log, with its number.
     log: Option<(u64, Stamp)>,
 }
 
@@ -102,7 +102,7 @@ impl StampedFiles {
 struct Stamps {
     at_rest: bool,
     files: StampedFiles,
-    /// When they were written, in seconds; known from the file itself.
+    /// The modification time of the stamps file, in seconds.
     #[serde(skip)]
     written: i64,
     /// Encoded after the rest, where older releases write zeros and read nothing.
@@ -116,10 +116,10 @@ impl Stamps {
     }
 }
 
-/// Whether the store is as it was left.
+/// Checks that the store's files match their stamps.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] if not, with the file that differs; what the system says.
+/// [`io::ErrorKind::InvalidData`], naming the file that differs; or an I/O error.
 pub(super) fn check(store: &Path) -> io::Result<()> {
     let Some(mut stamps) = read(store)? else { return Ok(()) };
     accept_exact_copies(store, &mut stamps)?;
@@ -135,18 +135,18 @@ pub(super) fn check(store: &Path) -> io::Result<()> {
     }
 }
 
-/// Notes that the files are about to change; also where they have no stamps yet.
+/// Records that the files are about to change. Also creates the stamps of a store that has none.
 pub(super) fn begin(store: &Path) -> io::Result<()> {
     write(store, &Stamps::of(false, files(store)?))
 }
 
-/// Notes what the files are behind a flush.
-pub(super) fn rest(store: &Path) -> io::Result<()> {
+/// Records the stamps after a flush.
+pub(super) fn record(store: &Path) -> io::Result<()> {
     write(store, &Stamps::of(true, files(store)?))
 }
 
-/// As [`rest`], where files may have been cut behind their last sync: sled does that when it has nothing at their ends.
-pub(super) fn rest_synced(store: &Path) -> io::Result<()> {
+/// Like [`record`], but syncs the slabs first. sled truncates unused space at their ends after its own sync.
+pub(super) fn sync_and_record(store: &Path) -> io::Result<()> {
     let files = files(store)?;
     for name in files.slabs.keys() {
         File::open(store.join("slabs").join(name))?.sync_all()?;
@@ -154,9 +154,9 @@ pub(super) fn rest_synced(store: &Path) -> io::Result<()> {
     write(store, &Stamps::of(true, files))
 }
 
-/// As [`rest_synced`], after sled has closed its files. Adds their checksums.
+/// As [`sync_and_record`], after sled has closed its files. Adds their checksums.
 pub(super) fn close(store: &Path) -> io::Result<()> {
-    rest_synced(store)?;
+    sync_and_record(store)?;
     close_within(store, CHECKSUM_TIME_MAX)
 }
 
@@ -181,7 +181,7 @@ fn checksum(path: &Path, deadline: Option<Instant>) -> io::Result<Option<Checksu
     Ok(None)
 }
 
-/// Takes over the modification time of each file that differs from its stamp in nothing else.
+/// Updates the stamp of each file that has another modification time, but the same size and checksum.
 fn accept_exact_copies(store: &Path, stamps: &mut Stamps) -> io::Result<()> {
     for ((path, stamp), expected) in stamps.files.each(store).into_iter().zip(&stamps.checksums) {
         let Ok(found) = std::fs::metadata(&path).map(|metadata| Stamp::of(&metadata)) else { continue };
@@ -214,13 +214,15 @@ fn different_slab<'a>(stamps: &'a Stamps, found: &'a StampedFiles) -> Option<&'a
     different.map(String::as_str)
 }
 
-/// `folded`: up to which log the metadata is in a snapshot.
+/// The number of the stamped metadata log, if it does not match. Logs up to `folded` are already in a snapshot.
 fn different_log(stamps: &Stamps, found: Option<(u64, Stamp)>, folded: Option<u64>) -> Option<u64> {
     let (number, stamp) = stamps.files.log.filter(|(number, _)| Some(*number) > folded)?;
     let same = match found {
-        Some((found, is)) if found == number && stamps.at_rest => is == stamp,
-        Some((found, is)) if found == number => stamp.may_become(is, stamps.written) && is.bytes >= stamp.bytes,
-        // Full, and followed by the next one.
+        Some((found, actual)) if found == number && stamps.at_rest => actual == stamp,
+        Some((found, actual)) if found == number => {
+            stamp.may_become(actual, stamps.written) && actual.bytes >= stamp.bytes
+        }
+        // The log filled up during the flush, and sled started the next one.
         Some((found, _)) => !stamps.at_rest && found > number,
         None => false,
     };
@@ -243,7 +245,7 @@ fn files(store: &Path) -> io::Result<StampedFiles> {
                 return Ok(StampedFiles { slabs, log: Some((number, Stamp::of(&metadata))) });
             }
             Ok(_) => {}
-            // sled folds older ones into a snapshot whenever it likes.
+            // sled may fold older logs into a snapshot at any time.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -261,7 +263,7 @@ pub(super) fn numbers(store: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
     Ok(names.filter_map(|name| u64::from_str_radix(name.strip_prefix(prefix)?, 16).ok()).collect())
 }
 
-/// Those of a directory that may not be there yet.
+/// The entries of a directory; empty if it does not exist yet.
 fn entries(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
     match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -313,7 +315,7 @@ mod tests {
         File::options().write(true).open(path).unwrap().set_modified(UNIX_EPOCH + time).unwrap();
     }
 
-    /// A store with files of noon, stamped there in one way or the other.
+    /// A store whose files were modified at `NOON`, and stamped by `how` at the same time.
     fn stamped(how: fn(&Path) -> io::Result<()>) -> (TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().to_owned();
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn at_rest_every_file_is_as_it_was_to_the_nanosecond() {
+    fn at_rest_every_file_must_match_its_stamp_exactly() {
         let later = NOON + Duration::from_nanos(1);
         for (name, bytes, time) in [
             ("slabs/64", 128, later),
@@ -348,7 +350,7 @@ mod tests {
             ("metadata/log_0000000000000007", 0, NOON),
             ("metadata/log_0000000000000008", 40, NOON),
         ] {
-            let (_dir, store) = stamped(rest_synced);
+            let (_dir, store) = stamped(sync_and_record);
             write_at(&store.join(name), bytes, time);
             let refused = check(&store).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{name} {bytes} {time:?}: {refused}");
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn within_a_flush_files_grow_newer_and_none_is_older_or_from_another_day() {
+    fn during_a_flush_files_may_be_slightly_newer_but_not_older() {
         let (soon, long_after, before) = (Duration::from_secs(5), Duration::from_secs(100), Duration::from_secs(1));
         for (name, bytes, time, fine) in [
             ("slabs/64", 64, NOON + soon, true),
@@ -378,8 +380,8 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_folded_into_a_snapshot_is_not_missed() {
-        let (_dir, store) = stamped(rest);
+    fn a_log_that_was_folded_into_a_snapshot_may_be_missing() {
+        let (_dir, store) = stamped(record);
         std::fs::remove_file(store.join(log_name(7))).unwrap();
         check(&store).unwrap_err();
         write_at(&store.join("metadata/snapshot_0000000000000006"), 10, NOON);
@@ -389,8 +391,8 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_the_stamps_is_noticed_and_without_them_a_store_is_taken_as_it_is() {
-        let (_dir, store) = stamped(rest);
+    fn corrupt_stamps_are_detected_and_a_store_without_stamps_is_accepted() {
+        let (_dir, store) = stamped(record);
         let path = store.join(NAME);
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len(), BLOCK_BYTES);
@@ -419,7 +421,7 @@ mod tests {
 
     #[test]
     fn a_store_that_takes_too_long_to_read_closes_without_checksums() {
-        let (_dir, store) = stamped(|store| rest(store).and_then(|()| close_within(store, Duration::ZERO)));
+        let (_dir, store) = stamped(|store| record(store).and_then(|()| close_within(store, Duration::ZERO)));
         set(&store.join("slabs/64"), NOON + Duration::from_secs(1));
         check(&store).unwrap_err();
     }

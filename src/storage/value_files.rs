@@ -27,7 +27,7 @@ use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
 use crate::host::page_cache;
 
-/// The directory, in that of the store.
+/// The name of the subdirectory in the store's directory.
 const NAME: &str = "values";
 
 /// Magic, version, and zeros.
@@ -49,7 +49,7 @@ type ValueHead = [u8; HEAD];
 pub(super) struct ValueFiles {
     directory: PathBuf,
     writing: Mutex<WriterState>,
-    /// Snapshots and watchers read value after value.
+    /// The file that was read last stays open, because snapshots and watchers read consecutive values.
     last_read: Mutex<Option<Arc<OpenFile>>>,
 }
 
@@ -74,7 +74,7 @@ struct WriterState {
     next: u64,
     current: Option<CurrentFile>,
     link: Option<linked::LinkedChunk>,
-    /// What was written to since the last sync.
+    /// The files written since the last sync.
     unsynced: Vec<Arc<File>>,
     /// The error of an intermediate fsync, which the system reports only once.
     failed: Option<io::ErrorKind>,
@@ -92,7 +92,7 @@ struct CurrentFile {
 }
 
 impl ValueFiles {
-    /// Those in the directory of a store, which this process has locked.
+    /// Opens the value files of a store. This process must hold the store's lock.
     pub(super) fn open(store: &Path) -> Result<Self, Error> {
         let writing = Mutex::new(WriterState {
             next: 1,
@@ -111,7 +111,7 @@ impl ValueFiles {
         Ok(files)
     }
 
-    /// Returns once all that was appended before is on stable storage.
+    /// Returns once all values appended so far are on stable storage.
     pub(super) fn sync(&self) -> io::Result<()> {
         let unsynced = std::mem::take(&mut self.writing.lock().unsynced);
         unsynced.iter().try_for_each(|file| file.sync_data())?;
@@ -135,7 +135,8 @@ impl ValueFiles {
     fn opened(&self, number: u64) -> io::Result<Option<Arc<OpenFile>>> {
         let mut last = self.last_read.lock();
         if last.as_ref().is_none_or(|last| last.number != number) {
-            // First, since they are removed last: a linked file is never taken for another.
+            // The heads are opened first because they are removed last. So a linked file is never mistaken for a plain
+            // one.
             let heads = none_if_missing(File::open(linked::heads_of(&self.path(number))))?;
             let Some(file) = none_if_missing(File::open(self.path(number)))? else { return Ok(None) };
             *last = Some(Arc::new(OpenFile { number, file, heads }));
@@ -151,7 +152,7 @@ impl ValueFiles {
         self.directory.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())
     }
 
-    /// Begins a file whose name is durable on return.
+    /// Creates a value file, and makes its directory entry durable.
     fn begin(&self, number: u64) -> io::Result<CurrentFile> {
         self.create_directory()?;
         let mut file = File::create_new(self.path(number))?;
@@ -169,13 +170,13 @@ fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 impl WriterState {
-    /// A file takes no further value.
+    /// Stops appending to a file.
     fn close(&mut self, file: u64) {
         self.current.take_if(|current| current.number == file);
         self.link.take_if(|link| link.number == file);
     }
 
-    /// Writes as many of the values as the file takes, and one sync: at least one.
+    /// Writes values until the file is full or one sync step is reached, but at least one.
     fn write(current: &mut CurrentFile, values: &[(ValueOwner, Bytes)]) -> io::Result<Vec<Location>> {
         let (mut locations, mut heads) = (Vec::new(), Vec::new());
         let begin = current.end;
@@ -217,10 +218,10 @@ fn head(owner: &ValueOwner, len: u32, value: &[u8]) -> ValueHead {
 
 /// The owner and length in a head; `None` if it is invalid.
 fn decode_head(head: &ValueHead) -> Option<(ValueOwner, u32)> {
-    let (told, sum) = head.split_last_chunk::<4>()?;
-    let (len, rest) = told.split_first_chunk::<4>()?;
+    let (fields, sum) = head.split_last_chunk::<4>()?;
+    let (len, rest) = fields.split_first_chunk::<4>()?;
     let owner = rest.first_chunk::<12>()?;
-    (crc32c::crc32c(told) == u32::from_le_bytes(*sum)).then(|| (*owner, u32::from_le_bytes(*len)))
+    (crc32c::crc32c(fields) == u32::from_le_bytes(*sum)).then(|| (*owner, u32::from_le_bytes(*len)))
 }
 
 impl Values for ValueFiles {
@@ -270,12 +271,12 @@ impl Values for ValueFiles {
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
         let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
         let mut bytes = vec![0; stored];
-        let is_whole = match file.read(&mut bytes, at.offset) {
+        let is_intact = match file.read(&mut bytes, at.offset) {
             Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
             Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
             Err(source) => return Err(error(source)),
         };
-        if !is_whole {
+        if !is_intact {
             let (path, Location { offset, len, .. }) = (self.path(at.file), at);
             return Err(Error::Damaged(format!("the value of {len} bytes at {offset} in {}", path.display())));
         }
@@ -333,16 +334,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sync_that_failed_on_the_way_fails_every_later_one() {
+    fn a_failed_intermediate_sync_fails_all_later_syncs() {
         let store = tempfile::tempdir().unwrap();
         let files = ValueFiles::open(store.path()).unwrap();
         let step = [(ValueOwner::default(), Bytes::from(vec![7; SYNC_EVERY_BYTES as usize]))];
         files.append(&step).unwrap();
-        // It takes writes, and refuses syncs.
+        // `/dev/null` accepts writes, but fails fsync.
         let failing = File::options().write(true).open("/dev/null").unwrap();
         files.writing.lock().current.as_mut().unwrap().file = Arc::new(failing);
         assert!(matches!(files.append(&step), Err(Error::Io { action, .. }) if action.starts_with("sync")));
         assert!(files.sync().is_err());
-        assert!(files.sync().is_err(), "although no file is left that would tell");
+        assert!(files.sync().is_err(), "the error persists although no unsynced file is left");
     }
 }

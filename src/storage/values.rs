@@ -17,7 +17,7 @@ use super::engine::Error;
 /// The bytes before each value.
 pub(super) const HEAD_BYTES: u64 = 24;
 
-/// What a file begins with, in bytes.
+/// The length of a value file's header, in bytes.
 pub(super) const PREAMBLE_BYTES: u64 = 8;
 
 /// The shortest value that may be linked in the log instead of copied. Part of the stored format.
@@ -34,12 +34,12 @@ pub struct Location {
     pub file: u64,
     /// Where in the file the head of the value begins.
     pub offset: u64,
-    /// The length of the value, and [`Values::overhead_bytes`].
+    /// The length of the value plus [`Values::overhead_bytes`].
     pub len: u32,
 }
 
 impl Location {
-    /// The bytes that it takes in its file.
+    /// The bytes that the value and its head take in the file.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         HEAD_BYTES + u64::from(self.len)
@@ -74,7 +74,7 @@ impl LogChunk {
 pub struct LogOrigin {
     /// The file.
     pub chunk: Arc<LogChunk>,
-    /// Where they begin in it.
+    /// The offset of the bytes in that file.
     pub offset: u64,
 }
 
@@ -106,8 +106,8 @@ pub struct LinkedFile {
 
 /// Long values in files that only grow. Shared by many threads; every method may block on the disk.
 pub trait Values: Send + Sync {
-    /// Writes values, in order. They can be read on return, and are durable no later than any batch that the engine commits
-    /// afterwards. None is longer than 4 GiB.
+    /// Writes values, in order. They can be read on return, and are durable no later than any batch that the engine
+    /// commits afterwards. None is longer than 4 GiB.
     ///
     /// # Errors
     /// [`Error`], local and fatal.
@@ -138,15 +138,15 @@ pub trait Values: Send + Sync {
     /// The value at a location; `None` if its file was removed.
     ///
     /// # Errors
-    /// [`Error`], local and fatal: [`Error::Damaged`] if it is not the value that this owner has there.
+    /// [`Error`], local and fatal: [`Error::Damaged`] if the value is corrupt or belongs to another owner.
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error>;
 
-    /// By how much the length in a [`Location`] is greater than that of its value.
+    /// The bytes that the length in a [`Location`] includes in addition to the value.
     fn overhead_bytes(&self) -> u32 {
         0
     }
 
-    /// Every file there is, by number, with its length in bytes.
+    /// The length of every file in bytes, by file number.
     ///
     /// # Errors
     /// [`Error`], local and fatal.

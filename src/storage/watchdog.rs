@@ -26,11 +26,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const UNKNOWN: u32 = 0;
 
 thread_local! {
-    static OWN: OnceCell<u32> = const { OnceCell::new() };
+    static OWN_THREAD: OnceCell<u32> = const { OnceCell::new() };
 }
 
-fn own() -> u32 {
-    OWN.with(|own| *own.get_or_init(|| clock::own_thread().unwrap_or(UNKNOWN)))
+fn own_thread() -> u32 {
+    OWN_THREAD.with(|own_thread| *own_thread.get_or_init(|| clock::own_thread().unwrap_or(UNKNOWN)))
 }
 
 /// The calls of one thread. The entry outlives its thread and is reused by another.
@@ -45,17 +45,18 @@ struct ThreadActivity {
 #[derive(Debug)]
 pub(super) struct Watchdog {
     threads: Arc<ThreadLocal<ThreadActivity>>,
-    /// Dropped, it ends the thread.
+    /// Dropping this stops the watchdog's thread.
     _watching: SyncSender<()>,
 }
 
-/// A call is under way until this is dropped.
+/// Marks a call as in progress until it is dropped.
 #[must_use]
 pub(super) struct CallGuard<'a>(&'a ThreadActivity);
 
 impl Watchdog {
-    /// Starts to watch. `found` is called once at most, on a thread of its own, with the call still under way.
-    pub(super) fn watch(limit: Duration, found: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+    /// Starts the watchdog. `on_stuck` is called at most once, on the watchdog's thread, while the call is still
+    /// running.
+    pub(super) fn watch(limit: Duration, on_stuck: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let threads = Arc::new(ThreadLocal::new());
         let (watching, end) = sync_channel::<()>(0);
         let watched = Arc::clone(&threads);
@@ -63,7 +64,7 @@ impl Watchdog {
             let mut running = HashMap::new();
             while end.recv_timeout(CHECK_INTERVAL.min(limit)) == Err(RecvTimeoutError::Timeout) {
                 if any_stuck(&watched, &mut running, limit) {
-                    return found();
+                    return on_stuck();
                 }
             }
         })?;
@@ -71,11 +72,11 @@ impl Watchdog {
     }
 
     pub(super) fn begin(&self) -> CallGuard<'_> {
-        let note = self.threads.get_or_default();
-        note.thread.store(own(), Ordering::Relaxed);
-        // The thread is seen with the call.
-        note.call_edges.fetch_add(1, Ordering::Release);
-        CallGuard(note)
+        let activity = self.threads.get_or_default();
+        activity.thread.store(own_thread(), Ordering::Relaxed);
+        // `Release` makes the thread id visible together with the start of the call.
+        activity.call_edges.fetch_add(1, Ordering::Release);
+        CallGuard(activity)
     }
 }
 
@@ -92,9 +93,9 @@ fn any_stuck(
     running: &mut HashMap<u32, (u64, Duration)>,
     limit: Duration,
 ) -> bool {
-    for note in threads.iter() {
-        let call_edges = note.call_edges.load(Ordering::Acquire);
-        let thread = note.thread.load(Ordering::Relaxed);
+    for activity in threads.iter() {
+        let call_edges = activity.call_edges.load(Ordering::Acquire);
+        let thread = activity.thread.load(Ordering::Relaxed);
         if call_edges.is_multiple_of(2) || thread == UNKNOWN {
             continue;
         }
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_only_takes_processor_time_is_endless() {
+    fn a_spinning_call_is_reported_as_stuck() {
         let (calls, found) = watched();
         let end = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -134,17 +135,17 @@ mod tests {
                     std::hint::spin_loop();
                 }
             });
-            let told = found.recv_timeout(Duration::from_secs(60));
+            let reported = found.recv_timeout(Duration::from_secs(60));
             end.store(true, Ordering::Relaxed);
-            told.unwrap();
+            reported.unwrap();
         });
     }
 
     #[test]
-    fn many_calls_and_one_that_waits_are_not() {
+    fn many_short_calls_and_a_blocked_call_are_not_reported_as_stuck() {
         let (calls, found) = watched();
-        let own = clock::own_thread().unwrap();
-        let (enough, since) = (AtomicBool::new(false), clock::thread_cpu(own).unwrap());
+        let own_thread = clock::own_thread().unwrap();
+        let (enough, since) = (AtomicBool::new(false), clock::thread_cpu(own_thread).unwrap());
         thread::scope(|scope| {
             scope.spawn(|| {
                 let _call = calls.begin();
@@ -152,14 +153,14 @@ mod tests {
                     thread::sleep(Duration::from_millis(10));
                 }
             });
-            // Far more than the limit in all, and little in each.
-            while clock::thread_cpu(own).unwrap() - since < LIMIT * 5 {
+            // Far more CPU time than the limit in total, but little in each call.
+            while clock::thread_cpu(own_thread).unwrap() - since < LIMIT * 5 {
                 drop(calls.begin());
             }
             enough.store(true, Ordering::Relaxed);
         });
         drop(calls);
-        // The thread ends with what it watched, and with it the other side of this.
+        // Dropping the watchdog stops its thread, which drops the sender without having used it.
         found.recv().unwrap_err();
     }
 }

@@ -23,7 +23,7 @@ const ADDRESSES_MAX: usize = 8;
 /// All steps are repeated after this many times [`Dialer::redial`], which is at least six round trips. They take four.
 const HANDSHAKE_REDIALS: u32 = 3;
 
-/// How the reasons begin for which one side rejects the other's certificate.
+/// The prefixes of the error messages for a certificate that this node or the peer rejects.
 const NOT_TRUSTED_HERE: &str = "the peer can't be trusted";
 const NOT_TRUSTED_THERE: &str = "the peer rejects this node's certificate";
 

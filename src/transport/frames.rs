@@ -20,13 +20,13 @@ use super::FRAME_BYTES_MAX;
 use crate::net::{Limiter, Permit};
 use crate::tls::Stream;
 
-/// Bytes asked of the socket at once while the size of the next frame is not known.
+/// The size of a read while the length of the next frame is unknown.
 const READ_BYTES: usize = 8 * 1024;
 
 /// The length before each frame.
 const HEADER_BYTES: usize = 4;
 
-/// What is allocated for a frame before as much of it has come. A frame up to this size is read without a copy.
+/// The most that is allocated for a frame before its data arrives. A frame up to this size is read without a copy.
 const FIRST_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The buffer grows by this multiple of the bytes received. Each step copies them, and one step is enough for a full
@@ -36,7 +36,7 @@ const GROWTH: usize = 4;
 /// With less free space than this in the buffer, a new frame starts a new buffer.
 const READ_BYTES_MIN: usize = 1024;
 
-/// The largest buffer that a connection keeps between two frames; a snapshot part's is given back.
+/// The largest buffer that a connection keeps between frames. A larger one, as for a snapshot part, is freed.
 const KEPT_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// TCP keepalive: the idle time before probing, the probe interval, and the unanswered probes before closing. It
@@ -52,7 +52,7 @@ const CLOSING_TIME: Duration = Duration::from_millis(200);
 /// Why a frame was not sent.
 #[derive(Debug)]
 pub(super) struct WriteError {
-    /// Not one byte was taken by the system, so the other side can't have seen any of it.
+    /// Whether the kernel accepted no byte, so that the peer can't have seen any part of the frame.
     pub(super) nothing_sent: bool,
     pub(super) source: io::Error,
 }
@@ -70,10 +70,10 @@ pub(super) struct FramedConnection {
 }
 
 impl FramedConnection {
-    /// Takes over a fresh connection.
+    /// Wraps a new connection, and sets its socket options.
     ///
     /// # Errors
-    /// If the system refuses the socket options: the connection is gone already.
+    /// The socket options can't be set, because the connection is already closed.
     pub(super) fn new(stream: impl Into<Stream>) -> io::Result<Self> {
         let stream = stream.into();
         stream.socket().set_nodelay(true)?;
@@ -137,7 +137,7 @@ impl FramedConnection {
         let mut frame = Buf::chain(header.as_slice(), payload);
         let total = frame.remaining();
         let result = self.stream.write_all_buf(&mut frame).await;
-        // What is taken to be encrypted may be on its way before an error is told.
+        // With TLS, data may already have been sent when an error is returned.
         let nothing_sent = frame.remaining() == total && !self.stream.is_encrypted();
         result.map_err(|source| WriteError { nothing_sent, source })?;
         self.stream.flush().await.map_err(|source| WriteError { nothing_sent: false, source })
@@ -188,14 +188,15 @@ impl FramedConnection {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(()) };
         let length = u32::from_be_bytes(*header) as usize;
         let missing = (HEADER_BYTES + length).saturating_sub(self.inbox.len());
-        // A stranger could claim much and send little on every connection there is.
+        // The declared length is untrusted: an attacker could declare large frames on every connection, and send
+        // little.
         let more = missing.min((GROWTH * self.inbox.len()).max(FIRST_BUFFER_BYTES));
         if self.inbox.capacity() == self.inbox.len() || missing <= FIRST_BUFFER_BYTES {
             if let Some(memory_limiter) = self.memory_limiter.as_ref().filter(|_| length > FIRST_BUFFER_BYTES) {
                 let counted = self.held.iter().map(Permit::size).sum();
                 let short = (self.inbox.len() + more).saturating_sub(counted);
                 if short > 0 {
-                    // Frames that wait for each other half-way are parted by the limit of time that each has.
+                    // If partly received frames deadlock on this limit, the frame timeout resolves that.
                     self.held.push(memory_limiter.wait(short).await);
                 }
             }
@@ -206,15 +207,15 @@ impl FramedConnection {
 
     /// Reads once from the socket; 0 at the end of the stream.
     async fn fill(&mut self) -> io::Result<usize> {
-        // Inside a frame the room that is needed was made: making more would copy the frame.
-        let memory_limiter = self.inbox.capacity() - self.inbox.len();
-        if memory_limiter == 0 || (self.inbox.is_empty() && memory_limiter < READ_BYTES_MIN) {
+        // Within a frame, `grow_buffer` has reserved enough. Reserving more would copy the frame.
+        let spare = self.inbox.capacity() - self.inbox.len();
+        if spare == 0 || (self.inbox.is_empty() && spare < READ_BYTES_MIN) {
             self.inbox.reserve(READ_BYTES);
         }
         self.stream.read_buf(&mut self.inbox).await
     }
 
-    /// Whether bytes are here that belong to no call yet.
+    /// Whether the buffer holds bytes that no call has consumed.
     pub(super) fn has_unread(&self) -> bool {
         !self.inbox.is_empty()
     }
@@ -238,7 +239,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_frame_gets_room_for_what_has_come_of_it_and_not_for_what_it_claims() {
+    async fn the_buffer_grows_with_the_received_bytes_not_the_declared_length() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut frames = FramedConnection::new(listener.accept().await.unwrap().0).unwrap();
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_frames_wait_for_room_and_small_ones_never_do() {
+    async fn large_frames_wait_for_memory_and_small_ones_never_do() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let taken = Gauge::default();
         let memory_limiter = Limiter::with_gauge(2 * 1024 * 1024, (), taken.clone());
@@ -269,19 +270,19 @@ mod tests {
         assert!((1024 * 1024..=2 * 1024 * 1024).contains(&taken.get()), "{}", taken.get());
         let next = async {
             small_sender.write(&[2; 1000]).await.unwrap();
-            assert_eq!(small.next().await.unwrap().unwrap().len(), 1000, "what is small never waits");
-            // The next request is waited for: what the last one took is free.
+            assert_eq!(small.next().await.unwrap().unwrap().len(), 1000, "a small frame never waits");
+            // Waiting for the next request releases the memory of the last one.
             sender.write(&[3; 10]).await.unwrap();
             assert!(holder.wait_for_frame().await.unwrap());
         };
-        let (sent, came, ()) = tokio::join!(other_sender.write(&large), waiting.next(), next);
-        assert!(sent.is_ok() && came.unwrap().unwrap().len() == large.len());
+        let (sent, received, ()) = tokio::join!(other_sender.write(&large), waiting.next(), next);
+        assert!(sent.is_ok() && received.unwrap().unwrap().len() == large.len());
         drop(pairs);
         assert_eq!(taken.get(), 0);
     }
 
     #[tokio::test]
-    async fn frames_of_every_size_come_whole_one_behind_the_other() {
+    async fn consecutive_frames_of_any_size_arrive_intact() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut sender, mut receiver) = (

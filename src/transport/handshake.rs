@@ -11,7 +11,7 @@
 
 use super::Channel;
 
-/// The first bytes either way.
+/// The first bytes in each direction.
 const MAGIC: [u8; 4] = *b"QPER";
 
 /// Length of a hello and of its answer, in bytes.
@@ -25,7 +25,7 @@ pub(super) struct Versions {
     pub(super) newest: u8,
 }
 
-/// What this program speaks.
+/// The protocol versions that this program supports.
 pub(super) const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
 
 impl Versions {
@@ -43,7 +43,7 @@ pub(super) enum HandshakeRejection {
     Version,
     /// The connection limit is reached, in total or for this address.
     Busy,
-    /// A channel that it does not know.
+    /// The listener does not know the channel.
     Channel,
     /// A plaintext connection, where TLS is required.
     Plaintext,
@@ -74,8 +74,8 @@ impl HandshakeRejection {
 }
 
 /// Whether a connection begins like an HTTP request.
-pub(super) fn is_http(heard: [u8; HELLO_BYTES]) -> bool {
-    [&b"GET /"[..], b"PUT /", b"HEAD /", b"POST /", b"DELETE /"].iter().any(|start| heard.starts_with(start))
+pub(super) fn is_http(received: [u8; HELLO_BYTES]) -> bool {
+    [&b"GET /"[..], b"PUT /", b"HEAD /", b"POST /", b"DELETE /"].iter().any(|start| received.starts_with(start))
 }
 
 /// Encodes the caller's half of the handshake.
@@ -91,7 +91,7 @@ pub(super) fn negotiate(ours: Versions, hello: [u8; HELLO_BYTES]) -> Option<Resu
     if [a, b, c, d] != MAGIC {
         return None;
     }
-    // The version first: what a channel's number means belongs to the version.
+    // The version is checked first, because it defines the channel numbers.
     Some(match (ours.common(Versions { oldest, newest }), Channel::from_code(channel)) {
         (None, _) => Err(HandshakeRejection::Version),
         (Some(_), None) => Err(HandshakeRejection::Channel),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_for_ever() {
+    fn the_handshake_layout_is_frozen() {
         assert_eq!(&encode_hello(versions(1, 2), Channel::Snapshot), b"QPER\x01\x02\x04\x00");
         assert_eq!(&answer(versions(1, 3), Ok(2)), b"QPER\x00\x02\x01\x03");
         assert_eq!(&answer(versions(1, 3), Err(HandshakeRejection::Busy)), b"QPER\x02\x00\x01\x03");
@@ -169,13 +169,13 @@ mod tests {
         ] {
             let verdict = negotiate(listener, encode_hello(caller, Channel::Append)).unwrap();
             assert_eq!(verdict.ok().map(|(_, version)| version), agreed, "{caller:?} calls {listener:?}");
-            let said = answer(listener, verdict.map(|(_, version)| version));
-            assert_eq!(parse_answer(caller, said).ok(), agreed);
+            let response = answer(listener, verdict.map(|(_, version)| version));
+            assert_eq!(parse_answer(caller, response).ok(), agreed);
         }
     }
 
     #[test]
-    fn the_bytes_of_a_hello_stay_as_they_are() {
+    fn the_handshake_bytes_of_this_version_are_stable() {
         assert_eq!(encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\x01\x01\x04\0");
         assert_eq!(answer(SUPPORTED_VERSIONS, Ok(1)), *b"QPER\0\x01\x01\x01");
         let refusals = HandshakeRejection::ALL.map(|refusal| answer(SUPPORTED_VERSIONS, Err(refusal)));
@@ -188,28 +188,29 @@ mod tests {
 
     #[test]
     fn a_refusal_says_why() {
-        let said = |verdict| parse_answer(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
+        let response = |verdict| parse_answer(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
         let version =
             "it speaks peer protocol versions 2 to 3, this member speaks version 1: upgrade the older of the two";
-        assert_eq!(said(HandshakeRejection::Version), version);
-        assert_eq!(said(HandshakeRejection::Busy), "it has reached its connection limit");
-        assert_eq!(said(HandshakeRejection::Channel), "it does not know this channel");
+        assert_eq!(response(HandshakeRejection::Version), version);
+        assert_eq!(response(HandshakeRejection::Busy), "it has reached its connection limit");
+        assert_eq!(response(HandshakeRejection::Channel), "it does not know this channel");
         assert!(parse_answer(versions(1, 1), *b"HTTP/1.1").unwrap_err().contains("not the peer port of a member"));
     }
 
     #[test]
-    fn what_is_no_hello_gets_no_answer() {
+    fn an_invalid_hello_gets_no_response() {
         assert_eq!(negotiate(SUPPORTED_VERSIONS, *b"GET / HT"), None);
         assert_eq!(negotiate(SUPPORTED_VERSIONS, *b"QPER\x01\x01\x63\x00"), Some(Err(HandshakeRejection::Channel)));
     }
 
     #[test]
-    fn fuzzed_hellos_are_judged() {
+    fn fuzzed_hellos_are_accepted_or_rejected() {
         crate::test_support::fuzz::run(
             [encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\0\x01\x01\x01"],
             |bytes| {
-                bytes.first_chunk().is_some_and(|heard| {
-                    negotiate(SUPPORTED_VERSIONS, *heard).is_some() | parse_answer(SUPPORTED_VERSIONS, *heard).is_ok()
+                bytes.first_chunk().is_some_and(|received| {
+                    negotiate(SUPPORTED_VERSIONS, *received).is_some()
+                        | parse_answer(SUPPORTED_VERSIONS, *received).is_ok()
                 })
             },
         );

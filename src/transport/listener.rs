@@ -35,23 +35,24 @@ pub(super) const HTTP_ANSWER: &str = "HTTP/1.1 421 Misdirected Request\r\nconten
     content-length: 100\r\nconnection: close\r\n\r\n\
     this is the port for members of the cluster; clients are served on the client port, 7480 by default\n";
 
-/// What the peer port allows.
+/// The limits and timeouts of the peer port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenerLimits {
     /// Connections in total.
     pub connections_max: usize,
     /// Connections from one remote address. Members of one cluster on one machine share an address.
     pub connections_per_ip_max: usize,
-    /// Bytes of large requests that are read or worked on, of all connections together; at least one frame. A request beyond
-    /// it waits, for no longer than the time of a frame. Small ones, heartbeats among them, don't count and never wait.
+    /// The total bytes of large requests that are being read or handled on all connections; one frame is always
+    /// allowed. A request over the limit waits, for up to `frame_timeout`. Small requests, such as heartbeats, are
+    /// exempt.
     pub request_bytes_max: usize,
-    /// From the connection to a whole hello.
+    /// The time from accepting a connection to its complete hello.
     pub hello_timeout: Duration,
-    /// From the hello to the first byte of the first request: a caller opens a connection when it has one.
+    /// The time from the hello to the first byte of the first request. A caller connects only when it has a request.
     pub first_request_timeout: Duration,
-    /// From one request's answer to the first byte of the next request. Longer than a caller keeps an idle connection.
+    /// The time from a response to the first byte of the next request. Longer than a caller keeps an idle connection.
     pub idle_timeout: Duration,
-    /// From the first byte of a request to its last, and the same for an answer.
+    /// The time from the first to the last byte of a request, or of a response.
     pub frame_timeout: Duration,
 }
 
@@ -82,7 +83,7 @@ pub fn serve(
     serve_with(None, listener, handler, limits, metrics, shutdown, tracker);
 }
 
-/// As [`serve`], with TLS where there is any.
+/// Like [`serve`], with TLS if `tls` is set.
 pub fn serve_with(
     tls: Option<NodeTls>,
     listener: TcpListener,
@@ -94,11 +95,11 @@ pub fn serve_with(
 ) {
     let slots = ConnectionSlots::new(ConnectionKind::Member, limits.connections_max, limits.connections_per_ip_max);
     let memory_limiter = Limiter::with_gauge(limits.request_bytes_max, (), metrics.frame_bytes.clone());
-    let shared = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
+    let context = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
     let connections = tracker.clone();
     tracker.spawn(async move {
-        while let Some((stream, from)) = net::accept(&listener, &shared.shutdown).await {
-            shared.admit(stream, from, &connections);
+        while let Some((stream, from)) = net::accept(&listener, &context.shutdown).await {
+            context.admit(stream, from, &connections);
         }
     });
 }
@@ -117,20 +118,20 @@ struct ListenerContext {
 impl ListenerContext {
     /// Spawns a task for a connection, if a slot is free.
     fn admit(self: &Arc<Self>, stream: TcpStream, from: SocketAddr, tracker: &TaskTracker) {
-        let Ok(place) = self.slots.take(from.ip()) else {
+        let Ok(slot) = self.slots.take(from.ip()) else {
             self.metrics.connection_refused(HandshakeRejection::Busy.name());
             debug!(%from, "too many peer connections; closed one");
-            // Eight bytes fit into a fresh socket's buffer; if they don't, the close has to say it, as it has to where they should be
-            // encrypted.
+            // Best effort: eight bytes fit into a new socket's buffer. If they don't, or the peer expects TLS, it only
+            // sees the close.
             let _ = stream.try_write(&handshake::answer(SUPPORTED_VERSIONS, Err(HandshakeRejection::Busy)));
             return;
         };
-        let (shared, guards) = (Arc::clone(self), (place, self.metrics.connection_opened()));
+        let (context, guards) = (Arc::clone(self), (slot, self.metrics.connection_opened()));
         tracker.spawn(async move {
             let _guards = guards;
-            if let Err(end) = shared.serve_connection(stream).await {
+            if let Err(end) = context.serve_connection(stream).await {
                 if let Some(reason) = end.counted_as() {
-                    shared.metrics.connection_refused(reason);
+                    context.metrics.connection_refused(reason);
                 }
                 debug!(%from, %end, "closed a peer's connection");
             }
@@ -139,14 +140,14 @@ impl ListenerContext {
 
     /// Serves one connection from its handshake to its end.
     async fn serve_connection(&self, stream: TcpStream) -> Result<(), CloseReason> {
-        // One future each for the whole connection: a request costs a poll of them, not a registration.
+        // These futures last for the whole connection, so that a request only polls them and registers no new waiter.
         let mut stopping = pin!(self.shutdown.cancelled());
         let (mut frames, caller, channel) = tokio::select! {
             biased;
             () = &mut stopping => return Ok(()),
-            met = within(self.limits.hello_timeout, "the handshake", self.accept_handshake(stream)) => met?,
+            accepted = within(self.limits.hello_timeout, "the handshake", self.accept_handshake(stream)) => accepted?,
         };
-        let mut graced = pin!(async {
+        let mut grace_expired = pin!(async {
             self.shutdown.cancelled().await;
             sleep(SHUTDOWN_GRACE).await;
         });
@@ -175,7 +176,7 @@ impl ListenerContext {
             tokio::select! {
                 biased;
                 done = answered => done?,
-                () = &mut graced => return Err(CloseReason::Stopped),
+                () = &mut grace_expired => return Err(CloseReason::Stopped),
             }
             requests.inc();
             timeout_limit = self.limits.idle_timeout;
@@ -198,20 +199,21 @@ impl ListenerContext {
     }
 
     async fn read_hello(&self, frames: &mut FramedConnection, is_refused: bool) -> Result<Channel, CloseReason> {
-        let heard = frames.read_bare().await?;
-        let Some(verdict) = handshake::negotiate(SUPPORTED_VERSIONS, heard) else {
-            if handshake::is_http(heard) {
-                // Somebody mixed up the two ports. The answer may be lost in the reset that unread bytes cause.
+        let hello = frames.read_bare().await?;
+        let Some(verdict) = handshake::negotiate(SUPPORTED_VERSIONS, hello) else {
+            if handshake::is_http(hello) {
+                // A client is using the peer port. The response may be lost in the reset that unread bytes cause.
                 let _ = frames.write_bare(HTTP_ANSWER.as_bytes()).await;
                 frames.close_gracefully().await;
             }
             return Err(CloseReason::NoHello);
         };
-        let verdict = verdict.and_then(|met| if is_refused { Err(HandshakeRejection::Plaintext) } else { Ok(met) });
+        let verdict =
+            verdict.and_then(|accepted| if is_refused { Err(HandshakeRejection::Plaintext) } else { Ok(accepted) });
         frames.write_bare(&handshake::answer(SUPPORTED_VERSIONS, verdict.map(|(_, version)| version))).await?;
         verdict.map(|(channel, _)| channel).map_err(|refusal| {
             let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());
-            info!(from, reason = refusal.name(), oldest = heard[4], newest = heard[5], "refused a peer's connection");
+            info!(from, reason = refusal.name(), oldest = hello[4], newest = hello[5], "refused a peer's connection");
             CloseReason::Refused(refusal)
         })
     }
@@ -229,7 +231,7 @@ impl ListenerContext {
     }
 }
 
-/// Bounds a wait for the other side.
+/// Waits for the peer, with a timeout.
 async fn within<T>(
     limit: Duration,
     what: &'static str,

@@ -32,7 +32,7 @@ struct NetworkState {
 
 struct Endpoint {
     handler: Arc<dyn PeerHandler>,
-    /// Ends what the handler has under way.
+    /// Cancels the handler's running requests.
     stopped: CancellationToken,
 }
 
@@ -51,7 +51,7 @@ impl Network {
         Self::default()
     }
 
-    /// The transport of the member at `address`: its calls go out from there.
+    /// The transport with which the member at `address` makes calls.
     #[must_use]
     pub fn endpoint(&self, address: &str) -> MemoryTransport {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
@@ -95,12 +95,12 @@ impl Network {
         self.state.lock().links.clear();
     }
 
-    /// Everything on the way from `from` to `to` takes so long from now on.
+    /// Delays all later messages from `from` to `to`.
     pub fn delay(&self, from: &str, to: &str, delay: Duration) {
         self.link(from, to, |link| link.delay = delay);
     }
 
-    /// The next `count` answers that `to` has for `from` are lost after the handler ran, as if the connection broke.
+    /// Drops the next `count` responses from `to` to `from` after the handler has run, as if the connection broke.
     pub fn drop_answers(&self, from: &str, to: &str, count: u32) {
         self.link(from, to, |link| link.answers_to_drop = count);
     }
@@ -122,7 +122,7 @@ impl Network {
         self.state.lock().links.get(&(from.to_owned(), to.to_owned())).copied().unwrap_or_default()
     }
 
-    /// Takes one off the answers to drop.
+    /// Returns whether this response must be dropped, and counts it if so.
     fn drops_answer(&self, from: &str, to: &str) -> bool {
         let mut state = self.state.lock();
         match state.links.get_mut(&(from.to_owned(), to.to_owned())) {

@@ -55,7 +55,7 @@ struct RejectionLabels {
 
 type SecondsGauge = Gauge<f64, AtomicU64>;
 
-/// The words of the `error` label.
+/// The values of the `error` label.
 const UNREACHABLE: &str = "unreachable";
 const NO_ANSWER: &str = "no_answer";
 const TOO_LARGE: &str = "too_large";
@@ -78,7 +78,7 @@ pub struct TransportMetrics {
 }
 
 impl Default for TransportMetrics {
-    /// Series that no registry shows.
+    /// Metrics that are not registered anywhere.
     fn default() -> Self {
         Self {
             calls: Family::default(),
@@ -98,7 +98,7 @@ impl Default for TransportMetrics {
 }
 
 impl TransportMetrics {
-    /// New series, shown by `registry`. Call it once for a registry.
+    /// Creates the metrics and registers them. Call it once per registry.
     pub fn register(registry: &mut Registry) -> Self {
         let new = Self::default();
         let peer = registry.sub_registry_with_prefix("peer");
@@ -150,7 +150,7 @@ impl TransportMetrics {
         self.round_trip.get_or_create_owned(&PeerLabels { peer: LabelText::new(peer) })
     }
 
-    /// Takes a peer out of the exposition.
+    /// Removes all series of a peer.
     pub(super) fn forget(&self, peer: &str) {
         self.round_trip.remove(&PeerLabels { peer: LabelText::new(peer) });
         for channel in Channel::ALL {
@@ -165,7 +165,7 @@ impl TransportMetrics {
         }
     }
 
-    /// Counts a connection that was taken, as open until the guard is dropped.
+    /// Counts an accepted connection, which counts as open until the guard is dropped.
     pub(super) fn connection_opened(&self) -> GaugeGuard {
         self.accepted.inc();
         GaugeGuard::new(self.connections.clone())
@@ -203,7 +203,7 @@ impl ChannelMetrics {
         self.duration.observe(seconds);
     }
 
-    /// Counts a call that was not.
+    /// Counts a call that failed.
     pub(super) fn failed(&self, error: &CallError) {
         let counter = match error {
             CallError::Unreachable { .. } => &self.unreachable,

@@ -82,7 +82,8 @@ impl Channel {
     }
 }
 
-/// The largest request or answer, in bytes. A transaction of the largest size and a snapshot part fit several times over.
+/// The largest request or answer, in bytes. A transaction of the largest size and a snapshot part fit several times
+/// over.
 pub const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const _: () = assert!(FRAME_BYTES_MAX >= 2 * crate::types::limits::TXN_BYTES_MAX);
@@ -95,7 +96,7 @@ pub enum CallError {
     Unreachable {
         /// The address that was dialled.
         peer: String,
-        /// What the system or the other side said.
+        /// The error from the operating system or the peer.
         reason: String,
     },
     /// The call may have reached the peer, but no answer came: the connection broke or time ran out.
@@ -103,7 +104,7 @@ pub enum CallError {
     NoAnswer {
         /// The address that was called.
         peer: String,
-        /// What happened.
+        /// Why no response arrived.
         reason: String,
     },
     /// The message is larger than a frame may be ([`FRAME_BYTES_MAX`]); nothing was sent.
@@ -122,17 +123,16 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// Sends requests on one connection without waiting for responses, which arrive in request order. Dropping it with
 /// requests in flight closes the connection.
 pub trait Pipe: Send {
-    /// Hands a request to the system, within `deadline`. An error ends the pipe: what was sent before has no answers then.
+    /// Writes a request to the socket by `deadline`. An error closes the pipe, and requests in flight get no response.
     fn send<'a>(&'a mut self, request: Bytes, deadline: Instant) -> BoxFuture<'a, Result<(), CallError>>;
 
-    /// The answer to the oldest request that has none yet, within `deadline`. Dropping the future loses nothing; an error
-    /// ends the pipe.
+    /// Waits until `deadline` for the response to the oldest request in flight. Cancel-safe. An error closes the pipe.
     fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>>;
 }
 
 /// Calls to other members.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one request to the member at `peer` (`host:port`) and waits for its answer, no longer than to `deadline`.
+    /// Sends one request to the member at `peer` (`host:port`), and waits for its response until `deadline`.
     fn call<'a>(
         &'a self,
         peer: &'a str,
@@ -141,8 +141,8 @@ pub trait Transport: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
 
-    /// Like [`Self::call`], but also stops waiting once `abandoned` completes. Unless the transport knows that nothing was
-    /// sent, the error is then [`CallError::NoAnswer`].
+    /// Like [`Self::call`], but also stops waiting once `abandoned` completes. Unless the transport knows that nothing
+    /// was sent, the error is then [`CallError::NoAnswer`].
     fn call_until<'a>(
         &'a self,
         peer: &'a str,
@@ -188,7 +188,7 @@ pub trait Transport: Send + Sync + 'static {
         false
     }
 
-    /// Whether [`Self::pipe`] does anything.
+    /// Whether this transport supports [`Self::pipe`].
     fn has_pipes(&self) -> bool {
         false
     }
@@ -214,7 +214,7 @@ pub trait Transport: Send + Sync + 'static {
         self.pipe(peer, channel, deadline)
     }
 
-    /// Round-trip time to a peer, as last measured; `None` where it never was.
+    /// The last measured round-trip time to a peer, if any.
     fn rtt(&self, _peer: &str) -> Option<Duration> {
         None
     }
@@ -231,11 +231,11 @@ pub trait Transport: Send + Sync + 'static {
 
 /// Answers calls of other members.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Answers one request. Calls on one connection come one after the other. `None` closes the connection without an
-    /// answer: the request was no message of this protocol.
+    /// Handles one request. The requests of one connection are handled sequentially. Return `None` for a request that
+    /// is not part of the protocol, which closes the connection without a response.
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 
-    /// As [`Self::handle`], for a caller whose certificate names this member.
+    /// Like [`Self::handle`], with the member name from the caller's certificate.
     fn handle_of(&self, _caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         self.handle(channel, request)
     }

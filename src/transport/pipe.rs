@@ -28,7 +28,7 @@ pub(super) struct TcpPipe {
     peer: Arc<Peer>,
     channel: Channel,
     address: String,
-    /// Gone once anything went wrong with it.
+    /// `None` after any error.
     frames: Option<FramedConnection>,
     sent: VecDeque<InFlightRequest>,
     epoch: Instant,

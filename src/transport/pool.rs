@@ -14,8 +14,8 @@ use super::metrics::ChannelMetrics;
 use super::{BoxFuture, Channel};
 use crate::clock::{self, Instant};
 
-/// A connection that idled for longer is not used again. Well below the listener's own limit, so that it is this side
-/// that ends an idle connection, never both at once.
+/// A connection that was idle for longer is not reused. This is well below the listener's idle timeout, so the listener
+/// never closes a connection just as a call uses it.
 const POOL_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Which connection a call may use.
@@ -31,7 +31,7 @@ pub(super) struct ChannelPool {
     channel: Channel,
     connections_max: usize,
     pub(super) slots: Arc<Semaphore>,
-    /// The most recently used at the end.
+    /// The most recently used connection is last.
     idle: Mutex<Vec<IdleConnection>>,
     /// A connection attempt that outlasted the call which started it.
     pending: Mutex<Option<PendingConnection>>,
@@ -67,7 +67,8 @@ impl Drop for PendingConnectionGuard<'_> {
 /// A connection, and the result of reading a response from it.
 type Received = (FramedConnection, Result<Bytes, String>);
 
-/// The wait for the first response on a new connection. If it is cancelled, the connection becomes the pool's pending one.
+/// The wait for the first response on a new connection. If it is cancelled, the connection becomes the pool's pending
+/// one.
 pub(super) struct FirstResponse<'a> {
     pool: &'a ChannelPool,
     response: Option<BoxFuture<'static, Received>>,
@@ -150,7 +151,7 @@ impl ChannelPool {
         let mut idle = self.idle.lock();
         while let Some(IdleConnection { mut frames, since }) = idle.pop() {
             if now.saturating_duration_since(since) > POOL_IDLE_MAX {
-                // All below it idled even longer.
+                // The remaining connections have been idle even longer.
                 idle.clear();
                 return None;
             }
@@ -163,7 +164,7 @@ impl ChannelPool {
 
     /// Keeps a connection for the next call. In a full pool it replaces the oldest.
     pub(super) fn put_back(&self, frames: FramedConnection) {
-        // Bytes behind the answer belong to no call: the two sides are out of step.
+        // Bytes after the response belong to no call, so requests and responses no longer match.
         if frames.has_unread() {
             return;
         }

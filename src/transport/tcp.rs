@@ -37,7 +37,7 @@ use super::{ABANDONED, BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Tra
 use crate::clock::{self, Instant};
 use crate::tls::NodeTls;
 
-/// Connections to one peer for one channel, in use and idle. A call beyond them waits for one to come free.
+/// The most connections to one peer for one channel, in use or idle. Further calls wait for a free one.
 pub const CONNECTIONS_PER_CHANNEL_MAX: usize = 8;
 
 /// The most peers whose connections and metrics are kept. Beyond that, the one that was silent longest is dropped.
@@ -55,30 +55,30 @@ pub(super) const FORWARD_SILENCE_MIN: Duration = Duration::from_millis(700);
 /// The least time after which a TCP connect is repeated.
 const REDIAL_MIN: Duration = Duration::from_millis(100);
 
-/// The weight of the newest sample in the smoothed round-trip time, as a divisor: 1/8, as TCP has it (RFC 6298 §2).
+/// The newest sample has a weight of 1/8 in the smoothed round-trip time, as in TCP (RFC 6298 §2).
 const RTT_SMOOTHING: u64 = 8;
 
 /// The members' transport. Cheap to share behind an `Arc`.
 #[derive(Debug)]
 pub struct TcpTransport {
     peers: RwLock<HashMap<String, Arc<Peer>>>,
-    /// What was set, if anything.
+    /// Overrides the default connect timeout.
     connect_timeout: Option<Duration>,
     /// The round-trip time that the operator has configured.
     configured_rtt: Duration,
     reserved_thread: Option<ThreadId>,
     tls: Option<NodeTls>,
-    /// Which member is at an address: names by address.
+    /// The member name that is expected at each address.
     expected: RwLock<HashMap<String, String>>,
     metrics: TransportMetrics,
-    /// What `Peer`'s points in time are counted from.
+    /// The origin of the timestamps in `Peer`.
     epoch: Instant,
 }
 
-/// What is kept of one peer.
+/// The connection pools and statistics of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
-    /// Those of all other threads, then those of `reserved_thread`.
+    /// The pools of all other threads, then the pools of `reserved_thread`.
     pools: [[ChannelPool; Channel::ALL.len()]; 2],
     reserved_thread: Option<ThreadId>,
     /// Smoothed heartbeat round trip in nanoseconds; 0 until the first.
@@ -93,9 +93,9 @@ pub(super) struct Peer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Silence {
     None,
-    /// One did, at this time.
+    /// One call ended without a response, at this time.
     Once(Instant),
-    /// So did another that was sent after that.
+    /// Another call, sent after the first had ended, also got no response.
     Repeated,
 }
 
@@ -105,7 +105,7 @@ struct Call<'a> {
     address: &'a str,
     channel: Channel,
     connection: Connection,
-    /// Since when the peer may have seen some of the request.
+    /// When sending began. From then on, the peer may have seen the request.
     sent: Option<Instant>,
 }
 
@@ -150,7 +150,8 @@ impl TcpTransport {
         self
     }
 
-    /// Sets how long opening a connection may take, hello included; 3 s by default, 6 s with TLS. A call's deadline still bounds it.
+    /// Sets how long opening a connection may take, hello included; 3 s by default, 6 s with TLS. A call's deadline
+    /// still bounds it.
     #[must_use]
     pub fn with_connect_timeout(mut self, connect_timeout: Duration) -> Self {
         self.connect_timeout = Some(connect_timeout);
@@ -164,8 +165,8 @@ impl TcpTransport {
         self
     }
 
-    /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also stay
-    /// registered with that thread's runtime, so they are served while another runtime is blocked.
+    /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also
+    /// stay registered with that thread's runtime, so they are served while another runtime is blocked.
     #[must_use]
     pub(crate) fn with_reserved_thread(mut self, thread: ThreadId) -> Self {
         self.reserved_thread = Some(thread);
@@ -188,8 +189,8 @@ impl TcpTransport {
         self.dialer(address, channel, self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned())))
     }
 
-    /// The smoothed round-trip time of heartbeats to a peer, its work on them included and the opening of connections left
-    /// out; `None` before the first answer.
+    /// The smoothed round-trip time of heartbeats to a peer; `None` before the first response. It includes the peer's
+    /// processing time, but not the time to connect.
     #[must_use]
     pub fn rtt(&self, peer: &str) -> Option<Duration> {
         let nanos = self.peers.read().get(peer)?.rtt_nanos.load(Ordering::Relaxed);
@@ -209,7 +210,7 @@ impl TcpTransport {
         self.metrics.forget(peer);
     }
 
-    /// Peers that are kept.
+    /// The number of tracked peers.
     #[cfg(test)]
     pub(super) fn peers_known(&self) -> usize {
         self.peers.read().len()
@@ -268,7 +269,7 @@ impl TcpTransport {
         result
     }
 
-    /// One call, over by its deadline.
+    /// Makes one call, which ends by `deadline`.
     async fn bounded_call(
         &self,
         call: &mut Call<'_>,
@@ -279,7 +280,7 @@ impl TcpTransport {
         if request.len() > FRAME_BYTES_MAX {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
         }
-        // A timeout polls what it bounds before it looks at the clock: a call that comes too late must not be sent.
+        // `timeout_at` polls its future before it checks the clock, and would send a call whose deadline has passed.
         let failure = if deadline <= started {
             ExchangeError::NotSent("its deadline had passed before it was sent".to_owned())
         } else {
@@ -287,8 +288,8 @@ impl TcpTransport {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(failure)) => failure,
                 Err(_elapsed) if call.sent.is_some() => {
-                    let patience = FORWARD_SILENCE_MIN.max(self.configured_rtt * CONNECT_ROUND_TRIPS);
-                    if call.channel == Channel::Forward && call.sent.is_some_and(|sent| sent.elapsed() >= patience) {
+                    let silence_min = FORWARD_SILENCE_MIN.max(self.configured_rtt * CONNECT_ROUND_TRIPS);
+                    if call.channel == Channel::Forward && call.sent.is_some_and(|sent| sent.elapsed() >= silence_min) {
                         call.peer.pool(call.channel).close_idle_since(started);
                     }
                     ExchangeError::Sent("the deadline passed".to_owned())
@@ -320,7 +321,7 @@ impl TcpTransport {
             call.sent = Some(clock::now());
             match frames.write(request).await {
                 Ok(()) => break (frames, pooled),
-                // An idle connection that died unnoticed: as nothing left, a fresh one may carry the call.
+                // The idle connection was dead. Nothing was sent, so the call can use a new connection.
                 Err(WriteError { nothing_sent: true, .. }) if pooled => call.sent = None,
                 Err(WriteError { nothing_sent: true, source }) => {
                     return Err(ExchangeError::NotSent(source.to_string()));
@@ -434,7 +435,7 @@ impl Peer {
         self.own_pools().iter().for_each(ChannelPool::close_idle);
     }
 
-    /// Keeps the time of an answer and, for a heartbeat, how long it took. Two at once may lose one sample.
+    /// Records the time of a response and, for a heartbeat, its round trip. Concurrent calls may lose a sample.
     pub(super) fn answered(&self, channel: Channel, took: Duration, at: Duration) {
         *self.silence.lock() = Silence::None;
         self.last_ok_nanos.fetch_max(nanos(at).max(1), Ordering::Relaxed);
@@ -449,7 +450,7 @@ impl Peer {
     }
 }
 
-/// A span in nanoseconds; 584 years is for ever.
+/// A duration in nanoseconds, saturating at 584 years.
 fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -14,34 +14,34 @@ use crate::clock;
 mod memory;
 mod tcp;
 
-/// Long enough that only a fault reaches it.
+/// A timeout that expires only if something is broken.
 const AMPLE: Duration = Duration::from_secs(20);
 
-/// Short enough to wait for it, and longer than a busy machine keeps a thread from running.
+/// A timeout that a test can wait out, but that is longer than scheduling delays on a busy machine.
 const BRIEF: Duration = Duration::from_millis(250);
 
-/// Answers as the request says; anything unknown comes back as it is.
+/// A handler that treats each request as a command, and echoes unknown ones.
 #[derive(Default)]
-struct Scripted {
-    /// Requests that were begun.
+struct ScriptedHandler {
+    /// The number of requests received.
     begun: AtomicUsize,
-    /// Requests that were answered.
+    /// The number of requests completed.
     ended: AtomicUsize,
-    /// A "wait" was begun.
+    /// Notified when a "wait" or "hang" request starts.
     waiting: Notify,
-    /// Lets one "wait" end.
+    /// Lets one "wait" request complete.
     release: Notify,
-    /// A "wait" has ended.
+    /// Notified when a "wait" request completes.
     released: Notify,
 }
 
-impl Scripted {
+impl ScriptedHandler {
     fn begun(&self) -> usize {
         self.begun.load(Ordering::SeqCst)
     }
 }
 
-impl PeerHandler for Scripted {
+impl PeerHandler for ScriptedHandler {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             self.begun.fetch_add(1, Ordering::SeqCst);
@@ -72,9 +72,9 @@ impl PeerHandler for Scripted {
 trait Rig: Send {
     fn transport(&self) -> Arc<dyn Transport>;
     fn address(&self) -> String;
-    /// An address where nobody listens.
-    fn nobody(&self) -> OwnedFuture<'_, String>;
-    fn handler(&self) -> Arc<Scripted>;
+    /// An address without a listener.
+    fn unused_address(&self) -> OwnedFuture<'_, String>;
+    fn handler(&self) -> Arc<ScriptedHandler>;
     /// Stops the member and starts it at the same address.
     fn restart(&mut self) -> OwnedFuture<'_, ()>;
 }
@@ -94,7 +94,7 @@ async fn ask_within(
     rig.transport().call(&rig.address(), channel, Bytes::from_static(request), deadline).await
 }
 
-/// The member is well: it answers with the call's own answer.
+/// Asserts that the member echoes a request.
 async fn assert_answers(rig: &dyn Rig) {
     assert_eq!(ask(rig, Channel::Append, b"well?").await.unwrap(), "well?");
 }
@@ -164,7 +164,7 @@ async fn a_call_after_a_cancelled_one_gets_its_own_answer(rig: &mut dyn Rig) {
     }
 }
 
-async fn a_call_that_was_given_up_is_handled_to_its_end(rig: &mut dyn Rig) {
+async fn a_cancelled_call_is_still_handled_to_completion(rig: &mut dyn Rig) {
     let handler = rig.handler();
     tokio::select! {
         biased;
@@ -184,13 +184,13 @@ async fn a_restarted_member_is_reached_at_the_next_call(rig: &mut dyn Rig) {
     }
 }
 
-async fn where_nobody_listens_is_unreachable(rig: &mut dyn Rig) {
-    let nobody = rig.nobody().await;
-    let answer = rig.transport().call(&nobody, Channel::Control, Bytes::new(), clock::now() + AMPLE).await;
-    assert!(matches!(&answer, Err(CallError::Unreachable { peer, .. }) if *peer == nobody), "{answer:?}");
+async fn an_address_without_a_listener_is_unreachable(rig: &mut dyn Rig) {
+    let unused_address = rig.unused_address().await;
+    let answer = rig.transport().call(&unused_address, Channel::Control, Bytes::new(), clock::now() + AMPLE).await;
+    assert!(matches!(&answer, Err(CallError::Unreachable { peer, .. }) if *peer == unused_address), "{answer:?}");
 }
 
-async fn a_request_that_is_not_understood_brings_no_answer(rig: &mut dyn Rig) {
+async fn a_request_that_the_handler_fails_gets_no_response(rig: &mut dyn Rig) {
     for request in [&b"refuse"[..], b"overflow", b"panic"] {
         let answer = ask(rig, Channel::Append, request).await;
         assert!(matches!(answer, Err(CallError::NoAnswer { .. })), "{answer:?}");
@@ -234,10 +234,10 @@ macro_rules! conformance {
             a_call_ends_by_its_deadline_with_no_answer,
             a_call_after_its_deadline_is_not_sent,
             a_call_after_a_cancelled_one_gets_its_own_answer,
-            a_call_that_was_given_up_is_handled_to_its_end,
+            a_cancelled_call_is_still_handled_to_completion,
             a_restarted_member_is_reached_at_the_next_call,
-            where_nobody_listens_is_unreachable,
-            a_request_that_is_not_understood_brings_no_answer,
+            an_address_without_a_listener_is_unreachable,
+            a_request_that_the_handler_fails_gets_no_response,
             stuck_snapshot_calls_do_not_delay_a_heartbeat,
         }
     };

@@ -17,7 +17,7 @@ use crate::types::{Member, NodeId};
 /// Up to this many voters, the leader and one follower are a quorum.
 const DIRECT_VOTERS_MAX: usize = 3;
 
-/// The notices for the newest leader that there are any for.
+/// The flush notices for the newest leader that any notice has named.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReceivedNotices {
     leader: Option<Vote>,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_notifies_its_own_zone_or_everybody_if_it_is_in_the_leaders() {
+    fn a_follower_notifies_its_own_zone_or_all_zones_if_it_shares_the_leaders() {
         let recipients = |voters: &[u64], me, leader| -> Vec<u64> {
             let recipients = relay_recipients(&membership(&[voters]), NodeId::new(me), NodeId::new(leader));
             recipients.keys().map(|id| id.get()).collect()

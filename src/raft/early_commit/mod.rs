@@ -31,11 +31,11 @@ use super::types::{LogId, TypeConfig};
 use crate::latest_value;
 use crate::state::Level;
 
-/// See the module. Clones share their state.
+/// A node's part in early commit, as leader and as follower. Clones share their state.
 #[derive(Clone)]
-pub(super) struct EarlyCommit(Arc<Shared>);
+pub(super) struct EarlyCommit(Arc<EarlyCommitState>);
 
-struct Shared {
+struct EarlyCommitState {
     raft: openraft::Raft<TypeConfig, StateStore>,
     leadership: Leadership,
     timers: Timers,
@@ -59,7 +59,17 @@ impl EarlyCommit {
     ) -> Self {
         let (offers, read_floor, received) = Default::default();
         let notifier = Notifier::new(peers, timers);
-        Self(Arc::new(Shared { raft, leadership, timers, state, offers, read_floor, received, notifier, commands }))
+        Self(Arc::new(EarlyCommitState {
+            raft,
+            leadership,
+            timers,
+            state,
+            offers,
+            read_floor,
+            received,
+            notifier,
+            commands,
+        }))
     }
 
     /// Whether every member knows tickets, flush notices and lease promises.

@@ -36,7 +36,7 @@ pub(super) struct Notifier {
     peers: Peers,
     timers: Timers,
     newest: latest_value::Sender<Option<Announcement>>,
-    /// Each with its recipient, and the time when its entry was appended.
+    /// Unsent placements, each with its recipient and the time when its entry was appended.
     placements: Mutex<VecDeque<(NodeId, Placement, Instant)>>,
 }
 

@@ -1,6 +1,7 @@
 //! This node's suspicion that its leader has failed.
 //!
-//! Any contact with the leader ends the suspicion. It has no effect unless a quorum of voters holds it at the same time.
+//! Any contact with the leader ends the suspicion. It has no effect unless a quorum of voters holds it at the same
+//! time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +10,12 @@ use crate::latest_value;
 use crate::raft::types::Vote;
 use crate::types::NodeId;
 
-/// See the module. Clones share their state.
+/// Tracks whether this node suspects its leader. Clones share their state.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct FailureDetector(Arc<Shared>);
+pub(in crate::raft) struct FailureDetector(Arc<SuspicionState>);
 
 #[derive(Default)]
-struct Shared {
+struct SuspicionState {
     contacts: AtomicU64,
     /// The suspected leader, and the number of contacts at that time.
     suspicion: latest_value::Sender<Option<(Vote, u64)>>,

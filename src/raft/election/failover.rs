@@ -39,7 +39,7 @@ const RESPONSES_PER_SILENCE: u32 = 3;
 /// How often the connections that a failover needs are used, so that they stay in the transport's pool.
 const WARM_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What a call to the leader has shown.
+/// The result of probing the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     Leads,

@@ -21,12 +21,12 @@ pub(in crate::raft) const PROMISE: Duration = Duration::from_millis(700);
 type Raft = openraft::Raft<TypeConfig, StateStore>;
 type VoteResult = Result<VoteResponse<TypeConfig>, Fatal<TypeConfig>>;
 
-/// See the module. Clones share their state.
+/// Rejects vote requests while a promise binds this node. Clones share their state.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct VoteGate(Arc<Shared>);
+pub(in crate::raft) struct VoteGate(Arc<PromiseState>);
 
 #[derive(Default)]
-struct Shared {
+struct PromiseState {
     promised_until: Mutex<Option<Instant>>,
     /// Held from the check of a promise until the vote is cast, so that no promise is made in between.
     voting: tokio::sync::Mutex<()>,

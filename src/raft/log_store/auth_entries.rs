@@ -54,8 +54,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Makes openraft start without the committed mark, as after a power cut that lost it. It then applies the log only once
-    /// a leader commits it again.
+    /// Makes openraft start without the committed mark, as after a power cut that lost it. It then applies the log only
+    /// once a leader commits it again.
     pub(in crate::raft) async fn skip_replay(&mut self) -> Result<(), LogError> {
         self.hides_committed = true;
         self.find_enabling_entries().await

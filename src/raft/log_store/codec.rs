@@ -27,10 +27,10 @@ use crate::raft::store::membership::of_v1;
 use crate::raft::types::{Entry, LeaderId, Payload, Vote};
 use crate::types::{LogIndex, LogPosition, MemberV1, NodeId, Term};
 
-/// The newest format of payloads. Memberships are written in it; the others are as in format 1, and say so.
+/// The newest payload format. Only memberships use it; other payloads are unchanged, and are tagged as format 1.
 pub(super) const FORMAT: u8 = 2;
 
-/// The format before, in which members have no priority and no wish.
+/// The previous format, in which members have no priority and no desired role.
 const FORMAT_1: u8 = 1;
 
 /// The newest format of votes.
@@ -46,16 +46,16 @@ const HEAD_BYTES: usize = 10;
 /// The offset of the body in an entry's record: after type, log id and head.
 pub(super) const BODY_AT: u64 = 4 + 24 + HEAD_BYTES as u64;
 
-/// An upper bound for what a record takes beside its body, in bytes: type, log id, head, checksum; a vote takes less.
+/// An upper bound for the bytes of a record other than its body: type, log id, head and checksum. A vote is smaller.
 pub(super) const RECORD_OVERHEAD_BYTES: u64 = BODY_AT + 8;
 
-/// Why a record can't be decoded, beside being cut off.
+/// Why a record can't be decoded, other than truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CodecError {
     /// Written by a newer program.
     #[error("record format {0} is newer than the newest this program reads ({FORMAT})")]
     Newer(u8),
-    /// Not what was written.
+    /// The named part of the record is corrupt.
     #[error("malformed {0}")]
     Malformed(&'static str),
 }
@@ -66,7 +66,7 @@ impl From<CodecError> for io::Error {
     }
 }
 
-/// Our types, for raft-log.
+/// Quorate's type parameters for raft-log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WalTypes;
 
@@ -86,7 +86,7 @@ impl raft_log::Types for WalTypes {
     }
 }
 
-/// What an entry carries, encoded: a batch stays the bytes it came as.
+/// The encoded payload of an entry. A batch keeps its bytes unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct WalPayload {
     kind: Kind,
@@ -101,12 +101,12 @@ enum Kind {
     Normal,
     /// The body is a membership in postcard.
     Membership,
-    /// The same with members of format 1.
+    /// The body is a membership with members of format 1.
     MembershipV1,
 }
 
 impl Kind {
-    /// Format and number on disk.
+    /// The format and kind bytes on disk.
     const fn tags(self) -> [u8; 2] {
         match self {
             Self::Blank => [FORMAT_1, 0],
@@ -133,7 +133,7 @@ impl WalPayload {
         self.body.len()
     }
 
-    /// From openraft's form.
+    /// Converts from openraft's payload.
     ///
     /// # Errors
     /// `InvalidInput` if the body is over [`ENTRY_BYTES_MAX`].
@@ -152,7 +152,7 @@ impl WalPayload {
         Ok(Self { kind, body })
     }
 
-    /// Into openraft's form.
+    /// Converts to openraft's entry.
     ///
     /// # Errors
     /// [`CodecError::Malformed`] if a membership can't be decoded.
@@ -171,23 +171,23 @@ impl WalPayload {
         Ok(Entry { log_id: position.into(), payload })
     }
 
-    /// With its body encrypted for this position, where there are keys.
+    /// Encrypts the body and binds it to `position`. Does nothing without a keyring.
     pub(super) fn encrypted(self, keyring: Option<&Keyring>, position: LogPosition) -> io::Result<Self> {
         let Some(keyring) = keyring else { return Ok(self) };
-        Ok(Self { body: keyring.encrypt(&self.place(position)?, &self.body).into(), ..self })
+        Ok(Self { body: keyring.encrypt(&self.associated_data(position)?, &self.body).into(), ..self })
     }
 
     /// The reverse of [`Self::encrypted`].
     pub(super) fn decrypted(self, keyring: Option<&Keyring>, position: LogPosition) -> io::Result<Self> {
         let Some(keyring) = keyring else { return Ok(self) };
         let forged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("entry {position}: {error}"));
-        Ok(Self { body: keyring.decrypt(&self.place(position)?, &self.body).map_err(forged)?.into(), ..self })
+        Ok(Self { body: keyring.decrypt(&self.associated_data(position)?, &self.body).map_err(forged)?.into(), ..self })
     }
 
-    fn place(&self, position: LogPosition) -> io::Result<Vec<u8>> {
-        let mut place = [&b"l"[..], &self.kind.tags()].concat();
-        position.encode(&mut place)?;
-        Ok(place)
+    fn associated_data(&self, position: LogPosition) -> io::Result<Vec<u8>> {
+        let mut associated_data = [&b"l"[..], &self.kind.tags()].concat();
+        position.encode(&mut associated_data)?;
+        Ok(associated_data)
     }
 
     fn head(&self) -> [u8; HEAD_BYTES] {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn every_payload_comes_back() {
+    fn every_payload_round_trips() {
         let member = Member { name: "n1".into(), peer_addr: "a:1".into(), ..Member::default() };
         let membership = Membership::from(std::collections::BTreeMap::from([(NodeId::new(7), member)]));
         for payload in [Payload::Blank, Payload::Normal(Bytes::from("batch").into()), Payload::Membership(membership)] {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_in_the_head_is_never_taken_for_a_cut_end_or_a_newer_format() {
+    fn a_flipped_header_bit_is_never_mistaken_for_truncation_or_a_newer_format() {
         let bytes = encoded(Payload::Normal(Bytes::from("batch").into()));
         for bit in 0..HEAD_BYTES * 8 {
             let mut bad = bytes.clone();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_and_a_cut_end_are_named() {
+    fn a_newer_format_and_truncation_have_distinct_errors() {
         let mut bytes = encoded(Payload::Normal(Bytes::from("batch").into()));
         let cut = WalPayload::decode(&bytes[..bytes.len() - 1]).unwrap_err();
         assert_eq!(cut.kind(), io::ErrorKind::UnexpectedEof);

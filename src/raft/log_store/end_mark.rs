@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::codec::framed::{self, FrameError};
 
-/// Its name in the log's directory.
+/// The file name in the log's directory.
 const NAME: &str = "end";
 
 const MAGIC: [u8; 4] = *b"QEND";
 const VERSION: u8 = 1;
 
-/// Its length: a frame around a number.
+/// The file's length: one framed `u64`.
 const BYTES: u64 = 17;
 
 /// The open file.
@@ -33,7 +33,7 @@ pub(super) struct EndMark {
 }
 
 impl EndMark {
-    /// What the mark in a directory says, as an offset in the stream of all chunks; 0 where there is none that can be read.
+    /// Reads the mark in `dir`, an offset in the stream of all chunks. Returns 0 if it is missing or unreadable.
     pub(super) fn read(dir: &Path) -> u64 {
         let path = dir.join(NAME);
         let bytes = match fs::read(&path) {
@@ -44,7 +44,7 @@ impl EndMark {
                 return 0;
             }
         };
-        // Just created when the machine stopped.
+        // The machine crashed just after the file was created.
         if bytes.is_empty() {
             return 0;
         }
@@ -57,7 +57,7 @@ impl EndMark {
         }
     }
 
-    /// Opens the mark of a log that was found to reach as far as it says; `None` if it can't be written.
+    /// Opens the mark for writing, once the log is known to reach it. Returns `None` if it can't be written.
     pub(super) fn open(dir: &Path) -> Option<Self> {
         let path = dir.join(NAME);
         let open = || -> io::Result<File> {
@@ -77,14 +77,14 @@ impl EndMark {
         }
     }
 
-    /// Notes that the log is on the disk up to `end`.
+    /// Records that the log is fsynced up to `end`.
     pub(super) fn advance(&self, end: u64) {
         if self.end.fetch_max(end, Ordering::Relaxed) >= end {
             return;
         }
         let written = self.file.write_all_at(&framed::seal(MAGIC, VERSION, &end.to_le_bytes()), 0);
         if let Err(error) = written {
-            // Once: from here on nothing is beyond it.
+            // No later offset exceeds this one, so the warning is logged only once.
             self.end.store(u64::MAX, Ordering::Relaxed);
             tracing::warn!(%error, "can't write the end mark of the Raft log; a loss of later entries will not be detected");
         }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_a_mark_stay_as_they_are_and_a_damaged_one_says_nothing() {
+    fn the_mark_format_is_stable_and_a_corrupt_mark_reads_as_zero() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(EndMark::read(dir.path()), 0);
         let mark = EndMark::open(dir.path()).unwrap();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_with_something_behind_it_heals_and_one_that_cant_be_used_is_passed_over() {
+    fn a_mark_with_trailing_bytes_is_repaired_and_an_unusable_one_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         EndMark::open(dir.path()).unwrap().advance(7);
         let path = dir.path().join(NAME);

@@ -1,7 +1,7 @@
 //! Completion callbacks of the log writer: they notify the waiter, and report a disk failure to the node.
 //!
-//! Each [`FlushCallback`] notifies its waiter exactly once, even if the writer stopped and dropped it. The first failure is
-//! kept in [`Fatal`].
+//! Each [`FlushCallback`] notifies its waiter exactly once, even if the writer stopped and dropped it. The first
+//! failure is kept in [`Fatal`].
 
 use std::io;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::types::TypeConfig;
 
-/// Why the log can no longer be written; `None` while it can. Once set it stays, and the process must end: after a
-/// failed fsync the page cache can't be believed (D16).
+/// Why the log can no longer be written; `None` while it can. It is never cleared, and the process must exit: after a
+/// failed fsync, the page cache can't be trusted.
 pub(in crate::raft) type Fatal = latest_value::Receiver<Option<Arc<str>>>;
 
-/// What the pieces on their way to the disk have in common.
+/// The state that all flush callbacks of a log share.
 #[derive(Debug)]
 pub(super) struct FlushContext {
     pub(super) metrics: LogMetrics,
@@ -49,9 +49,9 @@ impl FlushContext {
 
 /// The receiver of a flush's result.
 pub(super) enum Waiter {
-    /// openraft, about appended entries.
+    /// openraft, waiting for appended entries.
     Entries(IOFlushed<TypeConfig>),
-    /// A task.
+    /// A task, waiting for an fsync.
     Task(oneshot::Sender<io::Result<()>>),
     /// No receiver, unless the flush fails.
     Nobody,
@@ -74,13 +74,13 @@ impl FlushCallback {
         Self { waiter: Some(waiter), started: clock::now(), end: 0, last_index: None, context }
     }
 
-    /// For a sync of everything up to `end`.
+    /// Sets the offset up to which this flush syncs the log.
     pub(super) fn synced_up_to(mut self, end: u64) -> Self {
         self.end = end;
         self
     }
 
-    /// For entries that are appended up to this index.
+    /// Sets the index of the last entry that this flush covers.
     pub(super) fn appended_up_to(&mut self, index: u64) {
         self.context.progress.appended.reach(index);
         self.last_index = Some(index);
@@ -117,7 +117,7 @@ impl FlushCallback {
                 }
                 flushed.io_completed(result);
             }
-            // A task that no longer waits needs no answer.
+            // The task may have stopped waiting.
             Waiter::Task(task) => drop(task.send(result)),
             Waiter::Nobody => {}
         }
@@ -132,7 +132,7 @@ impl raft_log::Callback for FlushCallback {
 
 impl Drop for FlushCallback {
     fn drop(&mut self) {
-        // A writer that failed drops what is still in its queue without a word.
+        // A failed writer drops its queued callbacks without calling them.
         self.notify(Err(io::Error::other("the log writer has stopped")));
     }
 }

@@ -16,7 +16,7 @@ use super::wal::next_index;
 use crate::raft::types::Vote;
 use crate::types::LogPosition;
 
-/// An open log. Writes fill a buffer that [`Self::flush`] hands on.
+/// An open log. Writes fill a buffer, which [`Self::flush`] submits to the writer.
 pub(super) enum Journal {
     Disk(Box<RaftLog<WalTypes>>),
     Memory(MemoryLog),
@@ -81,7 +81,7 @@ impl Journal {
         }
     }
 
-    /// Says where it ends in the stream of all chunks, as [`Self::append`] does; 0 in memory, which has none.
+    /// Returns the record's end offset in the stream of all chunks, as [`Self::append`] does; 0 for an in-memory log.
     pub(super) fn save_vote(&mut self, vote: Vote) -> io::Result<u64> {
         match self {
             Self::Disk(log) => log.save_vote(WalVote(vote)).map(|written| end(&written)),
@@ -89,16 +89,16 @@ impl Journal {
         }
     }
 
-    /// `tell` receives the location of each entry on disk. The open chunk starts at `chunk`.
+    /// `on_appended` receives the location of each entry on disk. The open chunk starts at `chunk`.
     pub(super) fn append(
         &mut self,
         entries: Vec<(LogPosition, WalPayload)>,
         mut chunk: u64,
-        tell: impl Fn(AppendedEntry),
+        on_appended: impl Fn(AppendedEntry),
     ) -> io::Result<u64> {
         let kept = self.kept_marks();
         if kept.is_last_purged() {
-            // Otherwise nothing could ever follow.
+            // Otherwise the backend would reject every further entry as out of order.
             self.truncate(next_index(kept.purged.as_ref()))?;
             chunk = self.open_chunk().start;
         }
@@ -110,7 +110,7 @@ impl Journal {
                 for (position, payload) in entries {
                     let body_bytes = payload.len();
                     let last = log.append([(position, payload)])?;
-                    tell(AppendedEntry { position, body_bytes, offset, chunk });
+                    on_appended(AppendedEntry { position, body_bytes, offset, chunk });
                     chunk = if last.offset == offset { chunk } else { last.offset };
                     offset = end(&last);
                 }
@@ -150,7 +150,7 @@ impl Journal {
         }
     }
 
-    /// Gives the entries from `from` on and before `to`, which is not before it, in order, until `take` returns `false`.
+    /// Passes the entries in `from..to` to `take` in order, until it returns `false`. Requires `from <= to`.
     pub(super) fn read(
         &self,
         from: u64,
@@ -177,7 +177,7 @@ impl Journal {
                 let chunk = log.stat().open_chunk;
                 OpenChunk { bytes: chunk.size, start: chunk.chunk_id.offset() }
             }
-            // It has no chunks, so none is ever full.
+            // An in-memory log has no chunks, so none is ever full.
             Self::Memory(_) => OpenChunk::default(),
         }
     }

@@ -26,7 +26,7 @@ use crate::types::LogPosition;
 #[derive(Clone, Default)]
 pub struct MemoryLog(Arc<Mutex<Medium>>);
 
-/// Something that was written to the log, for who watches it.
+/// A record written to the log, as a simulation observes it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LogRecord {
     /// This node's vote.
@@ -58,7 +58,7 @@ struct LogImage {
     bytes: u64,
 }
 
-/// What was handed to the writer at once.
+/// The records of one flush.
 struct PendingWrite {
     records: usize,
     sync: bool,
@@ -68,15 +68,15 @@ struct PendingWrite {
 #[derive(Default)]
 struct Medium {
     exists: bool,
-    /// Whether what is handed over waits for [`MemoryLog::complete`].
+    /// Whether flushes stay pending until [`MemoryLog::complete`].
     held: bool,
     visible: LogImage,
     durable: LogImage,
-    /// What `visible` has beyond `durable`, oldest first.
+    /// The records that are in `visible` but not in `durable`, oldest first.
     tail: VecDeque<Record>,
     /// How many records of the tail were written, but not synced.
     written: usize,
-    orders: VecDeque<PendingWrite>,
+    pending: VecDeque<PendingWrite>,
     failed: Option<String>,
     watched: Option<Vec<LogRecord>>,
     stats: JournalStats,
@@ -88,7 +88,7 @@ impl fmt::Debug for MemoryLog {
     }
 }
 
-/// The same log, not an equal one.
+/// Compares by identity, not by contents.
 impl PartialEq for MemoryLog {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -98,14 +98,13 @@ impl PartialEq for MemoryLog {
 impl Eq for MemoryLog {}
 
 impl MemoryLog {
-    /// A log that was never opened, and whose writer is done at once with what it gets.
+    /// A new log whose flushes complete immediately.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same, but the writer does what [`Self::complete`] says, and what is written is noted for
-    /// [`Self::take_records`].
+    /// A new log whose flushes wait for [`Self::complete`]. It collects its records for [`Self::take_records`].
     #[must_use]
     pub fn held() -> Self {
         let log = Self::default();
@@ -117,20 +116,20 @@ impl MemoryLog {
         log
     }
 
-    /// Whether it was ever opened.
+    /// Whether the log was ever opened.
     pub(super) fn exists(&self) -> bool {
         self.0.lock().exists
     }
 
-    /// Opens it; whether it was there already.
+    /// Opens the log, and returns whether it already existed.
     pub(super) fn open(&self) -> bool {
         std::mem::replace(&mut self.0.lock().exists, true)
     }
 
-    /// What the writer still has to do, in orders.
+    /// The number of pending flushes.
     #[must_use]
     pub fn orders(&self) -> usize {
-        self.0.lock().orders.len()
+        self.0.lock().pending.len()
     }
 
     /// Completes the writer's oldest job, and notifies its waiter.
@@ -138,7 +137,7 @@ impl MemoryLog {
         self.finish(true);
     }
 
-    /// As [`Self::complete`], but the disk lies: what was to be synced is not.
+    /// Like [`Self::complete`], but simulates a disk that acknowledges an fsync without persisting the data.
     pub fn pretend(&self) {
         self.finish(false);
     }
@@ -146,15 +145,15 @@ impl MemoryLog {
     fn finish(&self, honest: bool) {
         let flush_callback = {
             let mut medium = self.0.lock();
-            let Some(order) = medium.orders.pop_front() else { return };
-            medium.written += order.records;
+            let Some(write) = medium.pending.pop_front() else { return };
+            medium.written += write.records;
             medium.stats.writes += 1;
-            if order.sync && honest {
+            if write.sync && honest {
                 medium.stats.syncs += 1;
                 let synced = std::mem::take(&mut medium.written);
                 medium.make_durable(synced);
             }
-            order.flush_callback
+            write.flush_callback
         };
         // Without the lock, because the waiter may write.
         if let Some(flush_callback) = flush_callback {
@@ -162,49 +161,49 @@ impl MemoryLog {
         }
     }
 
-    /// The writer fails, with all that it has to do, and takes nothing more until the next crash.
+    /// Fails all pending flushes, and rejects further writes until the next crash.
     pub fn fail(&self, reason: &str) {
-        let orders = {
+        let pending = {
             let mut medium = self.0.lock();
             medium.failed = Some(reason.to_owned());
-            std::mem::take(&mut medium.orders)
+            std::mem::take(&mut medium.pending)
         };
-        for flush_callback in orders.into_iter().filter_map(|order| order.flush_callback) {
+        for flush_callback in pending.into_iter().filter_map(|write| write.flush_callback) {
             flush_callback.send(Err(io::Error::other(reason.to_owned())));
         }
     }
 
-    /// How many records a crash may lose: those that were handed to the writer and are not synced. What was not handed over
-    /// is lost in any case.
+    /// The number of records that a crash may keep or lose: those submitted to the writer but not synced. A crash
+    /// always loses records that were not submitted.
     #[must_use]
     pub fn unsynced(&self) -> usize {
-        self.0.lock().handed()
+        self.0.lock().submitted()
     }
 
     /// Simulates a power cut: keeps everything that was synced, and the first `keep` records after it. The node that
     /// used the log must be gone. Clears a failure.
     pub fn crash(&self, keep: usize) {
-        let orders = {
+        let pending = {
             let mut medium = self.0.lock();
-            let kept = keep.min(medium.handed());
+            let kept = keep.min(medium.submitted());
             medium.make_durable(kept);
             medium.tail.clear();
             medium.written = 0;
             medium.failed = None;
             medium.visible = medium.durable.clone();
-            std::mem::take(&mut medium.orders)
+            std::mem::take(&mut medium.pending)
         };
-        // They notify their waiters, which are gone.
-        drop(orders);
+        // Dropping the callbacks notifies their waiters, which no longer exist.
+        drop(pending);
     }
 
-    /// What was written since the last call, in order.
+    /// The records written since the last call, in order.
     #[must_use]
     pub fn take_records(&self) -> Vec<LogRecord> {
         self.0.lock().watched.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// All that the log holds, as records that make it what it is.
+    /// The contents of the log, as records that would rebuild it.
     ///
     /// # Errors
     /// An entry can't be decoded.
@@ -274,8 +273,8 @@ impl MemoryLog {
         let held = {
             let mut medium = self.0.lock();
             medium.usable()?;
-            let records = medium.tail.len() - medium.handed();
-            medium.orders.push_back(PendingWrite { records, sync, flush_callback });
+            let records = medium.tail.len() - medium.submitted();
+            medium.pending.push_back(PendingWrite { records, sync, flush_callback });
             medium.held
         };
         if !held {
@@ -315,9 +314,9 @@ impl Medium {
         self.failed.as_ref().map_or(Ok(()), |reason| Err(io::Error::other(reason.clone())))
     }
 
-    /// Records of the tail that the writer has got.
-    fn handed(&self) -> usize {
-        self.written + self.orders.iter().map(|order| order.records).sum::<usize>()
+    /// The number of records in the tail that were submitted to the writer.
+    fn submitted(&self) -> usize {
+        self.written + self.pending.iter().map(|write| write.records).sum::<usize>()
     }
 
     fn write(&mut self, record: Record) -> io::Result<()> {
@@ -332,7 +331,7 @@ impl Medium {
 
     fn make_durable(&mut self, records: usize) {
         for record in self.tail.drain(..records) {
-            // It was accepted before, after the same records.
+            // Can't fail: `visible` has accepted the same sequence of records.
             let applied = self.durable.apply(&record);
             debug_assert!(applied.is_ok(), "{applied:?}");
         }
@@ -344,8 +343,8 @@ impl LogImage {
         let marks = &mut self.marks;
         match record {
             Record::Vote(vote) => {
-                let goes_on = Some(vote) >= marks.vote.as_ref();
-                if !goes_on {
+                let is_monotonic = Some(vote) >= marks.vote.as_ref();
+                if !is_monotonic {
                     return Err(refused(format!("vote {vote} is before {:?}", marks.vote)));
                 }
                 marks.vote = Some(*vote);
@@ -401,12 +400,12 @@ impl TryFrom<&Record> for LogRecord {
     }
 }
 
-/// As raft-log counts them.
+/// The size of the entries, as raft-log counts it.
 fn size(entries: &BTreeMap<u64, (LogPosition, WalPayload)>) -> u64 {
     entries.values().map(|(_, payload)| payload.len() as u64 + RECORD_OVERHEAD_BYTES).sum()
 }
 
-/// As raft-log refuses what openraft must not ask for.
-fn refused(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+/// The error that raft-log returns for an invalid operation.
+fn refused(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }

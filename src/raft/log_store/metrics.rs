@@ -23,29 +23,29 @@ pub struct LogMetrics {
     pub appended_entries: Counter,
     /// Bytes of the bodies of appended entries.
     pub appended_bytes: Counter,
-    /// From append to on disk, in seconds, one observation per append.
+    /// The time from append to fsync, in seconds, with one observation per append.
     pub flush_seconds: Histogram,
-    /// The same, smoothed.
+    /// The moving average of that time.
     pub flush_time: FlushTime,
     /// Reads that went to another thread because they may touch the disk.
     pub cold_reads: Counter,
 }
 
-/// The weight of the newest time in the smoothed one, as a divisor: 1/8, as in a smoothed round-trip time.
+/// The newest sample has a weight of 1/8 in the moving average, as in TCP's smoothed round-trip time.
 const FLUSH_SMOOTHING: u32 = 8;
 
-/// How long it takes from append to on disk, of late. Clones share it.
+/// The moving average of the time from append to fsync. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct FlushTime(Arc<AtomicU64>);
 
 impl FlushTime {
-    /// Zero before the first.
+    /// The current average; zero before the first flush.
     #[must_use]
     pub fn get(&self) -> Duration {
         Duration::from_micros(self.0.load(Ordering::Relaxed))
     }
 
-    /// Takes note of one more. Two at once may lose one.
+    /// Adds a sample. Concurrent calls may lose one.
     pub(in crate::raft) fn note(&self, took: Duration) {
         let smoothed = match self.get() {
             Duration::ZERO => took,
@@ -114,7 +114,7 @@ impl Collector for WalCollector {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
         }
-        // The same in the unit that Prometheus' own checker wants.
+        // The same value in seconds, the unit that Prometheus' linter requires.
         let fsync = ConstCounter::new(stats.sync_us as f64 / 1e6);
         let help = "Time spent in fdatasync";
         fsync.encode(encoder.encode_descriptor(

@@ -86,8 +86,8 @@ use journal::Journal;
 use scan::Expected;
 use wal::{Inner, Wal};
 
-/// Entries are read in pieces of about this many bytes: what one replication request carries, and what waits in memory
-/// to be applied. A single longer entry is read whole.
+/// Entries are read in batches of about this many bytes. That bounds a replication request, and the entries that wait
+/// in memory to be applied. A single larger entry is read whole.
 pub(super) const READ_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The interval between checks for a committed mark that is not written yet.
@@ -96,14 +96,14 @@ pub(super) const COMMITTED_TICK: Duration = Duration::from_millis(5);
 /// After this time without an append, a committed mark that was written is synced.
 pub(super) const COMMITTED_QUIET: Duration = Duration::from_millis(200);
 
-/// The smallest chunk, in bytes; a smaller setting means this.
+/// The minimum chunk size, in bytes. A smaller setting is raised to it.
 pub(super) const CHUNK_BYTES_MIN: u64 = 1_024;
 
 /// The pause between attempts to take a held lock, and the number of retries: a second in total.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_TRIES: usize = 50;
 
-/// What the names of the chunk files end with.
+/// The file extension of chunk files.
 pub const LOG_CHUNK_EXTENSION: &str = "wal";
 
 /// Bytes that may queue for the writer before an append blocks.
@@ -117,24 +117,24 @@ const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
 pub struct LogConfig {
     /// A chunk file is closed when it has reached this many bytes. The entries of the open chunk stay in memory.
     pub chunk_bytes: u64,
-    /// Bytes of entries kept in memory, beside those of the open chunk.
+    /// Bytes of entries cached in memory, in addition to those of the open chunk.
     pub cache_bytes: u64,
-    /// Entries kept in memory, beside those of the open chunk.
+    /// Entries cached in memory, in addition to those of the open chunk.
     pub cache_entries: usize,
-    /// How long the writer waits for company before an fdatasync. It takes along what has queued up already only if this
-    /// is not zero; a few microseconds are over before the thread has gone to sleep.
+    /// How long the writer waits for more writes before an fdatasync (group commit). With zero, it does not even batch
+    /// writes that are already queued. A wait of a few microseconds ends before the thread goes to sleep.
     pub flush_wait: Duration,
-    /// What it is kept in.
+    /// Where the log is stored.
     pub medium: LogMedium,
 }
 
-/// What the log is kept in.
+/// Where the log is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum LogMedium {
-    /// Files in its directory.
+    /// In files in the log's directory.
     #[default]
     Disk,
-    /// Memory, in a simulation; its directory holds nothing but a sign of this.
+    /// In memory, for a simulation. The directory holds only a marker file.
     Memory(MemoryLog),
 }
 
@@ -153,13 +153,13 @@ impl Default for LogConfig {
 /// Why the log can't be opened or used.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// Another process has it open.
+    /// Another process has the log open.
     #[error("the log in {} is in use by another process; stop that one first", .dir.display())]
     InUse {
         /// The directory.
         dir: PathBuf,
     },
-    /// Something is wrong with what may have been acknowledged. Nothing was changed.
+    /// Data that may have been acknowledged is corrupt. No file was changed.
     #[error(
         "the log is corrupt at byte {offset} of {}: {reason}; this node must not vote with it",
         .file.display()
@@ -169,10 +169,10 @@ pub enum LogError {
         file: PathBuf,
         /// Where the corruption starts, in bytes from the start of the file.
         offset: u64,
-        /// What was found.
+        /// A description of the corruption.
         reason: String,
     },
-    /// It was once longer. Nothing was changed.
+    /// Fsynced data is missing from the end of the log. No file was changed.
     #[error(
         "the log is corrupt at byte {} of {}: {}; this node must not vote with it; as a last resort, if the \
          quorum is permanently lost, 'quorate recover' reports how much of the log is intact",
@@ -189,7 +189,7 @@ pub enum LogError {
         file: PathBuf,
         /// The format that was found.
         found: u8,
-        /// The newest that can be read.
+        /// The newest format that this program reads.
         newest: u8,
     },
     /// The log already reaches beyond the position it was to be reset to.
@@ -197,17 +197,17 @@ pub enum LogError {
     NotBehind {
         /// The end of the log.
         last: LogPosition,
-        /// Where it was to be reset to.
+        /// The requested position.
         position: LogPosition,
     },
     /// The disk or the file system failed.
     #[error("can't {action} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file or directory.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -224,14 +224,14 @@ impl LogError {
         matches!(self, Self::Damaged { .. } | Self::LostEnd(_))
     }
 
-    /// There has to be a log, and there is none.
+    /// The error for a log that must exist but does not.
     fn missing_log(dir: &Path) -> Self {
         Self::Damaged { file: dir.to_owned(), offset: 0, reason: "all of its contents are missing".into() }
     }
 }
 
-/// A handle to the log; clones share it. The directory stays locked until the last one is gone, openraft's included;
-/// dropping that one waits for the writer, so [`LogStore::sync`] before.
+/// A handle to the log; clones share it. The directory stays locked until the last handle is dropped, including
+/// openraft's. That drop waits for the writer, so call [`LogStore::sync`] first.
 ///
 /// Must be used inside a Tokio runtime, except for opening.
 #[derive(Clone)]
@@ -249,8 +249,7 @@ impl fmt::Debug for LogStore {
 }
 
 impl LogStore {
-    /// Opens the log in a directory, which is created if it does not exist. Reads the whole log once: call it where
-    /// blocking for a while does no harm.
+    /// Opens the log in a directory, which is created if it does not exist. Blocks while it reads the whole log once.
     ///
     /// # Errors
     /// [`LogError`], never [`LogError::NotBehind`].
@@ -260,8 +259,8 @@ impl LogStore {
         Ok(log)
     }
 
-    /// The same, but refuses a directory that holds no log, or nothing of one: what it held are votes that are lost. Nothing
-    /// is made or changed then, so that it is refused again the next time.
+    /// Like [`Self::open`], but fails if the log is missing or empty, because its votes would be lost. No file is
+    /// created or changed in that case, so the next attempt fails too.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -269,13 +268,13 @@ impl LogStore {
         Ok(Self::open_expecting(dir, config, Expected::Log)?.0)
     }
 
-    /// The same, but also opens a log that has lost its end, and says what is missing. It must not be written to, and no node
-    /// may vote with it; it stays refused to the other two.
+    /// Like [`Self::open_existing`], but also opens a log that has lost its end, and returns what is missing. Such a
+    /// log must not be written or used for voting. The other two constructors keep rejecting it.
     ///
     /// # Errors
     /// As [`Self::open`]. Corruption anywhere but at the end is an error.
-    pub(super) fn open_rest(dir: &Path, config: LogConfig) -> Result<(Self, Option<LostEnd>), LogError> {
-        Self::open_expecting(dir, config, Expected::Rest)
+    pub(super) fn open_for_recovery(dir: &Path, config: LogConfig) -> Result<(Self, Option<LostEnd>), LogError> {
+        Self::open_expecting(dir, config, Expected::Remains)
     }
 
     /// Records that everything found at opening is on disk. A caller that writes to the log must call it, because other
@@ -294,16 +293,16 @@ impl LogStore {
         config.chunk_bytes = config.chunk_bytes.max(CHUNK_BYTES_MIN);
         match expected {
             Expected::Any => std::fs::create_dir_all(dir).map_err(LogError::io("create", dir))?,
-            Expected::Log | Expected::Rest if !dir.exists() => return Err(LogError::missing_log(dir)),
-            Expected::Log | Expected::Rest => {}
+            Expected::Log | Expected::Remains if !dir.exists() => return Err(LogError::missing_log(dir)),
+            Expected::Log | Expected::Remains => {}
         }
         let (journal, exists, found_end, lost) = match &config.medium {
             LogMedium::Disk => {
-                // A process that was just forked to run another program holds the lock until that begins.
-                let patience = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_TRIES);
+                // A forked child process inherits the lock, and holds it until it calls exec.
+                let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_TRIES);
                 let held = |error: &LogError| matches!(error, LogError::InUse { .. });
                 let open = || open_on_disk(dir, &config, expected);
-                open.retry(patience).sleep(std::thread::sleep).when(held).call()?
+                open.retry(backoff).sleep(std::thread::sleep).when(held).call()?
             }
             LogMedium::Memory(log) => (Journal::Memory(log.clone()), open_in_memory(dir, log, expected)?, 0, None),
         };
@@ -329,7 +328,7 @@ impl LogStore {
         Ok((Self { inner: Arc::new(inner), enabling: AuthEntries::default(), hides_committed: false }, lost))
     }
 
-    /// Whether there was no log in the directory. A node with an identity that knows better must not start.
+    /// Whether the directory had no log. A node must not start if its identity file says that there should be one.
     #[must_use]
     pub fn created(&self) -> bool {
         self.inner.created
@@ -363,14 +362,14 @@ impl LogStore {
         registry.register_collector(Box::new(metrics::WalCollector(Arc::downgrade(&self.inner))));
     }
 
-    /// How many times it was brought to disk since it was opened, and how long that took together.
+    /// The number of fsyncs since the log was opened, and their total duration.
     #[must_use]
     pub fn syncs(&self) -> (u64, Duration) {
         let flush = self.inner.wal.read().log.stats();
         (flush.syncs, Duration::from_micros(flush.sync_us))
     }
 
-    /// Bytes of all chunks, those included that are about to be removed.
+    /// Bytes of all chunks, including those that are about to be removed.
     #[must_use]
     pub fn size_on_disk(&self) -> u64 {
         self.inner.wal.read().log.size_on_disk()
@@ -400,7 +399,7 @@ impl LogStore {
         self.retain_after(archived);
     }
 
-    /// Up to which index the archive does not need the log any more; `None` if it needs nothing.
+    /// The index after which entries are retained for the archive; `None` if the archive needs none.
     pub(super) fn retained_after(&self) -> Option<u64> {
         *self.inner.archived.lock()
     }
@@ -416,8 +415,8 @@ impl LogStore {
         self.inner.wal.read().log.marks().vote.map(|vote| vote.leader_id.term)
     }
 
-    /// Entries from `from` on and before `to`, in order, as far as the log holds them; about `bytes_max` bytes of them, but
-    /// at least one. Entries may not be committed: cut the range where only such are wanted.
+    /// Reads the entries in `from..to` that the log holds, in order: about `bytes_max` bytes, but at least one entry.
+    /// Uncommitted entries are included, so the caller must limit the range to exclude them.
     ///
     /// # Errors
     /// [`LogError::Io`] if an entry can't be read.
@@ -430,7 +429,7 @@ impl LogStore {
     /// entry follows it. For a node whose state comes from a copy. On disk when it returns.
     ///
     /// # Errors
-    /// [`LogError::NotBehind`] if the log reaches beyond; [`LogError::Io`] if the disk fails.
+    /// [`LogError::NotBehind`] if the log ends after `position`; [`LogError::Io`] if the disk fails.
     pub async fn reset_to(&self, position: LogPosition) -> Result<(), LogError> {
         if let Some(last) = self.last()
             && (last.index > position.index || last > position)
@@ -460,7 +459,7 @@ fn open_on_disk(
 ) -> Result<(Journal, bool, u64, Option<LostEnd>), LogError> {
     let raft_config = Arc::new(raft_config(dir, config)?);
     let found = {
-        // raft-log takes the lock again below; the lock of the whole node's directory covers the moment between.
+        // raft-log takes this lock again below. The lock on the data directory covers the gap.
         let _lock = lock(dir, &raft_config)?;
         scan::repair_tail(dir, EndMark::read(dir), expected)?
     };
@@ -476,7 +475,8 @@ fn open_on_disk(
     Ok((log, found.end.is_some(), end, found.lost))
 }
 
-/// Threads that `start` begins wake when they ask to: Linux would add 50 µs to [`LogConfig::flush_wait`], and so to each write.
+/// Runs `start` so that the threads it spawns have minimal timer slack. Linux would otherwise add 50 µs to
+/// [`LogConfig::flush_wait`], and so to each write.
 fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN));
@@ -486,14 +486,14 @@ fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
     started
 }
 
-/// Opens a log in memory; whether it was there.
+/// Opens an in-memory log, and returns whether it already existed.
 fn open_in_memory(dir: &Path, log: &MemoryLog, expected: Expected) -> Result<bool, LogError> {
     if expected != Expected::Any && !log.exists() {
         return Err(LogError::missing_log(dir));
     }
-    // A node takes a directory without chunks for a log that was lost.
-    let sign = dir.join(format!("in-memory.{LOG_CHUNK_EXTENSION}"));
-    std::fs::write(&sign, "a simulation keeps this log in memory").map_err(LogError::io("write", &sign))?;
+    // A node treats a directory without chunk files as a lost log.
+    let marker = dir.join(format!("in-memory.{LOG_CHUNK_EXTENSION}"));
+    std::fs::write(&marker, "a simulation keeps this log in memory").map_err(LogError::io("write", &marker))?;
     Ok(log.open())
 }
 

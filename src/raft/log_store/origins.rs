@@ -16,7 +16,7 @@ use super::codec::BODY_AT;
 use crate::storage::{LINKED_BYTES_MIN, LogChunk, LogOrigin};
 use crate::types::LogPosition;
 
-/// The most entries that are kept in mind; of a longer backlog the oldest are forgotten.
+/// The most entries that are tracked. With a longer backlog, the oldest are dropped.
 const ENTRIES_MAX: usize = 65_536;
 
 /// An entry that was appended. Offsets are in the stream of all chunks.
@@ -28,37 +28,37 @@ pub(super) struct AppendedEntry {
     pub(super) chunk: u64,
 }
 
-/// See the module.
+/// The locations of unapplied entries in the chunk files.
 #[derive(Debug)]
 pub(in crate::raft) struct Origins {
     dir: PathBuf,
     synced: Arc<AtomicU64>,
-    noted: Mutex<OriginQueue>,
+    queue: Mutex<OriginQueue>,
 }
 
 #[derive(Debug, Default)]
 struct OriginQueue {
     newest: Option<Arc<LogChunk>>,
-    /// By rising index.
+    /// Sorted by index.
     entries: VecDeque<(LogPosition, LogOrigin)>,
 }
 
 impl Origins {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), synced: Arc::default(), noted: Mutex::default() }
+        Self { dir: dir.to_owned(), synced: Arc::default(), queue: Mutex::default() }
     }
 
     pub(super) fn note(&self, AppendedEntry { position, body_bytes, offset, chunk: start }: AppendedEntry) {
         if body_bytes < LINKED_BYTES_MIN {
             return;
         }
-        let OriginQueue { newest, entries } = &mut *self.noted.lock();
+        let OriginQueue { newest, entries } = &mut *self.queue.lock();
         newest.take_if(|chunk| chunk.start != start);
         let chunk = newest.get_or_insert_with(|| {
             let path = self.dir.join(chunked_wal::Config::chunk_file_name(ChunkId(start)));
             Arc::new(LogChunk { path, start, synced: Arc::clone(&self.synced) })
         });
-        // Those were truncated.
+        // Earlier entries at this index or after it were truncated from the log.
         entries.truncate(entries.partition_point(|entry| entry.0.index < position.index));
         if entries.len() == ENTRIES_MAX {
             entries.pop_front();
@@ -71,14 +71,14 @@ impl Origins {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// The log is on the disk up to there.
+    /// Records that the log is fsynced up to the offset `synced`.
     pub(super) fn reach(&self, synced: u64) {
         self.synced.fetch_max(synced, Ordering::Release);
     }
 
-    /// Where the body of an entry begins. It is forgotten then, with all before it.
+    /// Returns the location of an entry's body, and stops tracking that entry and all earlier ones.
     pub(in crate::raft) fn take(&self, position: LogPosition) -> Option<LogOrigin> {
-        let entries = &mut self.noted.lock().entries;
+        let entries = &mut self.queue.lock().entries;
         let last = entries.drain(..entries.partition_point(|entry| entry.0.index <= position.index)).next_back();
         last.filter(|entry| entry.0 == position).map(|entry| entry.1)
     }

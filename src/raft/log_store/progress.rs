@@ -54,8 +54,8 @@ impl LogProgress {
         (self.flushes_started.load(Ordering::Relaxed) > ended).then_some(ended)
     }
 
-    /// Divides the time since an entry was proposed into fsync, replication and apply. The last stage that it reached gets
-    /// the time until `now`.
+    /// Divides the time since an entry was proposed into fsync, replication and apply. The last stage that it reached
+    /// gets the time until `now`.
     ///
     /// openraft reports the index only with the outcome. Without it, the entry is taken to be in the first append after
     /// `proposed`.
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_entry_spends_its_time_in_the_stage_that_it_has_not_passed() {
+    async fn elapsed_time_is_attributed_to_the_first_unfinished_stage() {
         let progress = LogProgress::default();
         progress.appended.reach(6);
         pass(1).await;
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_without_the_leaders_disk_ends_the_wait_for_it() {
+    async fn a_commit_before_the_leaders_flush_ends_the_fsync_stage() {
         let (progress, proposed) = (LogProgress::default(), clock::now());
         pass(4).await;
         progress.committed.reach(7);

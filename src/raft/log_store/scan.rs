@@ -33,10 +33,10 @@
 //!
 //! # Recovery from quorum loss
 //!
-//! Recovery may have only a log that has lost its end ([`Expected::Rest`]). Its remaining records are valid, so it is
-//! opened for reading. A bad record counts as part of the lost end if no valid record follows and the end mark is after
-//! it. The mark then still prevents a node from voting with this log. The truncated bytes are saved in a file next to
-//! the log.
+//! Recovery may have only a log that has lost its end ([`Expected::Remains`]). Its remaining records are valid, so it
+//! is opened for reading. A bad record counts as part of the lost end if no valid record follows and the end mark is
+//! after it. The mark then still prevents a node from voting with this log. The truncated bytes are saved in a file
+//! next to the log.
 //!
 //! A valid record, and anything before one, is never changed.
 
@@ -50,11 +50,11 @@ use raft_log::{RaftLogRecord, chunked_wal};
 use super::LogError;
 use super::codec::{self, CodecError, WalTypes};
 
-/// Every record ends in a checksum of this many bytes, four of which are a CRC: this many zeros at the end of a file were
-/// never a whole record, but for one in four billion.
+/// Every record ends in a checksum of this many bytes, four of which are a CRC. So a complete record ends in this many
+/// zeros only once in four billion.
 const ZERO_TAIL_BYTES: usize = 8;
 
-/// What a disk writes as a whole, or not at all: the least there is.
+/// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
 /// No record starts with this many zeros, even with a flipped bit in its type, because a term follows the type.
@@ -63,7 +63,7 @@ const HOLE_BYTES_MIN: usize = 16;
 /// Record types of raft-log are below this (a checkpoint is 5).
 const RECORD_TYPES: u8 = 6;
 
-/// The type of a vote.
+/// The record type of a vote.
 const VOTE: u8 = 0;
 
 /// The extension, instead of `.wal`, of the file that keeps the bytes after the last valid record of a log whose end is
@@ -77,17 +77,17 @@ pub(super) struct Chunk {
     pub(super) path: PathBuf,
 }
 
-/// What a chunk holds.
+/// The result of scanning one chunk.
 struct Scan {
     /// Bytes of valid records at its start.
     valid_bytes: u64,
-    /// What is wrong after them.
+    /// The fault after the valid records, if any.
     fault: Option<Fault>,
 }
 
 /// Why a chunk does not end after its valid records.
 enum Fault {
-    /// Unfinished when the process or the machine stopped.
+    /// A write that a crash interrupted.
     Torn,
     /// The last record is bad, and no valid one follows it.
     BadEnd(String),
@@ -101,8 +101,8 @@ pub(super) enum Expected {
     /// An existing log. It holds votes, so a new one must not replace it.
     Log,
     /// The remains of an existing log. Its end may be lost, because it is not used for voting or writing.
-    Rest,
-    /// None, or one that was being made.
+    Remains,
+    /// The log may also be missing, or only partly created.
     Any,
 }
 
@@ -111,23 +111,23 @@ pub(super) enum Expected {
 pub struct LostEnd {
     /// The chunk file that ends too early.
     pub file: PathBuf,
-    /// Up to where it is whole, in bytes from its start.
+    /// The length of the file's valid part, in bytes.
     pub offset: u64,
     /// How many bytes are missing, in this chunk and later ones. There may have been more.
     pub missing_bytes: u64,
-    /// What was found.
+    /// A description of the loss.
     pub reason: String,
 }
 
-/// What the chunks hold.
+/// The result of checking the end of the log.
 pub(super) struct ScannedChunks {
-    /// Up to where the log is on the disk now; `None` if there is none: the leavings of one that was never finished are none.
+    /// The offset up to which the log is now on disk. `None` if there is no log, or its creation was interrupted.
     pub(super) end: Option<u64>,
-    /// What is missing after it. Set only if the remains of a log were expected.
+    /// The data missing after `end`. Set only if the remains of a log were expected.
     pub(super) lost: Option<LostEnd>,
 }
 
-/// What a crash left unfinished at the end of a chunk.
+/// The bytes of an interrupted write at the end of a chunk.
 struct TornTail {
     file: File,
     path: PathBuf,
@@ -136,7 +136,7 @@ struct TornTail {
 }
 
 impl TornTail {
-    /// Saves what will be cut off: it may be a piece of what was acknowledged.
+    /// Saves the bytes that will be truncated, because they may be part of an acknowledged entry.
     fn keep(&self) -> Result<(), LogError> {
         let path = self.path.with_extension(KEPT_EXTENSION);
         let kept =
@@ -144,7 +144,7 @@ impl TornTail {
         kept.map_err(LogError::io("write", &path))
     }
 
-    fn cut_off(&self) -> Result<(), LogError> {
+    fn truncate(&self) -> Result<(), LogError> {
         tracing::warn!(
             file = %self.path.display(),
             kept_bytes = self.kept_bytes,
@@ -156,30 +156,30 @@ impl TornTail {
     }
 }
 
-/// Checks the end of the log and cuts off what a crash left unfinished, once it is sure that the log is not refused. The caller
-/// holds the lock of the directory. `synced` is up to where the log was once known to be on the disk.
+/// Checks the end of the log, and truncates a torn tail once all checks have passed. The caller holds the directory's
+/// lock. `synced` is the offset in the end mark.
 pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result<ScannedChunks, LogError> {
     let mut chunks = list(dir)?;
     if chunks.is_empty() && synced > 0 {
-        return Err(Fault::Damaged(gone(synced)).at(dir, 0));
+        return Err(Fault::Damaged(missing_end_reason(synced)).at(dir, 0));
     }
     let (mut end, mut lost, mut unfinished) = (None, None, Vec::new());
     let oldest = chunks.first().map(|chunk| chunk.start);
-    // Usually one round. A chunk without its first record is what an interrupted rotation leaves; only then can the one
-    // before it also be unfinished (raft-log writes the first record when the older chunk is synced).
+    // Usually one iteration. An interrupted rotation leaves a chunk without its first record. Only then can the
+    // previous chunk be torn too, because raft-log writes that record after it has synced the previous chunk.
     while let Some(Chunk { start, path }) = chunks.pop() {
-        let file = sync_and_forget(&path)?;
+        let file = sync_and_evict(&path)?;
         let mut bytes = fs::read(&path).map_err(LogError::io("read", &path))?;
         let Scan { valid_bytes, fault } = scan(&bytes);
         let reaches = start + valid_bytes;
         if let Some(missing) = lost_end(&path, valid_bytes, synced.saturating_sub(reaches), fault)? {
-            if expected != Expected::Rest {
+            if expected != Expected::Remains {
                 return Err(LogError::LostEnd(missing));
             }
             lost = Some(missing);
         }
         if valid_bytes == 0 && Some(start) == oldest && start > 0 {
-            // The chunks before it were removed when this one was on the disk.
+            // Earlier chunks were removed only after this one was synced, so it once had records.
             return Err(Fault::Damaged("the only chunk has lost its contents".into()).at(&path, 0));
         }
         if lost.is_some() && valid_bytes > 0 && end_of(&chunks)?.is_some_and(|end| end != start) {
@@ -197,7 +197,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
         // raft-log removes the empty file.
     }
     if end.is_none() && expected != Expected::Any {
-        // Before anything is made or cut: otherwise the next start would find a log, and vote with it.
+        // Fail before any file is created or truncated. Otherwise the next start would find a log, and vote with it.
         return Err(LogError::missing_log(dir));
     }
     let sync_dir = || File::open(dir).and_then(|dir| dir.sync_all()).map_err(LogError::io("sync", dir));
@@ -205,18 +205,18 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
         unfinished.iter().try_for_each(TornTail::keep)?;
         sync_dir()?;
     }
-    unfinished.iter().try_for_each(TornTail::cut_off)?;
+    unfinished.iter().try_for_each(TornTail::truncate)?;
     sync_dir()?;
     Ok(ScannedChunks { end, lost })
 }
 
-/// What is gone of the end of a chunk, if anything, of which `missing` bytes more were once on the disk. An error if its fault is
-/// another one.
+/// Describes the lost end of a chunk, if any. `missing` is the number of fsynced bytes after `offset`. Any other
+/// corruption is an error.
 fn lost_end(path: &Path, offset: u64, missing: u64, fault: Option<Fault>) -> Result<Option<LostEnd>, LogError> {
     let reason = match fault {
         None | Some(Fault::Torn) if missing == 0 => return Ok(None),
-        None | Some(Fault::Torn) => gone(missing),
-        // Without a valid record it may be a file of something else.
+        None | Some(Fault::Torn) => missing_end_reason(missing),
+        // A file without any valid record may not be a chunk at all.
         Some(Fault::BadEnd(reason)) if missing > 0 && offset > 0 => {
             format!("{reason}; {missing} fsynced bytes from that offset on are unusable")
         }
@@ -225,12 +225,11 @@ fn lost_end(path: &Path, offset: u64, missing: u64, fault: Option<Fault>) -> Res
     Ok(Some(LostEnd { file: path.to_owned(), offset, missing_bytes: missing, reason }))
 }
 
-fn gone(missing: u64) -> String {
+fn missing_end_reason(missing: u64) -> String {
     format!("the log ends there, and {missing} fsynced bytes after that offset are missing")
 }
 
-/// Brings a log that was just made to the disk, so that what is written elsewhere may rely on its being there. Returns up to
-/// where it is there.
+/// Fsyncs a newly created log, so that other files may rely on its existence. Returns its end offset.
 pub(super) fn sync_all(dir: &Path) -> Result<u64, LogError> {
     let mut end = 0;
     for Chunk { start, path } in list(dir)? {
@@ -242,7 +241,7 @@ pub(super) fn sync_all(dir: &Path) -> Result<u64, LogError> {
     Ok(end)
 }
 
-/// Looks for what kept raft-log from opening the chunks, in more detail than its own `error`.
+/// Finds out why raft-log could not open the chunks, in more detail than its own `error` gives.
 pub(super) fn diagnose(dir: &Path, error: io::Error) -> LogError {
     match (list(dir).and_then(|chunks| end_of(&chunks)), error.kind()) {
         (Err(found), _) => found,
@@ -254,7 +253,7 @@ pub(super) fn diagnose(dir: &Path, error: io::Error) -> LogError {
     }
 }
 
-/// Where chunks end that have to be whole and to follow each other; `None` if there are none.
+/// Checks that the chunks are complete and contiguous, and returns their end offset; `None` if there are none.
 fn end_of(chunks: &[Chunk]) -> Result<Option<u64>, LogError> {
     let mut end = None;
     for chunk in chunks {
@@ -291,8 +290,8 @@ impl Fault {
     }
 }
 
-/// Brings a file to the disk and drops what the page cache holds of it.
-fn sync_and_forget(path: &Path) -> Result<File, LogError> {
+/// Fsyncs a file and evicts it from the page cache.
+fn sync_and_evict(path: &Path) -> Result<File, LogError> {
     let file = File::options().read(true).append(true).open(path).map_err(LogError::io("open", path))?;
     file.sync_all().map_err(LogError::io("sync", path))?;
     #[cfg(target_os = "linux")]
@@ -351,7 +350,7 @@ fn classify_bad_record(bytes: &[u8], end: usize, error: &io::Error) -> Fault {
     Fault::BadEnd(format!("the last record is complete but corrupt ({error})"))
 }
 
-/// Whether the disk still has the sector around `end` as it was when the log ended there.
+/// Whether the sector is zero from `end` on, as it was when the log ended there.
 fn ended_at(bytes: &[u8], end: usize) -> bool {
     let rest_of_sector = bytes.get(end..end.next_multiple_of(SECTOR_BYTES)).unwrap_or_default();
     rest_of_sector.len() >= HOLE_BYTES_MIN && rest_of_sector.iter().all(|byte| *byte == 0)
@@ -368,7 +367,7 @@ fn has_synced_vote(rest: &[u8]) -> bool {
 
 /// Decodes the record at the start of `bytes` and returns its length.
 fn decode(bytes: &[u8]) -> io::Result<usize> {
-    // Quick, since the search above asks at every byte.
+    // A cheap check first, because the search for valid records calls this at every offset.
     if let [a, b, c, kind, ..] = bytes
         && ([*a, *b, *c] != [0; 3] || *kind >= RECORD_TYPES)
     {

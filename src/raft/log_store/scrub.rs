@@ -49,7 +49,7 @@ impl LogScrub {
         self.total_bytes
     }
 
-    /// Reads on, and returns the bytes read; `None` at the end. Blocks on the disk.
+    /// Checks the next records, and returns the bytes read; `None` at the end. Blocks on the disk.
     ///
     /// # Errors
     /// [`LogError::Damaged`] for a corrupt or unreadable record; [`LogError::Io`] if a chunk can't be opened.

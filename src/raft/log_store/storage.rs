@@ -32,8 +32,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.inner.read(start..end, READ_BYTES_MAX).await
     }
 
-    /// Read piece by piece as openraft applies them, so that a long backlog is never in memory as a whole. They are
-    /// committed and not yet in a snapshot, so none is truncated or purged between two pieces.
+    /// Reads entries in batches as openraft applies them, so that a long backlog is never fully in memory. They are
+    /// committed and not yet in a snapshot, so none is truncated or purged between two batches.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -88,7 +88,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.inner
             .write_mark(RECORD_OVERHEAD_BYTES, move |wal| {
                 let marks = wal.log.marks();
-                // A mark never goes back, and one beyond the log (a snapshot is ahead of it) says nothing about the log.
+                // The mark never moves back. A position after the end of the log comes from a snapshot, and is ignored.
                 if Some(committed) <= marks.committed || Some(committed) > marks.last {
                     return Ok(());
                 }

@@ -45,7 +45,7 @@ fn vote(term: u64) -> Vote {
     Vote { leader_id: leader(term), committed: term.is_multiple_of(2) }
 }
 
-/// About a hundred bytes that say where they belong.
+/// An entry of about 100 bytes, whose body names its term and index.
 fn entry(term: u64, index: u64) -> Entry {
     let body = Bytes::from(format!("entry {index} of term {term} {}", "x".repeat(80)));
     Entry { log_id: id(term, index), payload: Payload::Normal(body.into()) }
@@ -132,7 +132,7 @@ async fn an_entry_that_enables_authentication_is_found_after_the_committed_mark_
 }
 
 #[tokio::test]
-async fn what_was_flushed_is_there_after_reopening() {
+async fn flushed_records_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     {
         let mut store = open(dir.path());
@@ -157,7 +157,7 @@ async fn what_was_flushed_is_there_after_reopening() {
 }
 
 #[tokio::test]
-async fn purged_chunks_leave_the_disk() {
+async fn purged_chunks_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
@@ -171,7 +171,7 @@ async fn purged_chunks_leave_the_disk() {
 }
 
 #[tokio::test]
-async fn a_read_is_cut_at_its_bytes_but_holds_one_entry() {
+async fn a_read_stops_at_its_byte_limit_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let large =
@@ -214,7 +214,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
         tokio::time::sleep(COMMITTED_TICK).await;
     }
     assert_eq!(flushes(&store), (writes + 1, fsyncs));
-    // What another process would find now.
+    // A copy of the files shows what a restarted process would read.
     let copy = tempfile::tempdir().unwrap();
     for file in chunk_files(dir.path()) {
         std::fs::copy(&file, copy.path().join(file.file_name().unwrap())).unwrap();
@@ -236,7 +236,7 @@ async fn a_committed_mark_costs_no_fsync_under_load() {
     for index in 0..50 {
         let marked = clock::now();
         append(&mut store, [entry(1, index)]).await.unwrap();
-        // A machine that did not get to the append for so long was not under load.
+        // If the append took this long, the log was idle and the mark may have been synced.
         pauses += u64::from(marked.elapsed() >= super::COMMITTED_QUIET);
         store.save_committed(Some(id(1, index))).await.unwrap();
     }
@@ -256,7 +256,7 @@ async fn a_committed_mark_neither_goes_back_nor_beyond_the_log() {
 }
 
 #[tokio::test]
-async fn a_reset_log_continues_behind_the_position() {
+async fn a_reset_log_continues_after_the_position() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();
@@ -270,10 +270,9 @@ async fn a_reset_log_continues_behind_the_position() {
     assert_eq!(all(&mut store).await, [entry(4, 1_001)]);
 }
 
-/// What a leader of a newer term had written and nobody committed is shorter than the snapshot of an older term that takes
-/// its place.
+/// The log ends in uncommitted entries of a newer term. A snapshot with an older term and a higher index replaces them.
 #[tokio::test]
-async fn a_log_continues_behind_a_snapshot_that_overruled_its_end() {
+async fn a_log_continues_after_a_snapshot_that_replaced_its_uncommitted_tail() {
     for medium in [LogMedium::Disk, LogMedium::Memory(MemoryLog::new())] {
         let dir = tempfile::tempdir().unwrap();
         let config = LogConfig { medium, ..small() };
@@ -284,7 +283,7 @@ async fn a_log_continues_behind_a_snapshot_that_overruled_its_end() {
         assert_eq!((store.purged(), store.last()), begins);
         store.sync().await.unwrap();
         drop(store);
-        // Also where the node ended before the next entry came.
+        // The same holds if the node restarts before the next append.
         let mut store = LogStore::open(dir.path(), config.clone()).unwrap();
         assert_eq!((store.purged(), store.last()), begins);
         store.save_committed(Some(id(2, 100))).await.unwrap();
@@ -298,7 +297,7 @@ async fn a_log_continues_behind_a_snapshot_that_overruled_its_end() {
 }
 
 #[tokio::test]
-async fn until_it_is_told_what_is_archived_all_is_kept_and_after_each_start_again() {
+async fn after_each_start_all_entries_are_retained_until_the_archived_index_is_set() {
     let dir = TempDir::new().unwrap();
     for _ in 0..2 {
         let store = open(dir.path());
@@ -319,7 +318,7 @@ async fn a_log_in_use_is_refused() {
 }
 
 #[tokio::test]
-async fn a_refused_append_is_told_to_all_and_fatal() {
+async fn a_rejected_append_fails_its_caller_and_its_callback_and_is_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, [entry(1, 0)]).await.unwrap();
@@ -331,7 +330,7 @@ async fn a_refused_append_is_told_to_all_and_fatal() {
 }
 
 #[tokio::test]
-async fn figures_are_registered() {
+async fn metrics_are_registered() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     let mut registry = Registry::default();

@@ -25,19 +25,19 @@ use crate::host;
 use crate::raft::types::Entry;
 use crate::types::LogPosition;
 
-/// Upper bounds for the records that carry no entry, in bytes.
+/// An upper bound for a purge record, in bytes.
 pub(super) const PURGE_BYTES: u64 = RECORD_OVERHEAD_BYTES;
 
 /// A chunk begins with a checkpoint of at most this many bytes.
 const CHECKPOINT_BYTES: u64 = 256;
 
-/// What all handles share.
+/// The state that all handles of a log share.
 pub(super) struct Inner {
     pub(super) dir: PathBuf,
     pub(super) created: bool,
-    /// Where the directory is encrypted.
+    /// Set if the directory is encrypted.
     pub(super) keyring: Option<Arc<Keyring>>,
-    /// Up to where it was on the disk when it was opened, in the stream of all chunks; 0 in memory.
+    /// The log's end offset at opening, in the stream of all chunks; 0 for an in-memory log.
     pub(super) found_end: u64,
     pub(super) chunk_bytes: u64,
     pub(super) wal: RwLock<Wal>,
@@ -46,7 +46,7 @@ pub(super) struct Inner {
     pub(super) archived: Mutex<Option<u64>>,
 }
 
-/// raft-log, and what is known about it from outside.
+/// The log's backend, with cached positions in it.
 pub(super) struct Wal {
     pub(super) log: Journal,
     /// An upper bound for the size of the open chunk, in bytes.
@@ -63,14 +63,14 @@ pub(super) struct Wal {
 /// The progress of records that no caller waits for.
 #[derive(Debug, Default)]
 struct Marks {
-    /// Counts them.
+    /// The number of such records so far.
     made: u64,
-    /// The last that was handed to the writer.
+    /// The value of `made` at the last flush.
     written: u64,
-    /// The last that was handed to the writer with the order to sync.
+    /// The value of `made` at the last flush with an fsync.
     synced: u64,
-    /// Whether the task that follows them up is running.
-    followed: bool,
+    /// Whether the task [`sync_pending_marks`] is running.
+    has_sync_task: bool,
 }
 
 impl Wal {
@@ -87,8 +87,8 @@ impl Wal {
         }
     }
 
-    /// Checks that the entries between the purge mark and the last one are there; raft-log only knows that those it has
-    /// follow on each other.
+    /// Checks that the entries from the purge mark to the last one exist. raft-log only checks that the entries it has
+    /// are consecutive.
     pub(super) fn check_complete(&self, dir: &Path) -> Result<(), LogError> {
         let marks = self.log.marks();
         let Some(last) = marks.last.filter(|last| Some(*last) > marks.purged) else { return Ok(()) };
@@ -117,7 +117,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Hands everything that is not yet handed over to the writer.
+    /// Submits all buffered records to the writer.
     pub(super) fn flush(&mut self, sync: bool, mut flush_callback: Option<FlushCallback>) -> io::Result<()> {
         self.marks.written = self.marks.made;
         if sync {
@@ -133,8 +133,8 @@ impl Wal {
         entries: Vec<(LogPosition, WalPayload)>,
         origins: Option<&Origins>,
     ) -> io::Result<()> {
-        let tell = |appended| origins.map_or((), |origins| origins.note(appended));
-        self.end = self.log.append(entries, self.open_start, tell)?;
+        let on_appended = |appended| origins.map_or((), |origins| origins.note(appended));
+        self.end = self.log.append(entries, self.open_start, on_appended)?;
         Ok(())
     }
 
@@ -143,8 +143,8 @@ impl Wal {
         self.end = end;
     }
 
-    /// Learns from raft-log what a write may have changed that could fill the chunk.
-    fn settle(&mut self) {
+    /// Refreshes the cached position of the open chunk, after a write that may have filled it.
+    fn refresh_open_chunk(&mut self) {
         let open = self.log.open_chunk();
         self.open_bytes = open.bytes;
         if open.start != self.open_start {
@@ -153,8 +153,8 @@ impl Wal {
         }
     }
 
-    /// Whether the entries from an index on can be read without the disk. The cache holds the newest without a gap; to ask it takes
-    /// a look at every chunk.
+    /// Whether the entries from `from` on can be read without disk I/O. The cache holds the newest entries without
+    /// gaps. It is checked last, because its statistics visit every chunk.
     fn has_in_memory(&self, from: u64) -> bool {
         from >= self.open_from || from + self.log.stats().cached_entries >= next_index(self.log.marks().last.as_ref())
     }
@@ -176,7 +176,7 @@ impl Wal {
 }
 
 impl Inner {
-    /// Writes: `job` makes records of at most `bytes` bytes together.
+    /// Runs `job`, which must write at most `bytes` bytes of records.
     pub(super) async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         bytes: u64,
@@ -192,7 +192,7 @@ impl Inner {
         blocking(move || {
             let mut wal = inner.wal.write();
             let result = job(&mut wal);
-            wal.settle();
+            wal.refresh_open_chunk();
             inner.noting_failure(result)
         })
         .await
@@ -237,14 +237,14 @@ impl Inner {
         bytes: u64,
         job: impl FnOnce(&mut Wal) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let follow = self
+        let needs_task = self
             .write(bytes, move |wal| {
                 job(wal)?;
                 wal.marks.made += 1;
-                Ok(!std::mem::replace(&mut wal.marks.followed, true))
+                Ok(!std::mem::replace(&mut wal.marks.has_sync_task, true))
             })
             .await?;
-        if follow {
+        if needs_task {
             #[expect(clippy::disallowed_methods, reason = "holds the log weakly and ends with it")]
             tokio::spawn(sync_pending_marks(Arc::downgrade(self)));
         }
@@ -266,12 +266,12 @@ impl Inner {
         result
     }
 
-    /// One look at the marks: the index of the last mark, or `None` if there is nothing left to follow.
-    fn follow_marks(&self, seen: u64, quiet_ticks: u32) -> io::Result<Option<u64>> {
+    /// Flushes pending marks if they are due. Returns the number of marks so far, or `None` if all are synced.
+    fn flush_due_marks(&self, seen: u64, quiet_ticks: u32) -> io::Result<Option<u64>> {
         let Some(mut wal) = self.wal.try_write() else { return Ok(Some(seen)) };
         let marks = &wal.marks;
         if marks.synced == marks.made {
-            wal.marks.followed = false;
+            wal.marks.has_sync_task = false;
             return Ok(None);
         }
         let (made, waiting) = (marks.made, marks.written < marks.made);
@@ -284,14 +284,14 @@ impl Inner {
     }
 }
 
-/// Brings marks to disk that no append takes along. Under load it finds each mark taken along at its next look and only
-/// costs a timer; it ends when all are synced, or with the store.
+/// Flushes marks that no append has flushed. Under load, an append always comes first, so the task only costs a timer.
+/// It ends when all marks are synced or the store is dropped.
 async fn sync_pending_marks(store: Weak<Inner>) {
     let (mut seen, mut quiet_ticks) = (0, 0);
     loop {
         tokio::time::sleep(COMMITTED_TICK).await;
         let Some(inner) = store.upgrade() else { return };
-        match inner.follow_marks(seen, quiet_ticks) {
+        match inner.flush_due_marks(seen, quiet_ticks) {
             Ok(Some(made)) => {
                 quiet_ticks = if made == seen { quiet_ticks.saturating_add(1) } else { 0 };
                 seen = made;

@@ -41,10 +41,10 @@ mod rounds;
 mod sender;
 pub(super) mod sizes;
 
-/// The most groups of commands that wait; one more is refused at once.
+/// The most groups of commands in the queue. Further groups are rejected at once.
 const WAITING_MAX: usize = 16_384;
 
-/// The most bytes that wait; beyond it a group is refused at once. A single group may be larger if nothing else waits.
+/// The most bytes in the queue. A group that would exceed it is rejected at once, unless the queue is empty.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Why a command has no outcome.
@@ -56,13 +56,13 @@ pub enum ProposeError {
     /// Not proposed: this node leads, but has lost its quorum.
     #[error("the leader can't reach a quorum")]
     NoQuorum,
-    /// Not proposed: too much is waiting already.
+    /// Not proposed: the queue is full.
     #[error("too many commands are waiting")]
     Overloaded,
-    /// Not proposed: forwarded to this node, which does not lead; perhaps this one does.
+    /// Not proposed: it was forwarded to this node, which is not the leader. Holds the leader's id, if known.
     #[error("this node is not the leader")]
     NotLeader(Option<NodeId>),
-    /// Not proposed: the node stops.
+    /// Not proposed: the node is stopping.
     #[error("the node is stopping")]
     Stopping,
     /// Proposed; whether it is or will be applied is not known.
@@ -122,20 +122,20 @@ impl ProposalStage {
         self.0.load(Ordering::Acquire) == ABANDONED
     }
 
-    /// What was proposed surely never took effect, so it may be proposed again.
+    /// Marks the group as queued again, after an attempt that certainly had no effect.
     fn requeue(&self) {
         *self.1.lock() = RoundProgress::Queued;
         self.0.store(QUEUED, Ordering::Release);
     }
 }
 
-/// Commands that are answered together: one of a client here, or many that a follower has merged.
+/// Commands that get their outcomes together: one from a local client, or a batch that a follower has forwarded.
 struct ProposalGroup {
     commands: Vec<Command>,
     size: WaitingBytes,
-    /// What the answers are expected to take, in bytes.
+    /// The expected size of the responses, in bytes.
     reply_bytes: usize,
-    /// False for what was forwarded to this node already.
+    /// False if the group was already forwarded to this node.
     may_forward: bool,
     /// The follower that may commit them early.
     origin: Option<Origin>,
@@ -144,7 +144,7 @@ struct ProposalGroup {
     reply: oneshot::Sender<Result<Vec<Outcome>, ProposeError>>,
 }
 
-/// A share of the bytes that may wait; given back when dropped.
+/// A share of the queue's byte limit, released on drop.
 struct WaitingBytes {
     bytes: usize,
     all: Arc<AtomicUsize>,
@@ -164,7 +164,7 @@ impl Drop for WaitingBytes {
     }
 }
 
-/// The way in. Cheap to clone.
+/// The handle for submitting commands. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Proposer {
     queue: mpsc::Sender<ProposalGroup>,
@@ -176,7 +176,7 @@ pub(super) struct Proposer {
 }
 
 impl Proposer {
-    /// A proposer and the loop that drives it, at a pace that follows from the timers and the disk.
+    /// A proposer and the loop that drives it. The timers and the log's flush time decide how often rounds start.
     pub(super) fn new(
         source: &ReadIndexSource,
         log: &LogStore,
@@ -187,14 +187,14 @@ impl Proposer {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
-        let (pace, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
+        let (timing, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
         let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics, log: log.clone(), early_commit };
         let queue_end = Queue::new(waiting, queued.clone());
-        let driver = ProposerLoop::new(sender, leadership.clone(), pace, queue_end, shutdown);
+        let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, shutdown);
         (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log }, driver)
     }
 
-    /// Proposes commands and waits for their outcomes, one each, no longer than to `deadline`.
+    /// Proposes commands, and waits until `deadline` for one outcome per command.
     pub(super) async fn submit(
         &self,
         commands: Vec<Command>,
@@ -213,7 +213,7 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Vec<Outcome>, ProposeError> {
         if !may_forward {
-            // At once, not when the queue gets to it: the sender may know a better address by then.
+            // Reject before queueing, so that the follower can retry at the real leader without delay.
             match self.leadership.leader() {
                 Leader::Me => {}
                 leader => return Err(ProposeError::NotLeader(leader.id())),
@@ -226,7 +226,7 @@ impl Proposer {
         let reply_bytes = commands.iter().map(reply_weight).sum();
         let group =
             ProposalGroup { commands, size, reply_bytes, may_forward, origin, deadline, stage: stage.clone(), reply };
-        // Counted before it can be taken out.
+        // Count first, because the loop subtracts as soon as it receives the group.
         let count = group.commands.len();
         self.queued.fetch_add(count, Ordering::Relaxed);
         self.queue.try_send(group).map_err(|error| {
@@ -239,7 +239,7 @@ impl Proposer {
         let _report = RoundReport { stage: &stage, log: &self.log };
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(Ok(result)) => result,
-            // Dropped unproposed: because its time was over, if it is.
+            // The loop dropped the group without proposing it: its deadline has passed, or the node is stopping.
             Ok(Err(_)) if stage.abandon() && clock::now() >= deadline => Err(self.not_proposed()),
             Ok(Err(_)) if stage.is_abandoned() => Err(ProposeError::Stopping),
             Ok(Err(_)) if clock::now() < deadline => {
@@ -252,7 +252,7 @@ impl Proposer {
         }
     }
 
-    /// Why something was not proposed in time.
+    /// The error for a group that was not proposed before its deadline.
     fn not_proposed(&self) -> ProposeError {
         match self.leadership.leader() {
             Leader::Me => ProposeError::NoQuorum,

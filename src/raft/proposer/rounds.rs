@@ -31,38 +31,40 @@ use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
 use crate::transport::{BoxFuture, FRAME_BYTES_MAX};
 use crate::types::NodeId;
 
-/// The most rounds in flight into this node's own log. Measured with 64 and 256 clients: two gave up to 15 % more than one,
-/// three no more than two.
+/// The most rounds in flight into this node's own log. Measured with 64 and 256 clients: two gave up to 15 % more than
+/// one, three no more than two.
 pub(in crate::raft) const OWN_ROUNDS_MAX: usize = 2;
 
-/// The least commands in a further round into this node's own log.
+/// The minimum number of commands for an additional concurrent round into this node's own log.
 pub(in crate::raft) const OWN_FURTHER_MIN: usize = 16;
 
-/// The most rounds in flight to a leader. A forwarded round waits for a round of the leader to end before its own begins, so
-/// with one in flight a command waits for up to four: two or three gave 15 to 25 % more than one.
+/// The most forwarded rounds in flight. At the leader, a forwarded round first waits for the current round to end. With
+/// one in flight, a command therefore waits for up to four rounds. Two or three gave 15 to 25 % more throughput than
+/// one.
 const FORWARDED_ROUNDS_MAX: usize = 3;
 
-/// The least commands in a further round to a leader, which merges it with others.
+/// The minimum number of commands for an additional concurrent round to the leader, which merges it with others.
 const FORWARDED_FURTHER_MIN: usize = 4;
 
-/// Rounds that begin within a round trip where members are far from each other: a command waits for a 32nd part of it on
-/// average, and at 80 ms a leader has at most 200 rounds a second to work on.
+/// Rounds that start per round trip on a high-latency network. A command waits 1/32 of a round trip on average. At
+/// 80 ms, a leader handles at most 200 rounds per second.
 const FAR_ROUNDS: u32 = 16;
 
-/// The most rounds in flight into this node's own log then. A member that takes long for each works on them one after the
-/// other: with more, full ones would be quicker.
+/// The most rounds in flight into this node's own log on a high-latency network. A slow member processes rounds
+/// sequentially, so beyond this number, fewer and fuller rounds are faster.
 const FAR_ROUNDS_MAX: usize = 24;
 
 /// A further round that is not full waits for this multiple of the local flush time, so that members with similar disks
 /// are not kept busy with small rounds.
 const FAR_FLUSHES: u32 = 2;
 
-/// The same to a leader, within the two round trips that such a round takes: as many as there are connections for it.
+/// Forwarded rounds that start within the two round trips that each takes on a high-latency network: one per
+/// connection.
 const FAR_FORWARDED_ROUNDS: u32 = CONNECTIONS_PER_CHANNEL_MAX as u32;
 
-/// The most rounds that are left to themselves because the leadership moved away from where they went. One more is waited
-/// for. On a local network; far away more are in flight, and more can be left.
-const LEFT_ROUNDS_MAX: usize = 4;
+/// The most orphaned rounds, which are still in flight to a former leader, on a local network. With more, no new round
+/// starts until one of them ends.
+const ORPHANED_ROUNDS_MAX: usize = 4;
 
 /// The most commands in one entry.
 const ENTRY_COMMANDS_MAX: usize = 1_024;
@@ -70,11 +72,11 @@ const ENTRY_COMMANDS_MAX: usize = 1_024;
 /// An entry is not filled beyond this many bytes; a single larger command still gets its own.
 const ENTRY_BYTES_TARGET: usize = 1024 * 1024;
 
-/// An entry is not filled beyond commands that may be answered with this many bytes, by `sizes::reply_weight`: half of
-/// what one message of the leader to a follower carries back.
+/// The limit for the expected response size of an entry's commands (`sizes::reply_weight`). It is half of the largest
+/// message that the leader can return to a follower.
 const ENTRY_REPLY_BYTES_TARGET: usize = FRAME_BYTES_MAX / 2;
 
-/// How long to wait before trying again where a leader was expected but refused.
+/// The pause before a retry, after the presumed leader has rejected a round.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Where a round goes: into this node's own log, or to another node.
@@ -94,73 +96,74 @@ impl Destination {
     }
 }
 
-/// How many rounds may be in flight, and after which pause a further one needs not be full.
+/// How many rounds may be in flight, and the pause after which a further one may start without being full.
 #[derive(Debug, Clone, Copy)]
 struct RoundLimits {
     rounds_max: usize,
     pause: Option<Duration>,
 }
 
-/// What holds for rounds into this node's own log, and for those to a leader.
+/// The limits for local rounds and for forwarded rounds.
 #[derive(Debug, Clone, Copy)]
 struct LimitTable {
     own: RoundLimits,
     forwarded: RoundLimits,
-    /// The most rounds that are left to themselves.
-    left_max: usize,
+    /// The most rounds in flight to former leaders.
+    orphaned_max: usize,
 }
 
 impl LimitTable {
-    /// For members that are as far from each other as these timers are made for.
+    /// The limits for the round-trip time of `timers`.
     fn of(timers: Timers) -> Self {
         if !timers.far() {
             let near = |rounds_max| RoundLimits { rounds_max, pause: None };
             let (own, forwarded) = (near(OWN_ROUNDS_MAX), near(FORWARDED_ROUNDS_MAX));
-            return Self { own, forwarded, left_max: LEFT_ROUNDS_MAX };
+            return Self { own, forwarded, orphaned_max: ORPHANED_ROUNDS_MAX };
         }
         let own = RoundLimits { rounds_max: FAR_ROUNDS_MAX, pause: Some(timers.rtt / FAR_ROUNDS) };
         let pause = Some(timers.rtt * 2 / FAR_FORWARDED_ROUNDS);
         let forwarded = RoundLimits { rounds_max: FAR_FORWARDED_ROUNDS as usize, pause };
-        // All of two reigns: what is bounded here is memory, which the bytes that wait are bounded in, too.
-        Self { own, forwarded, left_max: 2 * own.rounds_max }
+        // Allows all rounds to two former leaders. This limit protects memory, which the queue's byte limit also
+        // bounds.
+        Self { own, forwarded, orphaned_max: 2 * own.rounds_max }
     }
 }
 
-/// A round on its way; ends with the reign in which it began and the groups that surely were not proposed.
+/// A round in flight. Returns the epoch in which it started, and the groups that were certainly not proposed.
 type Round = BoxFuture<'static, (u64, Vec<ProposalGroup>)>;
 
-/// Rounds on their way.
+/// The rounds in flight.
 struct InFlight {
     limit_table: LimitTable,
     flush: FlushTime,
     rounds: FuturesUnordered<Round>,
-    /// Where rounds go now.
+    /// The destination of new rounds.
     to: Option<Destination>,
-    /// Counts how often that has changed.
-    reign: u64,
-    /// How many rounds of this reign are on their way; those of former ones were left to themselves.
+    /// Incremented whenever the destination changes.
+    epoch: u64,
+    /// The number of rounds in flight that started in this epoch. The others are orphaned.
     current: usize,
     /// How many commands went into the last round.
     last: usize,
-    /// When it began.
+    /// When the last round started.
     last_began: Instant,
 }
 
 impl InFlight {
     fn new(timers: Timers, flush: FlushTime) -> Self {
         let (rounds, last_began) = (FuturesUnordered::new(), clock::now());
-        Self { limit_table: LimitTable::of(timers), flush, rounds, to: None, reign: 0, current: 0, last: 0, last_began }
+        Self { limit_table: LimitTable::of(timers), flush, rounds, to: None, epoch: 0, current: 0, last: 0, last_began }
     }
 
-    /// Rounds go there from now on.
+    /// Sets the destination of new rounds. A change orphans the rounds in flight.
     fn set_destination(&mut self, to: Destination) {
         if self.to != Some(to) {
             (self.to, self.current) = (Some(to), 0);
-            self.reign += 1;
+            self.epoch += 1;
         }
     }
 
-    /// How rounds follow each other, and the least commands in a further one.
+    /// The limits for the current destination, and the minimum number of commands for an additional round.
     fn limits(&self) -> (RoundLimits, usize) {
         match self.to {
             Some(Destination::Own) => {
@@ -175,10 +178,10 @@ impl InFlight {
     /// Whether another round may start with `waiting` commands.
     fn has_capacity(&self, waiting: usize) -> bool {
         let (limits, least) = self.limits();
-        let left = self.rounds.len() - self.current;
+        let orphaned = self.rounds.len() - self.current;
         let full = self.current == 0 || waiting >= self.last.max(least);
-        let rested = || limits.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
-        self.current < limits.rounds_max && left <= self.limit_table.left_max && (full || rested())
+        let pause_is_over = || limits.pause.is_some_and(|pause| clock::now() >= self.last_began + pause);
+        self.current < limits.rounds_max && orphaned <= self.limit_table.orphaned_max && (full || pause_is_over())
     }
 
     /// When another round may begin although it is not full; `None` if not before one ends.
@@ -194,26 +197,27 @@ impl InFlight {
 
     /// Starts a round.
     fn begin(&mut self, size: usize, round: impl Future<Output = Vec<ProposalGroup>> + Send + 'static) {
-        let reign = self.reign;
+        let epoch = self.epoch;
         (self.last, self.last_began) = (size, clock::now());
         self.current += 1;
-        self.rounds.push(Box::pin(async move { (reign, round.await) }));
+        self.rounds.push(Box::pin(async move { (epoch, round.await) }));
     }
 
-    /// The groups of the next round that ends which surely were not proposed; for ever if none is on its way.
+    /// Waits for a round to end, and returns its groups that were certainly not proposed. Never returns if none is in
+    /// flight.
     async fn end(&mut self) -> Vec<ProposalGroup> {
-        let Some((reign, again)) = self.rounds.next().await else { return std::future::pending().await };
-        self.current -= usize::from(reign == self.reign);
-        again
+        let Some((epoch, unproposed)) = self.rounds.next().await else { return std::future::pending().await };
+        self.current -= usize::from(epoch == self.epoch);
+        unproposed
     }
 }
 
-/// What was submitted, and what is tried again.
+/// The submitted groups, and those that await a retry.
 pub(super) struct Queue {
     submitted: mpsc::Receiver<ProposalGroup>,
     /// How many commands were submitted and not taken yet.
     count: Arc<AtomicUsize>,
-    /// What goes before: groups that are tried again, and at most one that did not fit into the last round.
+    /// Groups ahead of `submitted`: retries, and groups that were received but are not in a round yet.
     first: VecDeque<ProposalGroup>,
 }
 
@@ -228,14 +232,14 @@ impl Queue {
         first + self.count.load(Ordering::Relaxed)
     }
 
-    /// The number of commands that the queue counts as. It counts as any number once it fills half an entry, so that a
-    /// few large values are in flight together and those at a follower do not wait for a round each.
+    /// The queue's size for deciding whether a round is full: its commands, or `usize::MAX` once they fill half an
+    /// entry. A few large values are thus in flight together, and those at a follower do not wait for a round each.
     fn weight(&self) -> usize {
         let bytes: usize = self.first.iter().map(|group| group.size.bytes).sum();
         if bytes >= ENTRY_BYTES_TARGET / 2 { usize::MAX } else { self.commands() }
     }
 
-    /// Waits for another group, and keeps it; `false` if there will be none.
+    /// Waits for another group and queues it. Returns `false` if the channel is closed.
     async fn more(&mut self) -> bool {
         let Some(group) = self.submitted.recv().await else { return false };
         self.count.fetch_sub(group.commands.len(), Ordering::Relaxed);
@@ -251,7 +255,7 @@ impl Queue {
         })
     }
 
-    /// Everything that waits and is still wanted, up to the size of an entry.
+    /// Takes the groups whose callers still wait, up to the size of one entry.
     fn take(&mut self) -> Vec<ProposalGroup> {
         let now = clock::now();
         self.first.retain(|group| group.is_wanted(now));
@@ -276,7 +280,7 @@ impl Queue {
     }
 }
 
-/// The single task that makes rounds.
+/// The single task that starts rounds.
 pub(in crate::raft) struct ProposerLoop {
     sender: RoundSender,
     leadership: Leadership,
@@ -284,7 +288,7 @@ pub(in crate::raft) struct ProposerLoop {
     silence: Duration,
     queue: Queue,
     in_flight: InFlight,
-    /// Until when nothing is tried again, unless the leadership changes before.
+    /// No round starts before this time, unless the leadership changes.
     pause: Option<Instant>,
     shutdown: CancellationToken,
 }
@@ -322,8 +326,8 @@ impl ProposerLoop {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
             let leader = self.leadership.leader_heard(self.silence);
-            // Also for a new leader that has not been heard yet. Hearing it wakes no task, so rounds that are stuck at the
-            // old one would hold up all later commands.
+            // Also for a new leader that has not been heard yet. Hearing it wakes no task, so rounds that are stuck at
+            // the old one would hold up all later commands.
             let destination = match &leader {
                 Leader::None => Destination::of(&self.leadership.leader()),
                 heard => Destination::of(heard),
@@ -337,22 +341,22 @@ impl ProposerLoop {
                 }
             }
             let paused = self.pause.is_some();
-            let rest = self.in_flight.paused_until().filter(|_| !paused && self.queue.commands() > 0);
+            let next_round_at = self.in_flight.paused_until().filter(|_| !paused && self.queue.commands() > 0);
             tokio::select! {
                 biased;
-                again = self.in_flight.end() => {
-                    self.try_again(again);
+                unproposed = self.in_flight.end() => {
+                    self.try_again(unproposed);
                     let_batch_fill(self.in_flight.last).await;
                 }
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,
-                () = pause_end(rest), if rest.is_some() => {}
+                () = pause_end(next_round_at), if next_round_at.is_some() => {}
                 Ok(()) = outages.changed() => {}
                 more = self.queue.more(), if is_rejecting || (!paused && self.in_flight.awaits_more()) => {
                     if !more {
                         return;
                     }
-                    // Under load others have come with it.
+                    // Under load, more commands are about to arrive.
                     if self.in_flight.last > 1 && !is_rejecting {
                         tokio::task::yield_now().await;
                     }
@@ -382,7 +386,7 @@ impl ProposerLoop {
         }
     }
 
-    /// Keeps what surely was not proposed for after a pause.
+    /// Requeues groups that were certainly not proposed, for a retry after a pause.
     fn try_again(&mut self, groups: Vec<ProposalGroup>) {
         if !groups.is_empty() {
             self.queue.first.extend(groups);
@@ -391,7 +395,7 @@ impl ProposerLoop {
     }
 }
 
-/// Waits for the end of a pause; for ever without one.
+/// Waits for the end of a pause. Never returns if there is none.
 async fn pause_end(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,
@@ -436,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn far_away_a_further_round_waits_for_a_part_of_a_round_trip_only() {
+    fn on_a_high_latency_network_a_further_round_waits_only_a_fraction_of_a_round_trip() {
         let flush = FlushTime::default();
         let mut rounds = InFlight::new(Timers::for_rtt(Duration::from_millis(80)), flush.clone());
         for (to, pause, limit) in [(Destination::Own, 5_000, 24), (LEADER, 20_000, 8)] {
@@ -448,14 +452,14 @@ mod tests {
                     assert!(!rounds.has_capacity(1), "{count} rounds to {to:?}");
                     assert_eq!(rounds.paused_until(), Some(rounds.last_began + pause));
                 }
-                // As if the last had begun earlier.
+                // As if the last round had started earlier.
                 rounds.last_began = clock::now() - pause;
                 begin(&mut rounds, 1);
             }
             rounds.last_began = clock::now() - pause;
             assert!(!rounds.has_capacity(1_000) && rounds.paused_until().is_none(), "{to:?}");
         }
-        // A slow disk is given the time for each.
+        // A slow disk lengthens the pause.
         flush.note(Duration::from_millis(30));
         rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);
@@ -463,7 +467,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_round_after_a_pause_waits_for_nobody() {
+    async fn a_round_starts_at_once_when_none_is_in_flight() {
         let mut rounds = near();
         rounds.set_destination(LEADER);
         rounds.begin(500, std::future::ready(Vec::new()));
@@ -472,9 +476,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rounds_to_a_former_leader_hold_up_nobody_until_there_are_many() {
+    async fn rounds_to_former_leaders_block_new_rounds_only_above_the_limit() {
         let mut rounds = near();
-        let ends: Vec<_> = (0..=LEFT_ROUNDS_MAX as u64)
+        let ends: Vec<_> = (0..=ORPHANED_ROUNDS_MAX as u64)
             .map(|leader| {
                 rounds.set_destination(Destination::Other(NodeId::new(leader)));
                 assert!(rounds.has_capacity(1));
@@ -488,10 +492,10 @@ mod tests {
             .collect();
         rounds.set_destination(Destination::Own);
         assert!(!rounds.has_capacity(1) && !rounds.awaits_more());
-        // The end of one that was left is not counted as the end of one that goes there now.
+        // The end of an orphaned round must not count as the end of a current one.
         drop(ends);
         rounds.end().await;
         assert!(rounds.has_capacity(1));
-        assert_eq!((rounds.current, rounds.rounds.len()), (0, LEFT_ROUNDS_MAX));
+        assert_eq!((rounds.current, rounds.rounds.len()), (0, ORPHANED_ROUNDS_MAX));
     }
 }

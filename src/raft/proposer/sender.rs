@@ -23,10 +23,11 @@ use crate::state::{Batch, Command, Outcome};
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::{Member, NodeId};
 
-/// What a forwarding node keeps of its callers' time for the way back, as a part of what is left ...
-const RETURN_PART: u32 = 8;
+/// A follower reserves the remaining time divided by this for the leader's response to travel back. Otherwise a "not
+/// proposed" would arrive too late to be reported.
+const RETURN_TIME_DIVISOR: u32 = 8;
 
-/// ... and at most. Without it the leader's "not proposed" would arrive too late to be reported.
+/// The upper limit of that reserve.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Sends one round.
@@ -41,7 +42,7 @@ pub(super) struct RoundSender {
 }
 
 impl RoundSender {
-    /// Writes one entry; returns the groups that surely were not proposed.
+    /// Proposes the groups as one entry. Returns those that were certainly not proposed.
     pub(super) async fn propose(self, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
         let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
         let stamp = self.peers.clocks.stamp();
@@ -90,7 +91,7 @@ impl RoundSender {
         }
     }
 
-    /// Sends the groups to the leader; returns those that surely were not proposed there.
+    /// Forwards the groups to the leader. Returns those that were certainly not proposed there.
     pub(super) async fn forward(
         self,
         leader: NodeId,
@@ -101,7 +102,7 @@ impl RoundSender {
         let Some(deadline) = groups.iter().map(|group| group.deadline).max() else { return Vec::new() };
         let commands: Vec<Command> = groups.iter().flat_map(|group| group.commands.iter().cloned()).collect();
         let timeout = deadline.saturating_duration_since(clock::now());
-        let leaders_time = timeout - (timeout / RETURN_PART).min(RETURN_TIME_MAX);
+        let leaders_time = timeout - (timeout / RETURN_TIME_DIVISOR).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
         let batch = Batch::encode_sized(&commands, bytes_of(&groups));
         let (encoded, ticket) = (batch.as_bytes().clone(), self.early_commit.ticket(&commands));
@@ -173,23 +174,23 @@ fn early_times(log: &LogProgress, started: Instant, early: &EarlyOutcomes) -> St
         .with(Stage::Apply, apply)
 }
 
-/// Has the groups tried again: they surely were not proposed.
+/// Marks groups for a retry. They must certainly not have been proposed.
 fn requeue(groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
     groups.iter().for_each(|group| group.stage.requeue());
     groups
 }
 
-/// Refuses what was forwarded to this node already, which does not lead.
+/// Rejects the groups that were forwarded to this node, which is not the leader. Returns the others.
 pub(super) fn refuse_forwarded(groups: Vec<ProposalGroup>, leader: Option<NodeId>) -> Vec<ProposalGroup> {
     refuse(groups, |group| !group.may_forward, &ProposeError::NotLeader(leader))
 }
 
-/// No less than the commands of these groups take when encoded.
+/// An upper bound for the encoded size of the groups' commands.
 fn bytes_of(groups: &[ProposalGroup]) -> usize {
     groups.iter().map(|group| group.size.bytes).sum()
 }
 
-/// Gives each group its share of the outcomes. A group that one is missing for is told so; the others get theirs.
+/// Sends each group its outcomes. A group with a missing outcome gets "unknown", which does not affect the others.
 fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
     let mut outcomes = outcomes.into_iter();
     for group in groups {
@@ -206,7 +207,7 @@ fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<
     }
 }
 
-/// Answers the groups that match with an error; returns the others.
+/// Sends `error` to the groups that match, and returns the others.
 pub(super) fn refuse(
     groups: Vec<ProposalGroup>,
     matches: impl Fn(&ProposalGroup) -> bool,
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_all_its_outcomes_leaves_the_others_theirs() {
+    fn a_missing_outcome_affects_only_its_own_group() {
         let all = Arc::default();
         let (groups, mut answers): (Vec<ProposalGroup>, Vec<_>) = (0..3)
             .map(|_| {

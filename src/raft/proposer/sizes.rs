@@ -9,22 +9,22 @@ use crate::state::{
 };
 use crate::types::Selector;
 
-/// The most that a command, an operation or a comparison takes beside its keys, values and names, in bytes: tags and
-/// numbers, most of them of at most ten bytes.
+/// An upper bound for the bytes of a command, operation or comparison other than its keys, values and names. These are
+/// tags and numbers, mostly of up to ten bytes each.
 const PART_OVERHEAD_BYTES: usize = 80;
 
 /// The expected response size of a get of one value, well above most values. The size of larger ones is known only
 /// later, and limited by [`outcomes_that_fit`].
 const GET_REPLY_BYTES: usize = 256 * 1024;
 
-/// What a range counts for, in bytes: its answer, and the time it keeps the state machine busy, for a delete too.
+/// The weight of a range operation, in bytes. It covers the response and the time to apply it, so deletes count too.
 const RANGE_REPLY_BYTES: usize = 2 * 1024 * 1024;
 
 /// The most variable-length parts of a change of users: the permissions of a role.
 const USER_PARTS_MAX: usize = 256;
 
-/// What a command counts for in an entry: no less than its encoded form takes. Everything a client chooses the length of
-/// is counted, or a few commands would make an entry too large for a message or for the log.
+/// An upper bound for a command's encoded size. Every part whose length a client controls must be counted. Otherwise a
+/// few commands could make an entry too large for a message or for the log.
 pub(in crate::raft) fn payload_bytes(command: &Command) -> usize {
     let request = command.request.as_ref().map_or(0, |request| request.key.len());
     command.principal.payload_len() + request + operation_bytes(&command.operation)
@@ -44,8 +44,8 @@ fn operation_bytes(operation: &Operation) -> usize {
     size.bytes + PART_OVERHEAD_BYTES * (1 + size.parts)
 }
 
-/// What the answer of a command counts for: what it is expected to take at most, in bytes, of which branch ever. A client
-/// that reads large values, or whole ranges, so fills an entry sooner.
+/// The expected maximum size of a command's response, in bytes, whichever branch runs. Commands that read large values
+/// or ranges therefore fill an entry sooner.
 pub(in crate::raft) fn reply_weight(command: &Command) -> usize {
     let txn = match &command.operation {
         Operation::Txn(txn) => txn,
@@ -97,7 +97,7 @@ pub(in crate::raft) fn outcomes_that_fit(outcomes: Vec<Outcome>, bytes_max: usiz
             if total <= bytes_max {
                 break;
             }
-            // What is left of it is its tag.
+            // The tag of `None` still takes one byte.
             total -= sizes[at] - 1;
             outcomes[at] = None;
         }
@@ -105,7 +105,7 @@ pub(in crate::raft) fn outcomes_that_fit(outcomes: Vec<Outcome>, bytes_max: usiz
     outcomes
 }
 
-/// No less than an outcome takes in a message, in bytes.
+/// An upper bound for an outcome's encoded size, in bytes.
 fn outcome_bytes(outcome: &Outcome) -> usize {
     REPLY_OVERHEAD_BYTES
         + match outcome {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_counts_for_no_less_than_it_takes_in_an_entry() {
+    fn the_size_estimate_of_a_command_is_never_below_its_encoded_size() {
         let key = || Key::new(vec![b'k'; 4_000]).unwrap();
         let big = Bytes::from(vec![1; 3_000_000]);
         let range = || Selector::Range(KeyRange::new(vec![1; 4_000], Some(Bytes::from(vec![2; 4_000]))).unwrap());
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_answer_much_leaves_room_for_few_others_in_an_entry() {
+    fn commands_with_potentially_large_responses_weigh_more() {
         let key = || Selector::Key(Key::new("k").unwrap());
         let get = |selector, keys_only| TxnOp::Get { selector, limit: 1, keys_only };
         let weight = |success, failure| reply_weight(&command(Txn { success, failure, ..Txn::default() }));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_too_large_for_one_message_stay_behind_alone() {
+    fn only_the_largest_outcomes_are_omitted_from_an_oversized_message() {
         let answer = |bytes: usize| -> Outcome {
             let meta = RecordMeta { version: u64::MAX, ..RecordMeta::default() };
             let record = Record { key: Key::new("k").unwrap(), value: vec![1; bytes].into(), meta };

@@ -15,13 +15,13 @@ use crate::types::{LogIndex, LogPosition};
 /// Why committed entries can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum CommittedError {
-    /// They were removed from the log of this node.
+    /// The entries were purged from this node's log.
     #[error("the log of this node starts after entry {purged}; earlier entries were purged")]
     Gone {
         /// The last entry that was removed.
         purged: LogPosition,
     },
-    /// What the caller has is not what this node has.
+    /// The caller's last entry differs from this node's entry at that index.
     #[error("the log has entry {found} where {expected} was expected: it belongs to a different history")]
     Diverged {
         /// The caller's last entry.
@@ -32,7 +32,7 @@ pub enum CommittedError {
     /// The log can't be read.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// An entry is not where it must be.
+    /// The log has a gap at this index.
     #[error("entry {0} is missing from the log")]
     Missing(u64),
 }
@@ -59,7 +59,7 @@ impl RaftNode {
             check_follows(&self.0.log, after).await?;
         }
         let entries = self.0.log.read(from, end, bytes_max).await;
-        // Meanwhile the log may have been removed.
+        // The entries may have been purged during the read.
         if let Some(purged) = self.0.log.purged().filter(|purged| purged.index >= from) {
             return Err(CommittedError::Gone { purged });
         }
@@ -72,7 +72,7 @@ impl RaftNode {
         if entries.is_empty() {
             Err(CommittedError::Missing(from.get()))
         } else {
-            Ok(entries.into_iter().map(of_raft).collect())
+            Ok(entries.into_iter().map(to_log_entry).collect())
         }
     }
 
@@ -89,7 +89,7 @@ impl RaftNode {
         self.log_starts_after()
     }
 
-    /// Bytes of entries that were written to the log in this life.
+    /// Bytes of the entries appended to the log since startup.
     #[must_use]
     pub fn log_written_bytes(&self) -> u64 {
         self.0.log.metrics().appended_bytes.get()
@@ -131,7 +131,7 @@ async fn check_follows(log: &LogStore, after: LogPosition) -> Result<(), Committ
     }
 }
 
-fn of_raft(entry: Entry) -> LogEntry {
+fn to_log_entry(entry: Entry) -> LogEntry {
     let content = match entry.payload {
         EntryPayload::Blank => LogContent::Blank,
         EntryPayload::Normal(batch) => LogContent::Commands(batch),

@@ -62,7 +62,7 @@ pub enum OpenError {
     /// Another I/O error.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// openraft refused what it found.
+    /// openraft rejected the configuration or the stored data.
     #[error("Raft can't start: {0}")]
     Raft(String),
 }
@@ -92,7 +92,7 @@ impl OpenError {
     }
 }
 
-/// Who this node is and how it reaches others.
+/// This node's identity, and its transport to other members.
 pub struct RaftIdentity {
     /// The cluster.
     pub cluster: ClusterId,
@@ -105,8 +105,8 @@ pub struct RaftIdentity {
 }
 
 impl RaftNode {
-    /// Opens log, snapshots and state, replays what is committed, and starts. The log must have been created before
-    /// ([`LogStore::open`]): one that is not there held votes that are lost.
+    /// Opens the log, the snapshots and the state, replays committed entries, and starts Raft. The log must already
+    /// exist ([`LogStore::open`]), because a missing log means lost votes.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -148,7 +148,7 @@ impl RaftNode {
             forwarded: forwarded(),
             refusals,
             votes,
-            unpacker: MessageDecompressor::default(),
+            decompressor: MessageDecompressor::default(),
         });
         register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
         tasks.spawn(proposer_loop.run());
@@ -195,12 +195,20 @@ async fn open_state(
     fatal: &Fatal,
 ) -> Result<(StateStore, StateAccess), OpenError> {
     let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
-    let home = generations(config);
+    let generations = generations(config);
     // First, because loading a snapshot may need the space.
-    home.remove_temporary();
-    let started = open_machine(home.clone(), &snapshots, log, config.state.clone()).await?;
+    generations.remove_temporary();
+    let started = open_machine(generations.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
-    Ok(StateStore::new(started, home, log.origins(), config.state.clone(), snapshots, state_metrics, fatal.clone())?)
+    Ok(StateStore::new(
+        started,
+        generations,
+        log.origins(),
+        config.state.clone(),
+        snapshots,
+        state_metrics,
+        fatal.clone(),
+    )?)
 }
 
 fn generations(config: &RaftConfig) -> Generations {
@@ -239,13 +247,13 @@ fn network(
     metrics: &Metrics,
 ) -> NetworkFactory {
     let RaftIdentity { cluster, me, zone, transport } = identity;
-    let packer = MessageCompressor::new(metrics.register(CompressionMetrics::register));
+    let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
     let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
     let outgoing = Arc::new(outgoing.fenced_by(state.integrity.clone()));
     let pipelined = config.timers.far() && transport.has_pipes();
     let (notices, contacts) = (Default::default(), Contacts::new(config.timers));
     let (book, clocks) = (AddressBook::default(), state.snapshots.clocks.clone());
-    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), packer, notices, contacts };
+    let peers = Peers { transport, cluster, me, book, clocks, zone: zone.into(), compressor, notices, contacts };
     let acknowledged = Arc::new(metrics.register(AckTracker::register));
     let (votes, lease) = (votes.clone(), lease.clone());
     let (refusals, voter_logs) = (Arc::default(), VoterLogs::new(config.timers));
@@ -302,8 +310,8 @@ fn read_index_source(
     ReadIndexSource { raft, peers, leadership, timers, early_commit, lease }
 }
 
-/// Starts the quorum watch, early commit, the renewal of read leases, and fast failover.
-/// Returns the switch for campaigns of the last.
+/// Starts the quorum watch, early commit, the renewal of read leases, and fast failover. Returns the flag that allows
+/// fast failover to campaign.
 fn spawn_latency_tasks(server: &PeerServer, counters: &LatencyMetrics) -> Arc<AtomicBool> {
     let (source, may_campaign) = (&server.read_index, Arc::new(AtomicBool::new(true)));
     let failover = Failover {
@@ -350,7 +358,8 @@ fn receiver(
     Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers).with_preloader(preloader)))
 }
 
-/// Counts what other members have forwarded. Closed, which only means that it can be waited for whenever it is empty.
+/// Tracks the requests that other members have forwarded. Closing the tracker only makes `wait` return whenever it is
+/// empty.
 fn forwarded() -> TaskTracker {
     let forwarded = TaskTracker::new();
     forwarded.close();

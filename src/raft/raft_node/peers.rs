@@ -5,7 +5,8 @@ use crate::raft::replication::lost_entries::LostEntries;
 use crate::types::NodeId;
 
 impl RaftNode {
-    /// A member answers at this address, and not at the one in the membership: it is called there until that has another.
+    /// Records that a member responds at `peer_addr`. That overrides its address in the membership, until the latter
+    /// changes.
     pub fn found_at(&self, id: NodeId, peer_addr: &str) {
         let peers = &self.0.server.read_index.peers;
         peers.book.found_at(id, peer_addr);
@@ -17,7 +18,7 @@ impl RaftNode {
         self.0.server.read_index.peers.book.address(id)
     }
 
-    /// That another member refuses this node's messages, which one, and why; `None` if none did of late.
+    /// Describes which member has recently rejected this node's messages, and why; `None` if none has.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         self.0.server.refusals.recent()

@@ -1,4 +1,5 @@
-//! Repairs a running member: refills its state from a snapshot, its own or another member's, and replaces corrupt files.
+//! Repairs a running member: refills its state from a snapshot, its own or another member's, and replaces corrupt
+//! files.
 //!
 //! A refill keeps the log, the vote and the member id. It loads the snapshot into a new generation of the state store,
 //! replays the local log on top, and swaps the two states between two applies, at the same log position. openraft
@@ -33,7 +34,8 @@ use crate::types::LogPosition;
 /// How long a refill waits for the local log to reach the snapshot.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
-/// How often the new state chases the old one before applying pauses for the rest.
+/// How often the log is replayed into the new state while the old one keeps applying. Applying pauses for the
+/// remainder.
 const REPLAY_ROUNDS: usize = 4;
 
 /// Fills an empty generation.
@@ -67,7 +69,7 @@ impl RaftNode {
         reason: &str,
         deadline: Instant,
     ) -> Result<(), BarrierError> {
-        corrupt.mark_damaged(&reason);
+        corrupt.mark_corrupt(&reason);
         self.snapshot(deadline).await?;
         let snapshots = Arc::clone(&self.0.state.snapshots);
         host::blocking(move || snapshots.quarantine_corrupt()).await.map_err(|_| BarrierError::Stopping)
@@ -77,7 +79,7 @@ impl RaftNode {
     pub(crate) async fn purge_log(&self, deadline: Instant) -> Result<(), BarrierError> {
         let covered = self.snapshot(deadline).await?.meta().position;
         let Some(index) = covered.map(|position| position.index.get()) else { return Ok(()) };
-        // openraft purges only up to the snapshot that it has been told of.
+        // openraft purges only up to the snapshot in its metrics.
         let wait = self.0.raft.wait(Some(deadline.saturating_duration_since(crate::clock::now())));
         let known = wait.metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= index), "a snapshot");
         known.await.map_err(|_| BarrierError::Lagging)?;

@@ -6,8 +6,8 @@ use crate::raft::proposer::ProposeError;
 use crate::state::{Command, Outcome};
 
 impl RaftNode {
-    /// Proposes one command and waits for its outcome, no longer than to `deadline`. A follower forwards it, one hop.
-    /// If the leader or the connection fails meanwhile, a command with an idempotency key is sent once more.
+    /// Proposes one command, and waits for its outcome until `deadline`. A follower forwards it in one hop. If the
+    /// leader or the connection fails meanwhile, a command with an idempotency key is sent once more.
     ///
     /// # Errors
     /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether it was or will be applied.
@@ -31,7 +31,7 @@ impl RaftNode {
             return first;
         }
         let (timers, failed_at) = (self.0.server.read_index.timers, clock::now());
-        let patience = deadline.min(failed_at + timers.election_max);
+        let retry_deadline = deadline.min(failed_at + timers.election_max);
         // A leader that has used up most of the time is slow, and a second attempt would add to its load.
         let has_time = deadline.saturating_duration_since(failed_at) > (deadline - began) / 4;
         let leader_is_heard = async {
@@ -44,7 +44,7 @@ impl RaftNode {
         };
         let may_repeat = tokio::select! {
             biased;
-            () = tokio::time::sleep_until(patience) => false,
+            () = tokio::time::sleep_until(retry_deadline) => false,
             () = self.0.shutdown.cancelled() => false,
             () = leadership.cut_off() => false,
             () = leadership.replaced(leader) => true,

@@ -78,7 +78,7 @@ impl RaftStatus {
         self.metrics.purged.map(Into::into)
     }
 
-    /// Every member: id, what is known of it, whether it votes.
+    /// Every member: its id, its details, and whether it is a voter.
     #[must_use]
     pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
         let membership = self.metrics.membership_config.membership();
@@ -86,13 +86,13 @@ impl RaftStatus {
         membership.nodes().map(|(id, member)| (*id, member.clone(), voters.contains(id))).collect()
     }
 
-    /// How far the log of a member is known to reach; known to the leader alone.
+    /// The last entry known to be replicated to a member; `None` unless this node is the leader.
     #[must_use]
     pub fn matched(&self, id: NodeId) -> Option<LogPosition> {
         self.metrics.replication.as_ref()?.get(&id)?.map(Into::into)
     }
 
-    /// Time since this leader last heard from a member; `None` where it does not lead or never did.
+    /// The time since a member last responded; `None` if it never has, or this node is not the leader.
     #[must_use]
     pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
         self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())

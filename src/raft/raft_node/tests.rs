@@ -38,39 +38,38 @@ use crate::types::{ClusterId, Key, LeaseId, Revision, WallTime};
 const CLUSTER: ClusterId = ClusterId::new(7);
 
 /// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a condition that gives no news is looked at.
-const LOOK: Duration = Duration::from_millis(5);
+/// The interval for polling a condition that has no notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Longer than the product's, so that nobody is elected because the machine was busy with something else for a second.
+/// Election timeouts above the defaults, so that a one-second stall of the test machine causes no election.
 fn steady() -> Timers {
     let (election_min, election_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
     Timers { election_min, election_max, ..Timers::default() }
 }
 
-/// Stands before a member: counts the calls that arrive and their bytes, and holds or loses those of one channel for as long as it
-/// is told to.
-struct Gate {
+/// Wraps a member's RPC handler. Counts incoming calls and their bytes, and can hold or drop the calls of one channel.
+struct CallGate {
     inner: Arc<dyn PeerHandler>,
-    /// Calls of a channel behind the first so many.
+    /// The channel whose calls are held, and how many calls pass before that.
     held: latest_value::Sender<Option<(Channel, u64)>>,
     lost: latest_value::Sender<Option<Channel>>,
     calls: [AtomicU64; Channel::ALL.len()],
     bytes: [AtomicU64; Channel::ALL.len()],
 }
 
-impl Gate {
+impl CallGate {
     fn hold(&self, channel: Channel) {
-        self.hold_behind(channel, 0);
+        self.hold_after(channel, 0);
     }
 
-    /// Holds the calls of a channel behind the first so many, of all that ever came.
-    fn hold_behind(&self, channel: Channel, calls: u64) {
+    /// Holds the calls of a channel after the first `calls`, counted since the member started.
+    fn hold_after(&self, channel: Channel, calls: u64) {
         self.held.send_replace(Some((channel, calls)));
     }
 
-    /// Has the calls of a channel come to nothing, as if the connection broke.
+    /// Drops the calls of a channel, as if the connection broke.
     fn lose(&self, channel: Channel) {
         self.lost.send_replace(Some(channel));
     }
@@ -89,7 +88,7 @@ impl Gate {
     }
 }
 
-impl PeerHandler for Gate {
+impl PeerHandler for CallGate {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let before = self.calls[usize::from(channel.code()) - 1].fetch_add(1, Ordering::SeqCst);
         self.bytes[usize::from(channel.code()) - 1].fetch_add(request.len() as u64, Ordering::SeqCst);
@@ -105,9 +104,9 @@ impl PeerHandler for Gate {
     }
 }
 
-struct Running {
+struct RunningMember {
     node: RaftNode,
-    gate: Arc<Gate>,
+    gate: Arc<CallGate>,
 }
 
 /// Members 1, 2, 3, … at the addresses `n1`, `n2`, `n3`, ….
@@ -117,14 +116,14 @@ struct Cluster {
     timers: Timers,
     snapshot_log_bytes: u64,
     catchup_bytes_per_second: u64,
-    members: BTreeMap<u64, Running>,
+    members: BTreeMap<u64, RunningMember>,
 }
 
 fn address(id: u64) -> String {
     format!("n{id}")
 }
 
-/// Each stands in a zone of its own, so that what is large is packed on its way.
+/// Each member has its own zone, so that large messages are compressed.
 fn member(id: u64) -> Member {
     Member { name: address(id), peer_addr: address(id), zone: address(id), ..Member::default() }
 }
@@ -140,21 +139,21 @@ fn put(key: &str, value: impl Into<Bytes>) -> Command {
 }
 
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = clock::now() + PATIENCE;
+    let deadline = clock::now() + TIMEOUT;
     while !holds() {
-        assert!(clock::now() < deadline, "not within {PATIENCE:?}: {what}");
-        tokio::time::sleep(LOOK).await;
+        assert!(clock::now() < deadline, "not within {TIMEOUT:?}: {what}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Begins all of these in one go, before any of them is worked on: the gate that they come to holds until then.
+/// Starts all `futures` before any of their calls is handled: `gates` hold the channel until each was polled once.
 async fn at_once<T>(
-    gates: &[&Gate],
+    gates: &[&CallGate],
     channel: Channel,
     futures: impl Iterator<Item = impl Future<Output = T>>,
 ) -> Vec<T> {
     gates.iter().for_each(|gate| gate.hold(channel));
-    // Unconstrained, because Tokio would have a task that begins so much pause in between.
+    // Unconstrained, because Tokio's cooperative budget would make the task yield partway.
     let mut all = pin!(tokio::task::unconstrained(join_all(futures)));
     let begun = futures::poll!(&mut all);
     gates.iter().for_each(|gate| gate.release());
@@ -164,15 +163,14 @@ async fn at_once<T>(
     }
 }
 
-/// Three nodes have some three hundred files open, and tests run side by side: more than the 1,024 that a process often begins with,
-/// though it may have more.
+/// Three nodes keep about 300 files open, and tests run in parallel. That exceeds the usual soft limit of 1,024.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     const ENOUGH: u64 = 16_384;
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < ENOUGH) {
         limit.current = Some(limit.maximum.map_or(ENOUGH, |maximum| maximum.min(ENOUGH)));
-        setrlimit(Resource::Nofile, limit).expect("a process may have its hard limit");
+        setrlimit(Resource::Nofile, limit).expect("the soft limit can be raised up to the hard limit");
     }
 }
 
@@ -185,7 +183,7 @@ impl Cluster {
         Self::start_limited(count, snapshot_log_bytes, 50 * 1024 * 1024, steady()).await
     }
 
-    /// With the product's own timers: for what waits for several elections, and minds none.
+    /// Uses the default timers, for tests that wait for several election timeouts and tolerate extra elections.
     async fn start_quick(count: u64) -> Self {
         Self::start_limited(count, u64::MAX, 50 * 1024 * 1024, Timers::default()).await
     }
@@ -207,7 +205,7 @@ impl Cluster {
         Self { network, dir, timers, snapshot_log_bytes, catchup_bytes_per_second, members: BTreeMap::new() }
     }
 
-    /// Makes a cluster of those that were opened.
+    /// Bootstraps a cluster from the members that were opened.
     async fn initialize(&self) {
         let first = self.members.keys().map(|id| (NodeId::new(*id), member(*id))).collect();
         self.node(1).initialize(first).await.unwrap();
@@ -216,7 +214,7 @@ impl Cluster {
     fn config(&self, id: u64) -> RaftConfig {
         RaftConfig {
             timers: self.timers,
-            // Removed in whole files: they must be smaller than what makes a snapshot due.
+            // The log is purged in whole chunks, so they must be smaller than the snapshot threshold.
             log: LogConfig {
                 chunk_bytes: (self.snapshot_log_bytes / 4).min(LogConfig::default().chunk_bytes),
                 ..LogConfig::default()
@@ -227,7 +225,7 @@ impl Cluster {
         }
     }
 
-    /// Calls other members as this one does.
+    /// An RPC client that calls other members as member `me`.
     fn peers(&self, me: u64) -> Peers {
         Peers {
             notices: Default::default(),
@@ -237,7 +235,7 @@ impl Cluster {
             me: NodeId::new(me),
             book: AddressBook::default(),
             zone: address(me).into(),
-            packer: MessageCompressor::default(),
+            compressor: MessageCompressor::default(),
             clocks: Clocks::default(),
         }
     }
@@ -252,7 +250,7 @@ impl Cluster {
         let node = RaftNode::open(&config, identity, &Metrics::new(), Fatal::default()).await.unwrap();
         // Nothing is archived here.
         node.retain_log_after(None);
-        let gate = Gate {
+        let gate = CallGate {
             inner: node.handler(),
             held: latest_value::Sender::new(None),
             lost: latest_value::Sender::new(None),
@@ -261,7 +259,7 @@ impl Cluster {
         };
         let gate = Arc::new(gate);
         self.network.serve(&address(id), gate.clone());
-        self.members.insert(id, Running { node, gate });
+        self.members.insert(id, RunningMember { node, gate });
     }
 
     async fn stop(&mut self, id: u64) {
@@ -274,7 +272,7 @@ impl Cluster {
         self.members[&id].node.clone()
     }
 
-    fn gate(&self, id: u64) -> &Gate {
+    fn gate(&self, id: u64) -> &CallGate {
         &self.members[&id].gate
     }
 
@@ -286,7 +284,7 @@ impl Cluster {
     async fn leader_among(&self, ids: &[u64]) -> u64 {
         let mut found = None;
         until("a leader that all of them know", || {
-            // Without a confirmation Raft takes no entry from who is cut off next.
+            // A leader that is isolated before a quorum has acknowledged it accepts no entries.
             let confirmed = |id: u64| {
                 let metrics = self.node(id).status().metrics;
                 self.members.len() == 1 || metrics.last_quorum_acked.is_some()
@@ -306,7 +304,7 @@ impl Cluster {
         *self.members.keys().find(|id| **id != leader).unwrap()
     }
 
-    /// Lets through whatever gates hold.
+    /// Releases the held calls of all members.
     fn release_all(&self) {
         self.members.values().for_each(|running| running.gate.release());
     }
@@ -323,15 +321,15 @@ impl Cluster {
         self.node(id).reader().view().get(&key).unwrap().map(|record| record.value)
     }
 
-    /// Waits until a member knows of a leader, itself or another, that serves as far as it knows.
-    async fn serves(&self, id: u64) {
+    /// Waits until a member knows a current leader that, in its view, has a quorum. That may be the member itself.
+    async fn wait_for_leader(&self, id: u64) {
         let silence = self.timers.leader_silence();
         // A leader can be replaced before it notices that it has lost its quorum.
         let is_outdated = || {
             let leaders = self.members.values().filter(|member| member.node.leader() == Leader::Me);
             leaders.map(|member| member.node.term()).max() > Some(self.node(id).term())
         };
-        until("it knows of a leader that serves", || {
+        until("the member knows a leader with a quorum", || {
             self.node(id).leader_heard(silence) != Leader::None && !is_outdated()
         })
         .await;
@@ -340,9 +338,10 @@ impl Cluster {
     async fn write(&self, id: u64, key: &str) {
         let deadline = soon(20_000);
         loop {
-            self.serves(id).await;
+            self.wait_for_leader(id).await;
             match self.node(id).propose(put(key, "value"), deadline).await {
-                // It has just found out that it leads no more, after it was healed: surely not applied, so asked again.
+                // After a partition heals, the member may just have learned that it was deposed. The write was not
+                // proposed, so retry.
                 Err(ProposeError::NoQuorum | ProposeError::NoLeader) if clock::now() < deadline => {}
                 result => return drop(result.unwrap().unwrap()),
             }
@@ -353,9 +352,9 @@ impl Cluster {
     async fn barrier(&self, id: u64) {
         let deadline = soon(30_000);
         loop {
-            self.serves(id).await;
+            self.wait_for_leader(id).await;
             match self.node(id).read_barrier(deadline).await {
-                // It turns readers away until it hears of the quorum, or of the next leader.
+                // The member rejects reads until it hears from a quorum or from the next leader.
                 Err(BarrierError::NoQuorum | BarrierError::NoLeader) if clock::now() < deadline => {}
                 result => return result.unwrap(),
             }

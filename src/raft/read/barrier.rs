@@ -9,7 +9,7 @@
 //!
 //! A follower gets the index from the leader and reads locally. It collects the confirmation itself in the same round
 //! trip (`confirmation`), or leaves that to the leader. A leader asks openraft, or on a high-latency network the
-//! members directly. A leader with a read lease (`lease`) asks nobody.
+//! members directly. A leader with a read lease (`lease`) sends no request.
 //!
 //! Staleness is bounded without comparing clocks. Data applied up to a read index is at least as new as the moment when
 //! the request for it was *sent*, on this node's monotonic clock.
@@ -40,17 +40,17 @@ use crate::raft::types::TypeConfig;
 use crate::transport::Channel;
 use crate::types::LogIndex;
 
-/// The most reads that wait for the next round; one more is refused at once.
+/// The most reads that wait for the next round. Further reads are rejected at once.
 const WAITING_MAX: usize = 65_536;
 
-/// Pause before another round where the last one failed.
+/// The pause before retrying a failed round.
 pub(in crate::raft) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Rounds that begin within a round trip, and the most on their way, where members are far from each other: a read waits for
-/// a 12th part of a round trip on average, and two connections to a member stay for what else goes there.
+/// On a high-latency network, the rounds that start per round trip, and the most in flight. A read waits 1/12 of a
+/// round trip on average, and two connections per member remain for other calls.
 const FAR_ROUNDS: u32 = 6;
 
-/// Why no barrier could be had.
+/// Why a read barrier failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// No leader was known in time.
@@ -59,13 +59,13 @@ pub enum BarrierError {
     /// The leader could not confirm its leadership in time.
     #[error("the leader can't reach a quorum")]
     NoQuorum,
-    /// This node did not apply the log that far in time.
+    /// This node did not apply the log up to the read index in time.
     #[error("this node lags behind the leader")]
     Lagging,
     /// Too many reads wait.
     #[error("too many reads are waiting")]
     Overloaded,
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
 }
@@ -104,14 +104,14 @@ impl Freshness {
     }
 }
 
-/// The way in. Cheap to clone.
+/// The handle for waiting at a read barrier. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::raft) struct ReadBarrier {
     queue: mpsc::Sender<oneshot::Sender<Round>>,
     applied: latest_value::Receiver<AppliedTo>,
     leadership: Leadership,
     freshness: Freshness,
-    /// A leader that was silent for longer is none to wait for.
+    /// If the leader has been silent for longer, a timeout is reported as "no leader".
     silence: Duration,
 }
 
@@ -152,18 +152,18 @@ impl ReadBarrier {
             let leader = self.leadership.vote().leader_id;
             let error = match tokio::time::timeout_at(deadline, self.round()).await {
                 Ok(Ok(barrier)) => {
-                    // A new leader may name its own first entry before that is committed: if another one is elected first, its log
-                    // may be shorter, and stay so for as long as nobody writes.
-                    let overruled = self.leadership.replaced(leader);
+                    // A new leader may return the index of its uncommitted first entry. If it is replaced, the next
+                    // leader's log may be shorter, and stay so until the next write.
+                    let leader_replaced = self.leadership.replaced(leader);
                     tokio::select! {
                         biased;
                         applied = self.wait_applied(barrier, deadline) => return applied,
-                        () = overruled => continue,
+                        () = leader_replaced => continue,
                     }
                 }
                 Ok(Err(error @ (BarrierError::Stopping | BarrierError::Overloaded))) => return Err(error),
                 Ok(Err(error)) => error,
-                Err(_) => return Err(last.unwrap_or_else(|| self.no_answer())),
+                Err(_) => return Err(last.unwrap_or_else(|| self.timeout_error())),
             };
             if clock::now() + RETRY_PAUSE >= deadline {
                 return Err(error);
@@ -177,11 +177,11 @@ impl ReadBarrier {
         }
     }
 
-    /// Why the first question had no answer in time: a leader that is there had nobody to confirm it.
-    fn no_answer(&self) -> BarrierError {
-        let is_led =
+    /// The error for a first round that timed out. If there is a leader, no quorum has confirmed it.
+    fn timeout_error(&self) -> BarrierError {
+        let has_leader =
             self.leadership.leader() == Leader::Me || self.leadership.leader_heard(self.silence) != Leader::None;
-        if is_led { BarrierError::NoQuorum } else { BarrierError::NoLeader }
+        if has_leader { BarrierError::NoQuorum } else { BarrierError::NoLeader }
     }
 
     async fn round(&self) -> Round {
@@ -214,7 +214,7 @@ pub(in crate::raft) struct ReadIndexSource {
     pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) leadership: Leadership,
-    /// They tell how long one round may take, and how many go at once.
+    /// The timers determine the timeout of a round, and how many rounds run concurrently.
     pub(in crate::raft) timers: Timers,
     pub(in crate::raft) early_commit: EarlyCommit,
     pub(in crate::raft) lease: ReadLease,
@@ -250,7 +250,7 @@ impl ReadIndexSource {
                 match answer {
                     Ok(Response::ReadIndex(Ok(index))) => Ok(index),
                     Ok(Response::ReadIndex(Err(ReadIndexRefusal::NoQuorum))) => Err(BarrierError::NoQuorum),
-                    // Not the leader any more, or not to be reached: there is none that this node knows of.
+                    // The member is unreachable or no longer the leader, so this node knows no leader.
                     Ok(_) | Err(_) => Err(BarrierError::NoLeader),
                 }
             }
@@ -263,8 +263,9 @@ impl ReadIndexSource {
         if let Some(index) = self.read_by_lease().await {
             return Ok(index);
         }
-        // On a high-latency network, openraft's confirmations prove no read. It takes the response to a pipelined append for
-        // that to a later empty one, and `voter_logs` answers some appends locally. It also sends one confirmation at a time.
+        // On a high-latency network, openraft's confirmations prove no read. It takes the response to a pipelined
+        // append for that to a later empty one, and `voter_logs` answers some appends locally. It also sends one
+        // confirmation at a time.
         if self.timers.far() {
             return self.confirmed_by_members(timeout).await;
         }
@@ -298,12 +299,12 @@ impl BarrierLoop {
             let mut rounds = FuturesUnordered::new();
             let (mut next_at, mut served) = (clock::now(), 0);
             loop {
-                let rests = !rounds.is_empty() && clock::now() < next_at;
+                let is_paused = !rounds.is_empty() && clock::now() < next_at;
                 tokio::select! {
                     biased;
                     Some(()) = rounds.next() => {}
-                    () = tokio::time::sleep_until(next_at), if rests => {}
-                    first = self.waiting.recv(), if !rests && rounds.len() < rounds_max => {
+                    () = tokio::time::sleep_until(next_at), if is_paused => {}
+                    first = self.waiting.recv(), if !is_paused && rounds.len() < rounds_max => {
                         let Some(first) = first else { return };
                         let_batch_fill(served).await;
                         let mut readers = vec![first];
@@ -324,10 +325,10 @@ impl BarrierLoop {
     }
 }
 
-/// One round, for those that waited when it began.
+/// Runs one round for the readers that were waiting when it started.
 async fn round(source: &ReadIndexSource, readers: Vec<oneshot::Sender<Round>>) {
     let (sent_at, leader) = (clock::now(), source.leadership.vote().leader_id.node_id);
-    // The source has its own, shorter limit; this one holds even where it does not come to look at it.
+    // `obtain` has a shorter timeout of its own. This one also covers the steps that do not check it.
     let obtained = tokio::select! {
         biased;
         obtained = tokio::time::timeout(source.timeout() * 2, source.obtain()) => obtained,
@@ -336,7 +337,7 @@ async fn round(source: &ReadIndexSource, readers: Vec<oneshot::Sender<Round>>) {
     };
     let round = obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|index| Barrier { index, sent_at });
     for reader in readers {
-        // A reader that has stopped waiting needs no answer.
+        // The reader may have stopped waiting.
         let _ = reader.send(round.clone());
     }
 }

@@ -34,20 +34,22 @@ use crate::raft::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::transport::Channel;
 use crate::types::{LogIndex, Member, NodeId};
 
-/// How long the others' answers are waited for, as a multiple of the time that the leader's took or the way to the farthest
-/// takes, whichever is more. Then the leader is asked for the proof, or asks everybody.
-const OTHERS_PATIENCE: u32 = 2;
+/// The timeout for the other voters' responses, as a multiple of the leader's response time or the longest round trip
+/// to them, whichever is greater. After it, a follower leaves the confirmation to the leader, and a leader asks all
+/// voters.
+const WITNESS_TIMEOUT_FACTOR: u32 = 2;
 
-/// Whom to ask beside the leader.
+/// Which voters to ask in addition to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Witnesses {
-    /// No more than are needed, because a cancelled call costs its connection.
+    /// Only enough for a quorum, because cancelling a call closes its connection.
     Needed,
-    /// Every voter, for as long as a heartbeat may take.
+    /// Every voter, with the heartbeat interval as the timeout.
     All,
 }
 
-/// Who has not answered for so long is asked last. Members ask each other for less than this (`node::cluster::probes`).
+/// A voter that has not responded for this long is asked last. Members probe each other more often
+/// (`node::cluster::probes`).
 const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 impl ReadIndexSource {
@@ -75,35 +77,35 @@ impl ReadIndexSource {
         status.await
     }
 
-    /// The read index of this node, if it leads and a quorum says so within `timeout`.
+    /// The read index of this node, if it leads and a quorum confirms that within `timeout`.
     pub(in crate::raft) async fn confirmed_by_members(&self, timeout: Duration) -> Result<LogIndex, ReadIndexRefusal> {
         let asking = async {
-            let mut whom = Witnesses::Needed;
+            let mut selection = Witnesses::Needed;
             loop {
-                match self.confirm_leadership(self.peers.me, None, whom).await {
+                match self.confirm_leadership(self.peers.me, None, selection).await {
                     Ok(Some(index)) => return Ok(index),
                     Ok(None) => {}
                     Err(_) => return Err(ReadIndexRefusal::NotLeader(self.leadership.leader().id())),
                 }
-                whom = Witnesses::All;
+                selection = Witnesses::All;
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
         tokio::time::timeout(timeout, asking).await.unwrap_or(Err(ReadIndexRefusal::NoQuorum))
     }
 
-    /// A read index of the leader that a quorum has confirmed to this node; `None` where that can't be had in this way.
-    /// Without a member the leader is this node.
+    /// The leader's read index, once a quorum has confirmed the leadership to this node; `None` if that fails. `member`
+    /// is `None` if this node is the leader.
     pub(in crate::raft) async fn confirm_leadership(
         &self,
         leader: NodeId,
         member: Option<&Member>,
-        whom: Witnesses,
+        selection: Witnesses,
     ) -> Result<Option<LogIndex>, BarrierError> {
         let Ok((own, membership)) = self.leadership_status().await else { return Err(BarrierError::Stopping) };
         let me = self.peers.me;
         let is_quorum = |confirmed: &BTreeSet<NodeId>| quorum::is_quorum(&membership, confirmed);
-        let witnesses = self.witnesses(leader, &membership, whom, is_quorum);
+        let witnesses = self.witnesses(leader, &membership, selection, is_quorum);
         let mut others: FuturesUnordered<_> =
             witnesses.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();
         let began = clock::now();
@@ -114,34 +116,34 @@ impl ReadIndexSource {
                 None => Ok(own),
             }
         });
-        let of_leader = loop {
+        let leader_status = loop {
             tokio::select! {
                 biased;
                 answer = &mut leaders_answer => break answer,
                 Some((id, Ok(status))) = others.next() => heard.push((id, status.vote.leader_id)),
             }
         };
-        let of_leader = match of_leader {
-            // Who has voted for a newer one knows better.
+        let leader_status = match leader_status {
+            // If this node has voted for a later leader, the responding one is outdated.
             Ok(status) if status.leads && status.vote.leader_id >= own.vote.leader_id => status,
-            // An older program, perhaps.
+            // The leader may be of an older version.
             Err(PeerError::Refused(_)) => return Ok(None),
             Ok(_) | Err(_) => return Err(BarrierError::NoLeader),
         };
-        let reign: LeaderId = of_leader.vote.leader_id;
-        let committed = of_leader.committed.filter(|committed| committed.leader_id == reign);
-        let Some(committed) = committed.filter(|_| of_leader.membership == own.membership) else { return Ok(None) };
+        let leader_id: LeaderId = leader_status.vote.leader_id;
+        let committed = leader_status.committed.filter(|committed| committed.leader_id == leader_id);
+        let Some(committed) = committed.filter(|_| leader_status.membership == own.membership) else { return Ok(None) };
         let mut confirmed = BTreeSet::from([leader]);
-        confirmed.extend(heard.into_iter().filter(|(_, follows)| *follows == reign).map(|(id, _)| id));
+        confirmed.extend(heard.into_iter().filter(|(_, follows)| *follows == leader_id).map(|(id, _)| id));
         let far_witness =
             witnesses.iter().filter_map(|(_, witness)| self.peers.transport.rtt(&witness.peer_addr)).max();
-        let patience = match whom {
-            Witnesses::Needed => began.elapsed().max(far_witness.unwrap_or(self.timers.rtt)) * OTHERS_PATIENCE,
+        let timeout = match selection {
+            Witnesses::Needed => began.elapsed().max(far_witness.unwrap_or(self.timers.rtt)) * WITNESS_TIMEOUT_FACTOR,
             Witnesses::All => self.timers.heartbeat,
         };
         while !is_quorum(&confirmed) {
-            match tokio::time::timeout_at(began + patience, others.next()).await {
-                Ok(Some((id, Ok(status)))) if status.vote.leader_id == reign => confirmed.insert(id),
+            match tokio::time::timeout_at(began + timeout, others.next()).await {
+                Ok(Some((id, Ok(status)))) if status.vote.leader_id == leader_id => confirmed.insert(id),
                 Ok(Some(_)) => false,
                 Ok(None) | Err(_) => return Ok(None),
             };
@@ -149,13 +151,13 @@ impl ReadIndexSource {
         Ok(Some(LogIndex::new(committed.index)))
     }
 
-    /// The voters to ask beside the leader; of those that are needed the ones that answered lately first, the nearest of them
-    /// first.
+    /// The voters to ask in addition to the leader. For [`Witnesses::Needed`], prefers those that have responded
+    /// recently, and then the nearest.
     fn witnesses<'a>(
         &self,
         leader: NodeId,
         membership: &'a StoredMembership,
-        whom: Witnesses,
+        selection: Witnesses,
         is_quorum: impl Fn(&BTreeSet<NodeId>) -> bool,
     ) -> Vec<(NodeId, &'a Member)> {
         let mut asked = BTreeSet::from([leader, self.peers.me]);
@@ -166,7 +168,7 @@ impl ReadIndexSource {
         let voters: BTreeSet<NodeId> = membership.membership().voter_ids().collect();
         let others = membership.membership().nodes().filter(|(id, _)| voters.contains(*id) && !asked.contains(*id));
         let mut others: Vec<(NodeId, &Member)> = others.map(|(id, member)| (*id, member)).collect();
-        if whom == Witnesses::All {
+        if selection == Witnesses::All {
             return others;
         }
         others.sort_by_key(|(_, member)| {

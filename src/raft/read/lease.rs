@@ -35,7 +35,7 @@ const _: () = assert!(LEASE.as_millis() * 11 / 10 < PROMISE.as_millis());
 /// The interval between requests for a promise.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// See the module. Clones share their state.
+/// The promises that this node has collected as leader. Clones share their state.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct ReadLease {
     is_enabled: latest_value::Sender<bool>,

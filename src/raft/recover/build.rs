@@ -30,23 +30,23 @@ use crate::storage;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{ClusterId, LogPosition, Revision};
 
-/// Where engines live, and snapshots.
+/// The subdirectories for the state store and for snapshots.
 const ENGINES: &str = "state";
 const SNAPSHOTS: &str = "snapshots";
 
-/// What the snapshot is called while it grows; a start removes a file of such a name.
+/// The snapshot's file name while it is written. Startup removes a leftover file with this name.
 const DRAFT: &str = "new.snapshot.tmp";
 
-/// Memory for the pages of the state while it is built, in bytes, beside what an engine takes at least.
+/// The page cache of the state store during the build, in bytes, on top of the engine's minimum memory.
 const ENGINE_CACHE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Creates `log/`, `snapshots/` and `state/` in the empty directory `into`, from the surveyed data. Revisions continue
 /// `skipped` higher, and history below that is compacted. With 0, both stay unchanged.
 ///
-/// Takes as long as the data is large, and blocks on the disk meanwhile.
+/// Blocks on the disk, for a time proportional to the size of the data.
 ///
 /// # Errors
-/// [`RecoverError`]. The source is as it was.
+/// [`RecoverError`]. The source is unchanged.
 pub async fn recover(
     survey: &Survey,
     initial_member: &InitialMember,
@@ -71,17 +71,17 @@ pub(crate) async fn recover_with(
     if source.last != survey.last {
         return Err(RecoverError::Changed);
     }
-    let (mut machine, draft) = begin(&source, into).await?;
+    let (mut machine, draft) = load_initial_state(&source, into).await?;
     source.each_entry(|entry| replay(&mut machine, entry)).await?;
     drop(source);
     let position = LogPosition { term: survey.term.next(), leader: initial_member.id, index: survey.last.index.next() };
     // This machine's clock may be behind the last leader's.
     let now = clock::wall().max(survey.last_command_at.unwrap_or_default());
     let raise = skipped.map_or(RevisionBump::To(machine.applied().revision.above_unseen(now)), RevisionBump::By);
-    establish(machine, draft, position, initial_member, raise, into, config).await
+    finish_member(machine, draft, position, initial_member, raise, into, config).await
 }
 
-/// Where the engine of a member must be built that is made in the folder `into`: in there. The folder around it is made.
+/// The path at which to build the state store of a new member in `into`. Creates its parent directory.
 ///
 /// # Errors
 /// [`RecoverError::Io`].
@@ -91,7 +91,7 @@ pub fn first_engine(into: &Path) -> Result<PathBuf, RecoverError> {
     Ok(Generations::first_in(&folder))
 }
 
-/// Begins the snapshot of a member that is made in the folder `into`: for the records that the state begins with.
+/// Starts the snapshot of a new member in `into`, to which the caller adds the state's initial records.
 ///
 /// # Errors
 /// [`RecoverError::Io`].
@@ -106,8 +106,7 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 /// may be in the snapshot that [`begin_snapshot`] started there. The initial member replaces its membership. If
 /// revisions are bumped, earlier history is compacted.
 ///
-/// Takes as long as the data is large, and blocks on the disk meanwhile. The machine, and with it the last user of its
-/// engine, is gone on return.
+/// Blocks on the disk, for a time proportional to the size of the data. Drops the machine, which closes its engine.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -121,11 +120,11 @@ pub async fn create_cluster(
 ) -> Result<Recovered, RecoverError> {
     let last = machine.applied().position.ok_or(RecoverError::Empty)?;
     let position = LogPosition { term: last.term.next(), leader: initial_member.id, index: last.index.next() };
-    establish(machine, draft, position, initial_member, raise, into, config).await
+    finish_member(machine, draft, position, initial_member, raise, into, config).await
 }
 
-/// Makes all of the new member but its identity. The entry at `position` sets the membership.
-async fn establish(
+/// Writes all data of the new member except its identity. The entry at `position` sets the membership.
+async fn finish_member(
     mut machine: StateMachine,
     draft: Draft,
     position: LogPosition,
@@ -143,15 +142,15 @@ async fn establish(
     machine.publish();
     let (folder, cluster) = (into.join(SNAPSHOTS), initial_member.cluster);
     let SnapshotSummary { keys, file_bytes, .. } =
-        blocking(move || complete(&machine, draft, &folder, cluster)).await?;
+        blocking(move || persist_state(&machine, draft, &folder, cluster)).await?;
     begin_log(&into.join("log"), position, config).await?;
     sync(&into.join(ENGINES))?;
     sync(into)?;
     Ok(Recovered { position, revision_before, revision, keys, snapshot_bytes: file_bytes })
 }
 
-/// Brings a state to disk: into its engine and, beside that, into the snapshot.
-fn complete(
+/// Checkpoints the state to its engine, and completes the snapshot in parallel.
+fn persist_state(
     machine: &StateMachine,
     draft: Draft,
     folder: &Path,
@@ -187,30 +186,30 @@ fn joined<T>(thread: thread::Result<T>) -> T {
     thread.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The state that the source begins with, and the snapshot that has its records.
-async fn begin(source: &OpenSource, into: &Path) -> Result<(StateMachine, Draft), RecoverError> {
-    let (home, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
+/// Loads the source's snapshot, if any, and copies its records into a draft of the new snapshot.
+async fn load_initial_state(source: &OpenSource, into: &Path) -> Result<(StateMachine, Draft), RecoverError> {
+    let (generations, mut draft) = (Generations::new(&into.join(ENGINES), ENGINE_CACHE_BYTES), begin_snapshot(into)?);
     let snapshot = source.snapshot.clone();
     let loaded = blocking(move || {
         let config = StateConfig::default();
         let Some(snapshot) = snapshot else {
-            let generation = home.open_fresh()?;
+            let generation = generations.open_fresh()?;
             return Ok((StateMachine::open(generation, config)?, draft));
         };
         let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
         reader.copy_to(draft);
-        let machine = load_from(&home, &mut reader, &config)?.machine;
+        let machine = load_from(&generations, &mut reader, &config)?.machine;
         draft = reader.into_draft().expect("the loaded snapshot was read to its end");
         Ok((machine, draft))
     });
     loaded.await
 }
 
-/// Applies one entry, as every node does or would have done. Nothing else is to be served meanwhile, so it may block.
+/// Applies one entry, as a running node would. It may block, because no requests are served during recovery.
 fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> {
     let position = LogPosition::from(entry.log_id);
     if !machine.has_capacity() {
-        // What is applied must be visible before the checkpoint can move it.
+        // A checkpoint writes only published records.
         machine.publish();
         machine.checkpointer().run()?;
     }
@@ -262,7 +261,7 @@ fn bumped_revision(revision: Revision, raise: RevisionBump) -> Result<Revision, 
     })
 }
 
-/// Completes the snapshot of a state, as one of another cluster.
+/// Completes the snapshot of a state, with the id of the new cluster.
 fn write_snapshot(
     pinned: &PinnedState,
     mut draft: Draft,
@@ -291,7 +290,7 @@ async fn begin_log(dir: &Path, position: LogPosition, config: LogConfig) -> Resu
     sync(dir)
 }
 
-/// Brings the names in a folder to disk.
+/// Fsyncs a directory.
 fn sync(folder: &Path) -> Result<(), RecoverError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(RecoverError::io("sync", folder))
 }

@@ -19,7 +19,8 @@
 //!
 //! If the log has lost its end, it is read up to there, and the survey reports the loss. The source is not modified,
 //! except that a torn tail is truncated as at any start, and the remains of a lost end are moved to a file next to the
-//! log. The result is verified and synced on return. `node::lifecycle::recover` writes the identity and swaps the directories.
+//! log. The result is verified and synced on return. `node::lifecycle::recover` writes the identity and swaps the
+//! directories.
 
 mod build;
 mod source;
@@ -44,7 +45,7 @@ pub use source::survey;
 /// Where the data comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataSource {
-    /// The log and the snapshots of a stopped member, whose directory the caller holds.
+    /// The log and the snapshots of a stopped member. The caller holds the lock on its directory.
     Member {
         /// The member's directory.
         dir: PathBuf,
@@ -58,15 +59,16 @@ pub enum DataSource {
 /// Summary of the data from which a cluster can be recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survey {
-    /// Where it lies.
+    /// The location of the data.
     pub source: DataSource,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// The snapshot that is begun with; `None` if the log reaches back to its first entry.
+    /// The snapshot that recovery starts from; `None` if it replays the log from its first entry.
     pub snapshot: Option<SurveyedSnapshot>,
     /// The last entry that is marked as committed. The mark lags.
     pub committed: Option<LogPosition>,
-    /// The last entry. Of two survivors the one whose last entry is greater has more: by term, then leader, then index.
+    /// The last entry. Of two surviving members, the one with the greater position is more up to date. Positions are
+    /// ordered by term, then leader, then index.
     pub last: LogPosition,
     /// What the log has lost after its last entry, which may include acknowledged writes. Entries that it had truncated
     /// there, because another leader replaced them, reappear.
@@ -80,7 +82,7 @@ pub struct Survey {
     /// When the last command in the log was proposed, on the clock of the leader of that time; `None` if none follows
     /// the snapshot.
     pub last_command_at: Option<WallTime>,
-    /// The members as of the last entry: id, what is known of it, whether it votes.
+    /// The members as of the last entry: the id, the details, and whether each is a voter.
     pub members: Vec<(NodeId, Member, bool)>,
 }
 
@@ -96,7 +98,7 @@ impl Survey {
 /// A snapshot file that was read completely and verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurveyedSnapshot {
-    /// Where it lies.
+    /// The file's path.
     pub path: PathBuf,
     /// The last entry in it.
     pub position: LogPosition,
@@ -109,7 +111,7 @@ pub struct SurveyedSnapshot {
 /// Number of entries and commands in a part of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryCounts {
-    /// Entries, those without commands among them.
+    /// Entries, including those without commands.
     pub entries: u64,
     /// Commands of clients.
     pub commands: u64,
@@ -120,9 +122,9 @@ pub struct EntryCounts {
 pub struct InitialMember {
     /// The new cluster; never the old one.
     pub cluster: ClusterId,
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its name and where it is reached.
+    /// The member's name, addresses and zone.
     pub member: Member,
 }
 
@@ -131,7 +133,7 @@ pub struct InitialMember {
 pub enum RevisionBump {
     /// Raise the revision by this much. With 0, history stays.
     By(u64),
-    /// From this one, if the data has not passed it.
+    /// Raise the revision to this one, unless it is already higher.
     To(Revision),
 }
 
@@ -140,9 +142,9 @@ pub enum RevisionBump {
 pub struct Recovered {
     /// The last entry of the new snapshot, which set the membership.
     pub position: LogPosition,
-    /// The revision of the store before some were left out.
+    /// The revision of the store before the bump.
     pub revision_before: Revision,
-    /// The revision from which on the new cluster counts.
+    /// The revision from which the new cluster continues.
     pub revision: Revision,
     /// Keys that have a value.
     pub keys: u64,
@@ -153,7 +155,7 @@ pub struct Recovered {
 /// Why a cluster can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// The log can't be opened or read, or the new one not be written.
+    /// The old log can't be opened or read, or the new log can't be written.
     #[error(transparent)]
     Log(#[from] LogError),
     /// A snapshot file can't be read.
@@ -161,28 +163,28 @@ pub enum RecoverError {
     Snapshot {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         #[source]
         source: SnapshotStoreError,
     },
-    /// Entries are gone from the log and no whole snapshot covers them.
+    /// Entries were purged from the log, and no intact snapshot covers them.
     #[error(
         "the log starts after entry {purged}, and no intact snapshot file reaches that far; use another \
          surviving member, or a saved snapshot with --from"
     )]
     Unrecoverable {
-        /// The last entry that is gone.
+        /// The last purged entry.
         purged: u64,
     },
     /// There is neither an entry nor a snapshot.
     #[error("there is no data: neither an entry in the log nor a snapshot")]
     Empty,
-    /// An entry of the log is missing or can't be understood.
+    /// An entry of the log is missing or can't be decoded.
     #[error("entry {index} of the log {reason}")]
     Entry {
-        /// Which.
+        /// The entry's index.
         index: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The data differs from what was surveyed.
@@ -194,7 +196,7 @@ pub enum RecoverError {
     /// The snapshot can't be loaded.
     #[error("can't load the snapshot: {0}")]
     Load(#[from] LoadError<SnapshotError>),
-    /// The state can't be kept while it is built.
+    /// The state store failed while the state was built.
     #[error("can't build the state: {0}")]
     Storage(#[from] storage::Error),
     /// The new snapshot can't be written.
@@ -205,17 +207,17 @@ pub enum RecoverError {
     Revision {
         /// The revision of the data.
         revision: Revision,
-        /// How many were to be left out.
+        /// The number of revisions to skip.
         skipped: u64,
     },
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error("can't {action} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On what.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },

@@ -15,20 +15,20 @@ use crate::raft::types::{Entry, Membership};
 use crate::state::snapshot::{self, SnapshotError};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, WallTime};
 
-/// A source that is open.
+/// The opened input of a recovery.
 pub(super) struct OpenSource {
-    /// What is begun with.
+    /// The snapshot that recovery starts from.
     pub(super) snapshot: Option<SnapshotHandle>,
     pub(super) log: Option<LogStore>,
     /// What the log has lost at its end.
     lost_end: Option<LostEnd>,
     /// The entries that continue the snapshot.
     pub(super) replay: Range<u64>,
-    /// The last entry of all.
+    /// The last entry of the snapshot and the log together.
     pub(super) last: LogPosition,
 }
 
-/// Reads a source to its end and counts what is there.
+/// Reads and verifies the whole source, and summarizes its contents.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -152,24 +152,24 @@ impl OpenSource {
             }
             DataSource::Member { dir, cluster } => {
                 let opening = move || {
-                    let (log, lost_end) = LogStore::open_rest(&dir.join("log"), config)?;
+                    let (log, lost_end) = LogStore::open_for_recovery(&dir.join("log"), config)?;
                     let snapshot = snapshot_for(&dir, cluster, &log, verified.as_deref())?;
                     Ok((log, lost_end, snapshot))
                 };
                 let (mut log, lost_end, snapshot) = blocking(opening).await?;
-                let begun = snapshot.as_ref().and_then(|file| file.meta().position);
-                let replay = continuing(begun, &mut log).await?;
-                let last = if replay.is_empty() { begun } else { log.last() };
+                let snapshot_end = snapshot.as_ref().and_then(|file| file.meta().position);
+                let replay = replay_range(snapshot_end, &mut log).await?;
+                let last = if replay.is_empty() { snapshot_end } else { log.last() };
                 let last = last.ok_or(RecoverError::Empty)?;
                 Ok(Self { snapshot, log: Some(log), lost_end, replay, last })
             }
         }
     }
 
-    /// Shows each entry that continues the snapshot, in order.
+    /// Calls `visit` for each entry that continues the snapshot, in order.
     pub(super) async fn each_entry(
         &self,
-        mut show: impl FnMut(Entry) -> Result<(), RecoverError>,
+        mut visit: impl FnMut(Entry) -> Result<(), RecoverError>,
     ) -> Result<(), RecoverError> {
         let Some(log) = &self.log else { return Ok(()) };
         let missing = |index| RecoverError::Entry { index, reason: "is missing".into() };
@@ -183,7 +183,7 @@ impl OpenSource {
                 if entry.log_id.index != next {
                     return Err(missing(next));
                 }
-                show(entry)?;
+                visit(entry)?;
                 next += 1;
             }
         }
@@ -195,7 +195,7 @@ fn verify_unless(file: &SnapshotHandle, verified: Option<&Path>) -> Result<(), S
     if verified == Some(file.path()) { Ok(()) } else { file.verify_again() }
 }
 
-/// Finds the newest whole snapshot of a member that its log continues.
+/// Finds the newest intact snapshot of a member that its log continues.
 fn snapshot_for(
     dir: &Path,
     cluster: ClusterId,
@@ -203,28 +203,28 @@ fn snapshot_for(
     verified: Option<&Path>,
 ) -> Result<Option<SnapshotHandle>, RecoverError> {
     let purged = log.purged();
-    let (mut candidates, mut warn_unreadable) = (Vec::new(), None::<RecoverError>);
-    let mut mark_if_corrupt =
-        |error| warn_unreadable = warn_unreadable.take().filter(|other| !other.is_damage()).or(Some(error));
+    let (mut candidates, mut read_error) = (Vec::new(), None::<RecoverError>);
+    let mut record_error = |error| read_error = read_error.take().filter(|other| !other.is_damage()).or(Some(error));
     for path in snapshot_files(&dir.join("snapshots"))? {
         match SnapshotHandle::open(path.clone(), cluster) {
             Ok(file) if file.meta().position.is_some() && file.meta().position >= purged => candidates.push(file),
-            // Too old, or none of this member's.
+            // Too old, or from another cluster.
             Ok(_) | Err(SnapshotStoreError::OtherCluster { .. }) => {}
-            // What can't be read may have another one beside it that can.
-            Err(error) => mark_if_corrupt(unusable(&path, error)),
+            // Another snapshot may still be readable.
+            Err(error) => record_error(unusable(&path, error)),
         }
     }
     candidates.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
     for file in candidates {
         match verify_unless(&file, verified) {
             Ok(()) => return Ok(Some(file)),
-            Err(error) => mark_if_corrupt(unusable(file.path(), error.into())),
+            Err(error) => record_error(unusable(file.path(), error.into())),
         }
     }
-    match (purged, warn_unreadable) {
+    match (purged, read_error) {
         (None, _) => Ok(None),
-        // Whole, perhaps, and only not to be read by this program or user: nothing to give this member up for.
+        // The file may be intact, and unreadable only for this version or user. So do not report the member as
+        // unrecoverable.
         (Some(_), Some(error)) if !error.is_damage() => Err(error),
         (Some(purged), _) => Err(RecoverError::Unrecoverable { purged: purged.index.get() }),
     }
@@ -249,22 +249,22 @@ fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, RecoverError> {
 
 /// The entries that continue a snapshot. If the log holds another entry at the snapshot's index, that one and all later
 /// ones were never committed, as startup also concludes (`store::startup`).
-async fn continuing(begun: Option<LogPosition>, log: &mut LogStore) -> Result<Range<u64>, RecoverError> {
+async fn replay_range(snapshot_end: Option<LogPosition>, log: &mut LogStore) -> Result<Range<u64>, RecoverError> {
     let end = log.last().map_or(0, |last| last.index.get() + 1);
-    let Some(begun) = begun else { return Ok(0..end) };
-    let at = begun.index.get();
+    let Some(snapshot_end) = snapshot_end else { return Ok(0..end) };
+    let at = snapshot_end.index.get();
     if end <= at + 1 {
         return Ok(0..0);
     }
-    if log.purged().is_some_and(|purged| purged == begun) {
+    if log.purged().is_some_and(|purged| purged == snapshot_end) {
         return Ok(at + 1..end);
     }
-    let there = log.read(begun.index, begun.index.next(), READ_BYTES_MAX).await?;
-    let continues = there.first().is_some_and(|entry| LogPosition::from(entry.log_id) == begun);
+    let there = log.read(snapshot_end.index, snapshot_end.index.next(), READ_BYTES_MAX).await?;
+    let continues = there.first().is_some_and(|entry| LogPosition::from(entry.log_id) == snapshot_end);
     Ok(if continues { at + 1..end } else { 0..0 })
 }
 
-/// Runs work that waits for a disk.
+/// Runs disk I/O on Tokio's blocking pool.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RecoverError> + Send + 'static,
 ) -> Result<T, RecoverError> {

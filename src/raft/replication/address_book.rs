@@ -16,19 +16,19 @@ use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{Member, NodeId};
 
-/// Peer addresses and data centres by member. Cheap to clone.
+/// Peer addresses and zones by member. Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct AddressBook {
     locations: Arc<RwLock<BTreeMap<NodeId, MemberLocation>>>,
     found: Arc<RwLock<BTreeMap<NodeId, AddressOverride>>>,
-    /// The highest id that has had a vote since this node was started. Learners don't count: the entry that adds one may be taken
-    /// back, and come again with the same id.
+    /// The highest id of any voter since this node started. Learners don't count, because the entry that adds one may
+    /// be truncated, and appended again with the same id.
     newest_voter: Arc<AtomicU64>,
 }
 
 /// An address at which a member was found, and the outdated one in the membership.
 struct AddressOverride {
-    /// What the membership had then.
+    /// The address in the membership when the override was recorded.
     known: String,
     peer_addr: String,
 }
@@ -38,12 +38,12 @@ struct AddressOverride {
 pub(in crate::raft) struct MemberLocation {
     pub(in crate::raft) name: String,
     pub(in crate::raft) peer_addr: String,
-    /// Empty if none was named.
+    /// Empty if no zone is configured.
     pub(in crate::raft) zone: String,
 }
 
 impl AddressBook {
-    /// Where a member is reached; `None` for one that is not known.
+    /// The address at which a member is called; `None` for an unknown member.
     pub(in crate::raft) fn address(&self, id: NodeId) -> Option<String> {
         let known = self.locations.read().get(&id).map(|location| location.peer_addr.clone())?;
         let found = self.found.read();
@@ -51,7 +51,7 @@ impl AddressBook {
         Some(found.unwrap_or(known))
     }
 
-    /// A member answers at this address, and not where the membership has it.
+    /// Records that a member responds at `peer_addr` instead of its address in the membership.
     pub(in crate::raft) fn found_at(&self, id: NodeId, peer_addr: &str) {
         let Some(known) = self.locations.read().get(&id).map(|location| location.peer_addr.clone()) else { return };
         let found = AddressOverride { known, peer_addr: peer_addr.to_owned() };
@@ -75,9 +75,11 @@ impl AddressBook {
         !one.is_empty() && !other.is_empty() && one != other
     }
 
-    /// Why messages that say to be from member `id` can't be believed of a caller with this name in its certificate. With
-    /// `may_be_new` one that is newer than the membership that is known here is: it may be the leader that tells of it. A
-    /// first member is never new, nor is one that was known to vote: they were removed.
+    /// Returns why a caller with the certificate name `caller` must not send messages as member `id`; `None` if it may.
+    ///
+    /// With `may_be_new`, an id above all in the local membership is accepted: it may be a leader that is about to
+    /// replicate the newer membership. An unknown id of an initial member or a former voter is never new; that member
+    /// was removed.
     pub(in crate::raft) fn identity_mismatch(&self, id: NodeId, caller: &str, may_be_new: bool) -> Option<String> {
         let locations = self.locations.read();
         let may_be_new = may_be_new && id.get() > FIRST_IDS.max(self.newest_voter.load(Ordering::Relaxed));
@@ -91,15 +93,17 @@ impl AddressBook {
         }
     }
 
-    /// Who must answer where: names by address.
+    /// The member name that is expected at each address.
     pub(in crate::raft) fn expected(&self) -> HashMap<String, String> {
         let (locations, found) = (self.locations.read(), self.found.read());
-        // While two members take each other's address, one may be known at that of the other, which is known there still.
-        let is_alone = |location: &&MemberLocation| {
+        // While two members swap addresses, the membership may briefly list both at the same one.
+        let has_unique_address = |location: &&MemberLocation| {
             locations.values().filter(|other| other.peer_addr == location.peer_addr).count() == 1
         };
-        let known =
-            locations.values().filter(is_alone).map(|location| (location.peer_addr.clone(), location.name.clone()));
+        let known = locations
+            .values()
+            .filter(has_unique_address)
+            .map(|location| (location.peer_addr.clone(), location.name.clone()));
         let found = found.iter().filter_map(|(id, found)| {
             let location = locations.get(id).filter(|location| location.peer_addr == found.known)?;
             Some((found.peer_addr.clone(), location.name.clone()))
@@ -108,7 +112,7 @@ impl AddressBook {
         known.chain(found).collect()
     }
 
-    /// Keeps the book as the membership is, until `shutdown`, and has the transport know who is where.
+    /// Updates the book and the transport's expected names whenever the membership changes, until `shutdown`.
     pub(in crate::raft) async fn follow(
         self,
         leadership: Leadership,
@@ -132,7 +136,7 @@ impl AddressBook {
         }
     }
 
-    /// Whether it was another one before.
+    /// Replaces the locations, and returns whether they changed.
     pub(in crate::raft) fn set(&self, new: BTreeMap<NodeId, MemberLocation>) -> bool {
         let changes = *self.locations.read() != new;
         if changes {
@@ -147,29 +151,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_members_and_newer_ones_are_believed() {
+    fn only_known_members_and_newer_ids_are_accepted() {
         let (book, id) = (AddressBook::default(), NodeId::new);
-        assert_eq!(book.identity_mismatch(id(3), "n3", false), None, "nobody is known yet");
+        assert_eq!(book.identity_mismatch(id(3), "n3", false), None, "no membership is known yet");
         let location = |name: &str| MemberLocation { name: name.into(), ..MemberLocation::default() };
         book.set(BTreeMap::from([(id(1), location("n1")), (id(1_007), location("n4"))]));
         assert_eq!(
             (book.identity_mismatch(id(1), "n1", false), book.identity_mismatch(id(1_009), "n5", true)),
             (None, None)
         );
-        let why = |member, caller, may_be_new| book.identity_mismatch(id(member), caller, may_be_new).unwrap();
-        assert_eq!(why(1, "n4", true), "member 1 is n1, but the certificate belongs to n4");
-        assert_eq!(why(2, "n2", true), "n2 claims to be member 2, but this node knows no such member");
-        assert_eq!(why(1_009, "n5", false), "n5 claims to be member 1009, but this node knows no such member");
+        let mismatch = |member, caller, may_be_new| book.identity_mismatch(id(member), caller, may_be_new).unwrap();
+        assert_eq!(mismatch(1, "n4", true), "member 1 is n1, but the certificate belongs to n4");
+        assert_eq!(mismatch(2, "n2", true), "n2 claims to be member 2, but this node knows no such member");
+        assert_eq!(mismatch(1_009, "n5", false), "n5 claims to be member 1009, but this node knows no such member");
     }
 
     #[test]
-    fn a_member_is_called_where_it_was_found_until_the_membership_has_it_elsewhere() {
+    fn an_address_override_lasts_until_the_membership_changes_the_address() {
         let (book, id) = (AddressBook::default(), NodeId::new(2));
         let set = |address: &str| {
             book.set(BTreeMap::from([(id, MemberLocation { peer_addr: address.into(), ..MemberLocation::default() })]));
         };
         book.found_at(id, "b:1");
-        assert_eq!(book.address(id), None, "nobody knows it");
+        assert_eq!(book.address(id), None, "the member is unknown");
         set("a:1");
         assert_eq!(book.address(id).as_deref(), Some("a:1"));
         book.found_at(id, "b:1");
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_found_at_an_address_is_expected_there() {
+    fn a_member_found_at_an_address_is_expected_there() {
         let (book, id) = (AddressBook::default(), NodeId::new);
         let location = |name: &str, address: &str| MemberLocation {
             name: name.into(),

@@ -19,29 +19,35 @@ use crate::raft::types::TypeConfig;
 /// How long a notice waits for entries.
 const WAIT: Duration = Duration::from_millis(1);
 
-/// Notices wait once entries came so soon behind this many in a row: a few writes, and a look at a follower, meet no delay.
+/// Notices are delayed only after this many in a row were closely followed by entries. So a few writes, followed by a
+/// read at a follower, see no delay.
 const CLOSE_ROUNDS: u32 = 16;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Up to which entry members wait to hear that it is committed. Clones share it.
+/// The highest commit index that a member waits for, to serve a read. Clones share it.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct CommitNotices(latest_value::Sender<u64>);
 
 impl CommitNotices {
-    /// A member was given this read index.
+    /// Records that a member was given this read index.
     pub(in crate::raft) fn awaited(&self, index: u64) {
         self.0.send_if_modified(|awaited| std::mem::replace(awaited, index.max(*awaited)) < index);
     }
 
-    /// The appends to one member, without the notices that others make needless.
+    /// Filters the appends to one member, dropping each notice that a later append supersedes.
     pub(in crate::raft) fn coalesce<S>(&self, appends: S) -> stream::BoxStream<'static, Append>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
-        let thinning =
-            Coalescer { appends: appends.fuse(), awaited: self.0.subscribe(), told: 0, noticed: None, close: 0 };
-        stream::unfold(thinning, |mut thinning| async move { Some((thinning.next().await?, thinning)) }).boxed()
+        let coalescer = Coalescer {
+            appends: appends.fuse(),
+            awaited: self.0.subscribe(),
+            sent_commit: 0,
+            noticed: None,
+            close_rounds: 0,
+        };
+        stream::unfold(coalescer, |mut coalescer| async move { Some((coalescer.next().await?, coalescer)) }).boxed()
     }
 }
 
@@ -49,34 +55,35 @@ struct Coalescer<S> {
     appends: stream::Fuse<S>,
     awaited: latest_value::Receiver<u64>,
     /// The last entry that was reported to the member as committed.
-    told: u64,
+    sent_commit: u64,
     /// When the first notice after the last entries was created.
     noticed: Option<Instant>,
     /// How many notices in a row were soon followed by entries.
-    close: u32,
+    close_rounds: u32,
 }
 
 impl<S: Stream<Item = Append> + Unpin> Coalescer<S> {
     async fn next(&mut self) -> Option<Append> {
         let mut append = self.appends.next().await?;
         while append.entries.is_empty() {
-            let (noticed, told) = (*self.noticed.get_or_insert_with(clock::now), self.told);
-            if self.close < CLOSE_ROUNDS {
+            let (noticed, sent_commit) = (*self.noticed.get_or_insert_with(clock::now), self.sent_commit);
+            if self.close_rounds < CLOSE_ROUNDS {
                 break;
             }
             let next = tokio::select! {
                 biased;
                 next = self.appends.next() => next,
-                _ = self.awaited.wait_for(|awaited| *awaited > told) => None,
+                _ = self.awaited.wait_for(|awaited| *awaited > sent_commit) => None,
                 () = tokio::time::sleep_until(noticed + WAIT) => None,
             };
             let Some(next) = next else { break };
             append = next;
         }
         if let Some(noticed) = self.noticed.take_if(|_| !append.entries.is_empty()) {
-            self.close = if clock::now() <= noticed + 2 * WAIT { self.close.saturating_add(1) } else { 0 };
+            self.close_rounds =
+                if clock::now() <= noticed + 2 * WAIT { self.close_rounds.saturating_add(1) } else { 0 };
         }
-        self.told = append.leader_commit.map_or(0, |committed| committed.index);
+        self.sent_commit = append.leader_commit.map_or(0, |committed| committed.index);
         Some(append)
     }
 }
@@ -98,7 +105,8 @@ mod tests {
     }
 
     impl Link {
-        /// Behind rounds that followed each other at once, none of whose notices waited; one of entry 100 does.
+        /// A link after `CLOSE_ROUNDS` back-to-back rounds with undelayed notices. The notice for entry 100 is being
+        /// delayed.
         fn busy() -> Self {
             let (notices, (made, appends)) = (CommitNotices::default(), unbounded());
             let mut link = Self { sent: notices.coalesce(appends), notices, made };
@@ -125,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn entries_go_in_the_place_of_a_notice_that_waits() {
+    async fn entries_replace_a_delayed_notice() {
         let mut link = Link::busy();
         assert_eq!(link.make(101, 0), None);
         assert_eq!(link.make(101, 2), Some((101, 2)));
@@ -134,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_notice_goes_by_itself_and_behind_a_pause_none_waits() {
+    async fn a_delayed_notice_is_sent_after_the_wait_and_none_is_delayed_after_an_idle_period() {
         let (mut link, began) = (Link::busy(), clock::now());
         assert_eq!(link.sent.next().await.unwrap().leader_commit.unwrap().index, 100);
         assert!((WAIT..=2 * WAIT).contains(&(clock::now() - began)));
@@ -144,10 +152,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_notice_goes_at_once_if_a_read_needs_it_or_nothing_will_follow() {
+    async fn a_notice_is_sent_at_once_if_a_read_needs_it_or_the_stream_ends() {
         let mut link = Link::busy();
         link.notices.awaited(CLOSE_ROUNDS.into());
-        assert_eq!(link.sent_at_once(), None, "that much was told");
+        assert_eq!(link.sent_at_once(), None, "that commit index was already sent");
         link.notices.awaited(100);
         assert_eq!(link.sent_at_once(), Some((100, 0)));
         assert_eq!(link.make(101, 0), None);

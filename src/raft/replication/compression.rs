@@ -4,12 +4,12 @@
 //! are processed off the serving threads.
 //!
 //! A message declares its decompressed size before anything is allocated. That size is limited by [`FRAME_BYTES_MAX`],
-//! and all concurrent decompressions by [`UNPACKED_BYTES_MAX`].
+//! and all concurrent decompressions by [`DECOMPRESSED_BYTES_MAX`].
 //!
 //! Measured with the benchmark of zstd 1.5.4, on one core of a busy two-core machine, for JSON records of about 230
 //! bytes with random numbers and names:
 //!
-//! | commands | bytes | smaller by | packing | unpacking |
+//! | commands | bytes | smaller by | compression | decompression |
 //! |---|---|---|---|---|
 //! | 16 | 3,665 | 3.4 | 20 µs | – |
 //! | 64 | 14,752 | 4.3 | 55 µs | 19 µs |
@@ -34,22 +34,22 @@ use crate::host;
 use crate::transport::FRAME_BYTES_MAX;
 
 /// Below this size a message fits a few packets, and is sent as it is.
-const PACK_BYTES_MIN: usize = 4 * 1024;
+const COMPRESS_BYTES_MIN: usize = 4 * 1024;
 
-/// Up to this size a message is packed and unpacked where it is at hand, in a fraction of a millisecond; a larger one on
-/// another thread, whose wake-up costs less than what it saves the others.
+/// Up to this size, a message is compressed and decompressed inline, in a fraction of a millisecond. A larger one moves
+/// to a blocking thread, whose wakeup costs less than stalling other tasks.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
-/// The level of zstd: the fastest that does not trade ratio for nothing. Messages are on the path of a write.
+/// The fastest regular zstd level, because messages are on the write path. Faster levels lose ratio for little gain.
 const ZSTD_LEVEL: i32 = 1;
 
-/// A message is sent as it is unless packing saves at least this part of it.
-const SAVING_WORTH_IT: usize = 16;
+/// A message is sent uncompressed unless compression saves at least its size divided by this.
+const MIN_SAVING_DIVISOR: usize = 16;
 
-/// The most bytes of unpacked messages that are worked on at a time; the next waits. Two of the largest.
-const UNPACKED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+/// The most bytes of decompressed messages in memory: two of the largest. Further messages wait.
+const DECOMPRESSED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 
-/// Compressors that are kept for the next message: making one costs as much as packing a small message.
+/// The most compressors kept for reuse. Creating one costs as much as compressing a small message.
 const SPARE_MAX: usize = 4;
 
 /// The uncompressed size of a message, little-endian, after the head of a compressed one.
@@ -59,7 +59,7 @@ const SIZE_BYTES: usize = 4;
 #[derive(Debug, Clone, Default)]
 pub(in crate::raft) struct CompressionMetrics {
     plain: Counter,
-    packed: Counter,
+    compressed: Counter,
     seconds: Counter<f64, AtomicU64>,
 }
 
@@ -70,14 +70,14 @@ impl CompressionMetrics {
         let packing = registry.sub_registry_with_prefix("peer_packing");
         let plain = "Bytes of large messages to members in other zones, before they were compressed";
         packing.register_with_unit("plain", plain, Unit::Bytes, new.plain.clone());
-        let packed = "Bytes of large messages to members in other zones, after they were compressed";
-        packing.register_with_unit("sent", packed, Unit::Bytes, new.packed.clone());
+        let compressed = "Bytes of large messages to members in other zones, after they were compressed";
+        packing.register_with_unit("sent", compressed, Unit::Bytes, new.compressed.clone());
         packing.register_with_unit("spent", "Time spent compressing messages", Unit::Seconds, new.seconds.clone());
         new
     }
 }
 
-/// Packs messages. Clones share what they keep.
+/// Compresses messages. Clones share a pool of compressors.
 #[derive(Clone, Default)]
 pub(in crate::raft) struct MessageCompressor {
     spare: Arc<Mutex<Vec<Compressor<'static>>>>,
@@ -89,30 +89,30 @@ impl MessageCompressor {
         Self { spare: Arc::default(), metrics }
     }
 
-    /// The message packed, or as it is where that is not worth it.
-    pub(in crate::raft) async fn pack(&self, message: Bytes) -> Bytes {
-        if message.len() < PACK_BYTES_MIN || form(&message) != Some(Form::Plain) {
+    /// Compresses a message, or returns it unchanged if that would save too little.
+    pub(in crate::raft) async fn compress(&self, message: Bytes) -> Bytes {
+        if message.len() < COMPRESS_BYTES_MIN || form(&message) != Some(Form::Plain) {
             return message;
         }
         let (this, plain) = (self.clone(), message.clone());
         let work = move || {
             let started = clock::now();
-            let packed = this.packed(&plain);
+            let compressed = this.compressed(&plain);
             this.metrics.seconds.inc_by(started.elapsed().as_secs_f64());
-            packed
+            compressed
         };
-        let packed = if message.len() <= INLINE_BYTES_MAX { Ok(work()) } else { host::blocking(work).await };
-        // Who can't compress sends what there is.
-        let sent = match packed {
-            Ok(Ok(packed)) if packed.len() + message.len() / SAVING_WORTH_IT <= message.len() => packed,
+        let compressed = if message.len() <= INLINE_BYTES_MAX { Ok(work()) } else { host::blocking(work).await };
+        // If compression fails, the message is sent uncompressed.
+        let sent = match compressed {
+            Ok(Ok(compressed)) if compressed.len() + message.len() / MIN_SAVING_DIVISOR <= message.len() => compressed,
             _ => message.clone(),
         };
         self.metrics.plain.inc_by(message.len() as u64);
-        self.metrics.packed.inc_by(sent.len() as u64);
+        self.metrics.compressed.inc_by(sent.len() as u64);
         sent
     }
 
-    fn packed(&self, message: &[u8]) -> io::Result<Bytes> {
+    fn compressed(&self, message: &[u8]) -> io::Result<Bytes> {
         let plain = &message[HEAD_BYTES..];
         let spare = self.spare.lock().pop();
         let mut compressor = spare.map_or_else(|| Compressor::new(ZSTD_LEVEL), Ok)?;
@@ -134,29 +134,29 @@ impl MessageCompressor {
 /// Decompresses messages. Clones share one memory limit.
 #[derive(Clone)]
 pub(in crate::raft) struct MessageDecompressor {
-    room: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
 }
 
 impl Default for MessageDecompressor {
     fn default() -> Self {
-        Self { room: Arc::new(Semaphore::new(UNPACKED_BYTES_MAX)) }
+        Self { memory: Arc::new(Semaphore::new(DECOMPRESSED_BYTES_MAX)) }
     }
 }
 
 /// A decompressed message. Dropping it releases its share of the memory limit.
 pub(in crate::raft) struct Decompressed {
     pub(in crate::raft) message: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
+    _memory: Option<OwnedSemaphorePermit>,
 }
 
 impl MessageDecompressor {
-    /// The message as it was before it was packed, if it was.
+    /// Decompresses a message. An uncompressed one is returned unchanged.
     ///
     /// # Errors
-    /// [`MessageError::Malformed`] if it was packed and can't be unpacked.
-    pub(in crate::raft) async fn unpack(&self, message: Bytes) -> Result<Decompressed, MessageError> {
+    /// [`MessageError::Malformed`] if the compressed data is invalid.
+    pub(in crate::raft) async fn decompress(&self, message: Bytes) -> Result<Decompressed, MessageError> {
         if form(&message) != Some(Form::Zstd) {
-            return Ok(Decompressed { message, _room: None });
+            return Ok(Decompressed { message, _memory: None });
         }
         let malformed = |what: String| MessageError::Malformed(format!("can't be decompressed: {what}"));
         let size = message.get(HEAD_BYTES..).and_then(|rest| rest.first_chunk::<SIZE_BYTES>());
@@ -165,21 +165,21 @@ impl MessageDecompressor {
         if bytes + HEAD_BYTES > FRAME_BYTES_MAX {
             return Err(malformed(format!("it claims {bytes} bytes, and at most {FRAME_BYTES_MAX} are allowed")));
         }
-        let room = Arc::clone(&self.room).acquire_many_owned(size).await;
-        let room = room.map_err(|closed| malformed(closed.to_string()))?;
-        let work = move || unpacked(&message[HEAD_BYTES + SIZE_BYTES..], bytes);
+        let memory = Arc::clone(&self.memory).acquire_many_owned(size).await;
+        let memory = memory.map_err(|closed| malformed(closed.to_string()))?;
+        let work = move || decompress_frame(&message[HEAD_BYTES + SIZE_BYTES..], bytes);
         let done = if bytes <= INLINE_BYTES_MAX {
             work()
         } else {
             host::blocking(work).await.unwrap_or_else(|error| Err(error.into()))
         };
         let message = done.map_err(|error| malformed(error.to_string()))?;
-        Ok(Decompressed { message, _room: Some(room) })
+        Ok(Decompressed { message, _memory: Some(memory) })
     }
 }
 
 /// Decompresses a zstd frame that must hold exactly the given number of bytes.
-fn unpacked(frame: &[u8], bytes: usize) -> io::Result<Bytes> {
+fn decompress_frame(frame: &[u8], bytes: usize) -> io::Result<Bytes> {
     let mut out = vec![0; HEAD_BYTES + bytes];
     out[..HEAD_BYTES].copy_from_slice(&head(Form::Plain));
     let found = Decompressor::new()?.decompress_to_buffer(frame, &mut out[HEAD_BYTES..])?;
@@ -204,14 +204,14 @@ mod tests {
     }
 
     async fn round_trip(plain: &Bytes) -> (usize, Bytes) {
-        let packed = MessageCompressor::default().pack(plain.clone()).await;
-        let len = packed.len();
-        (len, MessageDecompressor::default().unpack(packed).await.unwrap().message)
+        let compressed = MessageCompressor::default().compress(plain.clone()).await;
+        let len = compressed.len();
+        (len, MessageDecompressor::default().decompress(compressed).await.unwrap().message)
     }
 
     #[tokio::test]
-    async fn messages_shrink_and_come_out_as_they_went_in() {
-        for bytes in [PACK_BYTES_MIN, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 3_000_000] {
+    async fn messages_shrink_and_round_trip() {
+        for bytes in [COMPRESS_BYTES_MIN, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 3_000_000] {
             let plain = text(bytes);
             let (sent, back) = round_trip(&plain).await;
             assert_eq!(back, plain);
@@ -220,8 +220,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_small_or_does_not_shrink_is_sent_as_it_is() {
-        let small = text(PACK_BYTES_MIN / 2);
+    async fn small_and_incompressible_messages_are_sent_unchanged() {
+        let small = text(COMPRESS_BYTES_MIN / 2);
         assert_eq!(round_trip(&small).await.0, small.len());
         let mut state = 1_u64;
         let noise = message(
@@ -234,38 +234,42 @@ mod tests {
         let (sent, back) = round_trip(&noise).await;
         assert_eq!((sent, &back), (noise.len(), &noise));
         let twice = MessageCompressor::default();
-        let packed = twice.pack(text(50_000)).await;
-        assert_eq!(twice.pack(packed.clone()).await, packed, "once is enough");
+        let compressed = twice.compress(text(50_000)).await;
+        assert_eq!(twice.compress(compressed.clone()).await, compressed, "a message is compressed only once");
     }
 
     async fn refusal(message: Bytes) -> String {
-        MessageDecompressor::default().unpack(message).await.err().expect("it is refused").to_string()
+        MessageDecompressor::default().decompress(message).await.err().expect("it is refused").to_string()
     }
 
-    fn packed_as(size: u32, frame: &[u8]) -> Bytes {
+    fn compressed_as(size: u32, frame: &[u8]) -> Bytes {
         head(Form::Zstd).into_iter().chain(size.to_le_bytes()).chain(frame.iter().copied()).collect()
     }
 
     #[tokio::test]
-    async fn a_message_takes_no_more_than_it_claims_and_claims_no_more_than_a_frame() {
+    async fn the_declared_size_must_be_exact_and_fit_a_frame() {
         let bomb = zstd::bulk::compress(&vec![0; FRAME_BYTES_MAX * 2], 1).unwrap();
-        assert!(refusal(packed_as(1_000, &bomb)).await.contains("can't be decompressed"));
-        assert!(refusal(packed_as(u32::MAX, &bomb)).await.contains("it claims 4294967295 bytes"));
+        assert!(refusal(compressed_as(1_000, &bomb)).await.contains("can't be decompressed"));
+        assert!(refusal(compressed_as(u32::MAX, &bomb)).await.contains("it claims 4294967295 bytes"));
         let small = zstd::bulk::compress(&[0; 50], 1).unwrap();
-        assert!(refusal(packed_as(51, &small)).await.contains("it holds 50 bytes and claims 51"));
-        assert!(refusal(packed_as(50, b"no zstd")).await.contains("can't be decompressed"));
+        assert!(refusal(compressed_as(51, &small)).await.contains("it holds 50 bytes and claims 51"));
+        assert!(refusal(compressed_as(50, b"no zstd")).await.contains("can't be decompressed"));
         assert!(refusal(Bytes::copy_from_slice(&head(Form::Zstd))).await.contains("it is truncated"));
     }
 
     #[tokio::test]
-    async fn what_is_unpacked_at_a_time_is_bounded() {
-        let unpacker = MessageDecompressor::default();
-        let large = MessageCompressor::default().pack(text(FRAME_BYTES_MAX - HEAD_BYTES)).await;
-        let first = unpacker.unpack(large.clone()).await.unwrap();
-        let second = unpacker.unpack(large.clone()).await.unwrap();
-        let mut third = Box::pin(unpacker.unpack(large));
+    async fn the_memory_for_decompressed_messages_is_bounded() {
+        let decompressor = MessageDecompressor::default();
+        let large = MessageCompressor::default().compress(text(FRAME_BYTES_MAX - HEAD_BYTES)).await;
+        let first = decompressor.decompress(large.clone()).await.unwrap();
+        let second = decompressor.decompress(large.clone()).await.unwrap();
+        let mut third = Box::pin(decompressor.decompress(large));
         assert!(futures::poll!(third.as_mut()).is_pending());
-        assert_eq!(unpacker.unpack(text(100)).await.unwrap().message, text(100), "what is plain never waits");
+        assert_eq!(
+            decompressor.decompress(text(100)).await.unwrap().message,
+            text(100),
+            "an uncompressed message never waits"
+        );
         drop(first);
         assert!(third.await.is_ok());
         drop(second);
@@ -275,14 +279,14 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let _ = runtime.block_on(MessageDecompressor::default().unpack(packed_as(64, &bytes)));
+            let _ = runtime.block_on(MessageDecompressor::default().decompress(compressed_as(64, &bytes)));
         }
     }
 
     #[test]
-    fn fuzzed_frames_unpack_to_what_they_claim_or_not_at_all() {
+    fn fuzzed_frames_decompress_to_their_declared_size_or_fail() {
         crate::test_support::fuzz::run([zstd::bulk::compress(&text(5_000)[HEAD_BYTES..], 1).unwrap()], |frame| {
-            unpacked(frame, 5_000).inspect(|message| assert_eq!(message.len(), HEAD_BYTES + 5_000)).is_ok()
+            decompress_frame(frame, 5_000).inspect(|message| assert_eq!(message.len(), HEAD_BYTES + 5_000)).is_ok()
         });
     }
 }

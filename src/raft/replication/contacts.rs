@@ -14,12 +14,12 @@ use crate::latest_value;
 use crate::raft::config::Timers;
 use crate::types::NodeId;
 
-/// See the module. Clones share their state.
+/// The time of each member's last response. Clones share their state.
 #[derive(Clone, Default)]
-pub(in crate::raft) struct Contacts(Arc<Shared>);
+pub(in crate::raft) struct Contacts(Arc<ContactState>);
 
 #[derive(Default)]
-struct Shared {
+struct ContactState {
     timers: Timers,
     /// Waiters are woken only when a member responds after a silence.
     members: latest_value::Sender<BTreeMap<NodeId, Contact>>,
@@ -36,7 +36,7 @@ struct Contact {
 
 impl Contacts {
     pub(in crate::raft) fn new(timers: Timers) -> Self {
-        Self(Arc::new(Shared { timers, ..Shared::default() }))
+        Self(Arc::new(ContactState { timers, ..ContactState::default() }))
     }
 
     pub(in crate::raft) fn timers(&self) -> Timers {
@@ -83,7 +83,7 @@ impl Contacts {
         let _ = self.0.is_quorum_silent.subscribe().wait_for(|is_silent| *is_silent).await;
     }
 
-    /// Returns whether that is a change.
+    /// Returns whether the value changed.
     pub(super) fn set_quorum_silent(&self, is_silent: bool) -> bool {
         self.0.is_quorum_silent.send_if_modified(|known| std::mem::replace(known, is_silent) != is_silent)
     }
@@ -95,7 +95,8 @@ mod tests {
 
     const MEMBER: NodeId = NodeId::new(2);
 
-    /// When a call that is sent at `sent` is stranded, if its member responds to others at these times, in milliseconds.
+    /// When a call that is sent at `sent` is stranded, if its member responds to others at these times, in
+    /// milliseconds.
     async fn stranded_at(sent: u64, responses: &[u64]) -> Option<u128> {
         let (contacts, began) = (Contacts::default(), clock::now());
         let at = |millis| began + Duration::from_millis(millis);

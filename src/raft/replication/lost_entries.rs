@@ -22,20 +22,20 @@ use crate::types::{LogIndex, NodeId, WallTime};
 /// A member that has lost entries which it had acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostEntries {
-    /// Which member.
+    /// The member's id.
     pub id: NodeId,
     /// The last entry that it had acknowledged.
     pub acknowledged: LogIndex,
     /// An entry that it does not have any more.
     pub missing: LogIndex,
-    /// When it was noticed first, in this life of this node.
+    /// When this node first detected the loss, since it started.
     pub since: WallTime,
 }
 
 /// What each member has acknowledged to this leader, and which members have lost some of it.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct AckTracker {
-    /// To whom, and up to where.
+    /// By member: the leader's vote, and the last entry that the member has acknowledged under it.
     upto: Mutex<BTreeMap<NodeId, (Vote, LogId)>>,
     lost_entries: Mutex<BTreeMap<NodeId, LostEntries>>,
     found: Counter,
@@ -48,7 +48,7 @@ pub(in crate::raft) struct PendingAppend {
     vote: Vote,
     prev: Option<LogId>,
     last: Option<LogId>,
-    /// Up to where the member had acknowledged before.
+    /// The last entry that the member had acknowledged before this append.
     known: Option<LogId>,
 }
 
@@ -60,8 +60,8 @@ impl AckTracker {
         this
     }
 
-    /// To be called before it is sent: `last` is the last entry that it carries, or `prev` if it carries none.
-    pub(in crate::raft) fn ask(
+    /// Call it before sending an append. `last` is the append's last entry, or `prev` if it has none.
+    pub(in crate::raft) fn begin_append(
         &self,
         to: NodeId,
         vote: Vote,
@@ -72,10 +72,14 @@ impl AckTracker {
         PendingAppend { to, vote, prev, last, known }
     }
 
-    /// What the member has answered.
-    pub(in crate::raft) fn answered(&self, question: &PendingAppend, answer: &AppendEntriesResponse<TypeConfig>) {
-        let PendingAppend { to, vote, prev, last, known } = *question;
-        let has = match answer {
+    /// Records the member's response to an append.
+    pub(in crate::raft) fn record_response(
+        &self,
+        append: &PendingAppend,
+        response: &AppendEntriesResponse<TypeConfig>,
+    ) {
+        let PendingAppend { to, vote, prev, last, known } = *append;
+        let matched = match response {
             AppendEntriesResponse::Success => last,
             AppendEntriesResponse::PartialSuccess(upto) => *upto,
             AppendEntriesResponse::Conflict => {
@@ -88,17 +92,18 @@ impl AckTracker {
             }
             AppendEntriesResponse::HigherVote(_) => return,
         };
-        let Some(has) = has else { return };
+        let Some(matched) = matched else { return };
         let mut upto = self.upto.lock();
-        let known = upto.entry(to).or_insert((vote, has));
-        if known.0 != vote || known.1.index < has.index {
-            *known = (vote, has);
+        let known = upto.entry(to).or_insert((vote, matched));
+        if known.0 != vote || known.1.index < matched.index {
+            *known = (vote, matched);
         }
     }
 
     fn note_lost_entries(&self, id: NodeId, vote: Vote, missing: LogId, known: LogId) {
         {
-            // It begins anew: what is searched for now is no news. Only of the first answer, if several were under way.
+            // Forget the acknowledgement, so that conflicts from the search for the member's last entry are not
+            // reported again. If several appends were in flight, only the first response counts.
             let mut upto = self.upto.lock();
             if upto.get(&id) != Some(&(vote, known)) {
                 return;
@@ -119,7 +124,7 @@ impl AckTracker {
         lost_entries.insert(id, LostEntries { id, acknowledged, missing, since });
     }
 
-    /// Those that were noticed in this life of this node.
+    /// The losses detected since this node started.
     pub(in crate::raft) fn lost_entries(&self) -> Vec<LostEntries> {
         self.lost_entries.lock().values().copied().collect()
     }
@@ -142,38 +147,41 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_before_the_question_and_is_gone_is_told_once() {
+    fn the_loss_of_an_entry_acknowledged_before_the_append_is_reported_once() {
         let acknowledged = AckTracker::default();
-        let ask = |term, prev, last| acknowledged.ask(OTHER, vote(term), id(prev), id(last));
+        let begin_append = |term, prev, last| acknowledged.begin_append(OTHER, vote(term), id(prev), id(last));
         let conflict = AppendEntriesResponse::Conflict;
-        acknowledged.answered(&ask(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "the end of its log is searched for");
-        let early = ask(1, 7, 7);
-        acknowledged.answered(&ask(1, 5, 8), &AppendEntriesResponse::Success);
-        acknowledged.answered(&early, &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "it did not have it when this was asked");
-        acknowledged.answered(&ask(1, 9, 9), &conflict);
-        assert_eq!(acknowledged.lost_entries(), [], "behind what it has acknowledged");
-        acknowledged.answered(&ask(2, 8, 8), &conflict);
+        acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
+        assert_eq!(acknowledged.lost_entries(), [], "the leader is searching for the member's last entry");
+        let early = begin_append(1, 7, 7);
+        acknowledged.record_response(&begin_append(1, 5, 8), &AppendEntriesResponse::Success);
+        acknowledged.record_response(&early, &conflict);
+        assert_eq!(acknowledged.lost_entries(), [], "the append was sent before the acknowledgement");
+        acknowledged.record_response(&begin_append(1, 9, 9), &conflict);
+        assert_eq!(acknowledged.lost_entries(), [], "the conflict is after the acknowledged entries");
+        acknowledged.record_response(&begin_append(2, 8, 8), &conflict);
         assert_eq!(acknowledged.lost_entries(), [], "another leader may have removed it in between");
-        let (first, second) = (ask(1, 8, 8), ask(1, 8, 9));
-        acknowledged.answered(&first, &conflict);
-        acknowledged.answered(&second, &conflict);
-        let told = acknowledged.lost_entries();
-        assert_eq!((told.len(), told[0].id, told[0].acknowledged.get(), told[0].missing.get()), (1, OTHER, 8, 8));
+        let (first, second) = (begin_append(1, 8, 8), begin_append(1, 8, 9));
+        acknowledged.record_response(&first, &conflict);
+        acknowledged.record_response(&second, &conflict);
+        let reported = acknowledged.lost_entries();
+        assert_eq!(
+            (reported.len(), reported[0].id, reported[0].acknowledged.get(), reported[0].missing.get()),
+            (1, OTHER, 8, 8)
+        );
         assert_eq!(acknowledged.found.get(), 1);
-        acknowledged.answered(&ask(1, 3, 3), &conflict);
-        assert_eq!(acknowledged.found.get(), 1, "the end of its log is searched for");
+        acknowledged.record_response(&begin_append(1, 3, 3), &conflict);
+        assert_eq!(acknowledged.found.get(), 1, "the leader is searching for the member's last entry");
     }
 
     #[test]
-    fn part_of_an_append_counts_as_far_as_it_was_taken() {
+    fn a_partial_success_acknowledges_only_the_accepted_entries() {
         let acknowledged = AckTracker::default();
-        let ask = |prev, last| acknowledged.ask(OTHER, vote(1), id(prev), id(last));
-        acknowledged.answered(&ask(2, 9), &AppendEntriesResponse::PartialSuccess(id(4)));
-        acknowledged.answered(&ask(5, 9), &AppendEntriesResponse::Conflict);
+        let begin_append = |prev, last| acknowledged.begin_append(OTHER, vote(1), id(prev), id(last));
+        acknowledged.record_response(&begin_append(2, 9), &AppendEntriesResponse::PartialSuccess(id(4)));
+        acknowledged.record_response(&begin_append(5, 9), &AppendEntriesResponse::Conflict);
         assert_eq!(acknowledged.found.get(), 0);
-        acknowledged.answered(&ask(4, 9), &AppendEntriesResponse::Conflict);
+        acknowledged.record_response(&begin_append(4, 9), &AppendEntriesResponse::Conflict);
         assert_eq!(acknowledged.found.get(), 1);
     }
 }

@@ -26,7 +26,7 @@ use crate::types::{ClusterId, LogIndex, NodeId};
 /// | version | |
 /// |---|---|
 /// | 1 | no form |
-/// | 2 | a message may be packed |
+/// | 2 | a message may be compressed |
 const MESSAGE_VERSION: u8 = 2;
 
 /// The bytes before the body of a message: version and form.
@@ -36,9 +36,9 @@ pub(in crate::raft) const HEAD_BYTES: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(in crate::raft) enum Form {
-    /// As it is.
+    /// Uncompressed.
     Plain = 0,
-    /// Its size and a zstd frame of it.
+    /// The uncompressed size, followed by a zstd frame.
     Zstd = 1,
 }
 
@@ -53,18 +53,18 @@ pub(in crate::raft) fn form(message: &[u8]) -> Option<Form> {
     [Form::Plain, Form::Zstd].into_iter().find(|form| head(*form) == *found)
 }
 
-/// Who says something to whom.
+/// The cluster, sender and recipient of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct Envelope {
     /// The cluster both belong to.
     pub(in crate::raft) cluster: ClusterId,
     /// The sender.
     pub(in crate::raft) from: NodeId,
-    /// The addressee.
+    /// The recipient.
     pub(in crate::raft) to: NodeId,
 }
 
-/// What a member may ask of another.
+/// A request from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::raft) enum Request {
     /// Replicate entries, or a heartbeat.
@@ -73,13 +73,13 @@ pub(in crate::raft) enum Request {
     Vote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
     /// Ask whether a vote would be granted.
     PreVote(#[serde(with = "wire::VoteRequest")] VoteRequest<TypeConfig>),
-    /// Asks a follower to take over the leadership.
+    /// Announces a leadership transfer.
     TransferLeader {
         /// The leader that steps down.
         from: Vote,
-        /// The follower that takes over.
+        /// The target of the transfer.
         to: NodeId,
-        /// What the follower must have.
+        /// The last entry that the target must have before it campaigns.
         last_log_id: Option<LogId>,
     },
     /// Announce a snapshot file.
@@ -149,7 +149,7 @@ pub(in crate::raft) struct Placement {
     pub(in crate::raft) times: LeaderTimes,
 }
 
-/// What a snapshot transfer is about.
+/// The description of a snapshot that the leader transfers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct SnapshotOffer {
     /// The leader's vote.
@@ -165,17 +165,16 @@ pub(in crate::raft) struct SnapshotOffer {
 /// A piece of a snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct SnapshotPart {
-    /// Which file.
+    /// The SHA-256 of the whole file, which identifies it.
     pub(in crate::raft) sha256: [u8; 32],
-    /// Where in the file it belongs.
+    /// The part's offset in the file.
     pub(in crate::raft) offset: u64,
     /// CRC-32C of the bytes.
     pub(in crate::raft) crc: u32,
-    /// The bytes.
     pub(in crate::raft) bytes: Bytes,
 }
 
-/// The answers.
+/// A response to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::raft) enum Response {
     /// To [`Request::Append`].
@@ -196,7 +195,7 @@ pub(in crate::raft) enum Response {
     /// To [`Request::Forward`]: one outcome per command, with `None` for those that did not fit into the message. Or
     /// why none was proposed, or why the outcome is unknown.
     Forward(Result<Vec<Option<Outcome>>, ForwardRefusal>),
-    /// The addressee could not act on the message.
+    /// The recipient rejected the request.
     Refused(String),
     /// To [`Request::LeadershipStatus`] and [`Request::WatchLeader`].
     LeadershipStatus(LeadershipStatus),
@@ -209,34 +208,34 @@ pub(in crate::raft) enum Response {
 /// A member's vote and commit index at one moment between the request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct LeadershipStatus {
-    /// Whom it has voted for or follows.
+    /// The candidate that the member has voted for, or the leader that it follows.
     pub(in crate::raft) vote: Vote,
     /// Whether it is that leader itself, and a quorum responds to it. A leader that only lacks its quorum still reports
     /// its vote as committed. One that has restarted or stepped down does not.
     pub(in crate::raft) leads: bool,
     /// The last entry that it knew to be committed. A leader includes those that a follower may have committed early.
     pub(in crate::raft) committed: Option<LogId>,
-    /// The entry that set the members it goes by.
+    /// The entry that set the member's effective membership.
     pub(in crate::raft) membership: Option<LogId>,
 }
 
 /// Why there is no read index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) enum ReadIndexRefusal {
-    /// The addressee does not lead; perhaps this one does.
+    /// The recipient is not the leader. Holds the leader's id, if known.
     NotLeader(Option<NodeId>),
-    /// The addressee leads but has lost its quorum.
+    /// The recipient is the leader, but has lost its quorum.
     NoQuorum,
 }
 
 /// Why forwarded commands have no outcomes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) enum ForwardRefusal {
-    /// The addressee does not lead, so nothing was proposed: a forwarded command is never forwarded again.
+    /// The recipient is not the leader, so nothing was proposed: a forwarded command is never forwarded again.
     NotLeader(Option<NodeId>),
     /// Nothing was proposed, for this reason.
     NotProposed(String),
-    /// Proposed, but what became of it is not known.
+    /// Proposed, but the outcome is unknown.
     Unknown(String),
 }
 
@@ -263,7 +262,7 @@ impl From<LeaderTimes> for StageTimes {
     }
 }
 
-/// Why bytes are no message for this node.
+/// Why this node rejects a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::raft) enum MessageError {
     /// From a newer program.
@@ -288,7 +287,7 @@ pub(in crate::raft) enum MessageError {
     OtherNode {
         /// This node.
         expected: NodeId,
-        /// The addressee.
+        /// The intended recipient.
         found: NodeId,
     },
 }
@@ -296,18 +295,18 @@ pub(in crate::raft) enum MessageError {
 /// Encodes a request with its envelope.
 ///
 /// # Errors
-/// [`MessageError::Malformed`] if a value refuses to be serialized, which none of these do.
+/// [`MessageError::Malformed`] if serialization fails, which it never does for these types.
 pub(in crate::raft) fn encode_request(envelope: Envelope, request: &Request) -> Result<Bytes, MessageError> {
     encode(&(envelope, request), ENVELOPE_BYTES + payload_bytes(request))
 }
 
-/// What a request takes beside its payload, in bytes, as a rule. A larger one costs copies, no more.
+/// The usual size of a request without its payload, in bytes. An underestimate only costs a reallocation.
 const ENVELOPE_BYTES: usize = 256;
 
-/// What an entry of the log takes in a request beside its commands, in bytes, as a rule.
+/// The usual size of an entry in a request without its commands, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// The bytes that others have chosen the number of.
+/// The size of a request's variable-length payload.
 fn payload_bytes(request: &Request) -> usize {
     match request {
         Request::Append(append) => append.entries.iter().map(entry_bytes).sum(),
@@ -429,14 +428,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_comes_back() {
+    fn a_request_round_trips() {
         let (envelope, request) = decode_request(&bytes(), ENVELOPE.cluster, ENVELOPE.to).unwrap();
         assert_eq!(envelope, ENVELOPE);
         assert!(matches!(request, Request::ReadIndex { timeout_ms: 5 }));
     }
 
     #[test]
-    fn messages_of_other_clusters_and_for_other_nodes_are_refused_by_name() {
+    fn a_message_for_another_cluster_or_node_is_rejected_with_both_ids() {
         let other = decode_request(&bytes(), ClusterId::new(8), ENVELOPE.to).unwrap_err();
         assert_eq!(other.to_string(), "the message is from cluster 7, this node belongs to cluster 8");
         let other = decode_request(&bytes(), ENVELOPE.cluster, NodeId::new(3)).unwrap_err();
@@ -444,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused_by_number_and_with_what_to_do() {
+    fn another_format_is_rejected_with_its_version_and_a_remedy() {
         let refusal = |at: usize, byte| {
             let mut other = bytes().to_vec();
             other[at] = byte;
@@ -459,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_format_one_are_told_apart() {
+    fn messages_of_format_one_are_rejected_as_older() {
         let stored = golden::read("peer-messages-v1");
         for (name, bytes) in &stored {
             let refused = decode::<(Envelope, Request)>(bytes).unwrap_err();
@@ -521,7 +520,7 @@ mod tests {
         ]
     }
 
-    /// Every answer, with every refusal.
+    /// Every response, with every kind of rejection.
     fn responses() -> Vec<(&'static str, Response)> {
         let granted = VoteResponse { vote: vote(), vote_granted: true, last_log_id: Some(log_id(9)) };
         let outcome = Err(Rejection::ReplyTooLarge { limit_bytes: 8 });

@@ -54,24 +54,24 @@ pub(in crate::raft) fn transmission_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_SECOND_MIN)
 }
 
-/// Who this node is, and how it reaches others.
+/// This node's identity, and its means to call other members.
 #[derive(Clone)]
 pub(in crate::raft) struct Peers {
     pub(in crate::raft) transport: Arc<dyn Transport>,
     pub(in crate::raft) cluster: ClusterId,
     pub(in crate::raft) me: NodeId,
-    /// Where members are now: openraft keeps calling a member as it was when the call's client was made.
+    /// The members' current addresses. openraft keeps the address from when it created a client.
     pub(in crate::raft) book: AddressBook,
     /// This node's zone, until the membership provides one; empty if none is configured.
     pub(in crate::raft) zone: Arc<str>,
-    pub(in crate::raft) packer: MessageCompressor,
+    pub(in crate::raft) compressor: MessageCompressor,
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) notices: CommitNotices,
     pub(in crate::raft) contacts: Contacts,
 }
 
 impl Peers {
-    /// One request to one member. An append gets the time that its bytes take on top.
+    /// Sends one request to a member. For an append, the transmission time is added to the timeout.
     pub(in crate::raft) async fn call(
         &self,
         to: NodeId,
@@ -164,7 +164,7 @@ impl Peers {
         parse_timed_response(&call.await?).inspect(|_| self.contacts.responded(to))
     }
 
-    /// The bytes of a request to a member, packed where that is worth it.
+    /// Encodes a request to a member, and compresses it if that pays off.
     pub(in crate::raft) async fn encode(
         &self,
         to: NodeId,
@@ -173,17 +173,17 @@ impl Peers {
     ) -> Result<Bytes, PeerError> {
         let envelope = Envelope { cluster: self.cluster, from: self.me, to };
         let bytes = encode_request(envelope, request).map_err(|error| PeerError::Refused(error.to_string()))?;
-        // Between data centres a byte costs more than the time to save it.
+        // Between zones, bandwidth costs more than the CPU time for compression.
         if (matches!(request, Request::Append(_)) || request.forwarded_commands().is_some())
             && self.book.are_in_different_zones((self.me, &self.zone), (to, &member.zone))
         {
-            return Ok(self.packer.pack(bytes).await);
+            return Ok(self.compressor.compress(bytes).await);
         }
         Ok(bytes)
     }
 }
 
-/// What a member answers.
+/// Decodes a response, and turns a rejection into an error.
 pub(in crate::raft) fn parse_response(answer: &[u8]) -> Result<Response, PeerError> {
     Ok(parse_timed_response(answer)?.0)
 }
@@ -195,16 +195,16 @@ fn parse_timed_response(answer: &[u8]) -> Result<(Response, Option<LeaderTimes>)
     }
 }
 
-/// Why a member gave no answer to a request.
+/// Why a call to a member returned no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum PeerError {
-    /// The transport brought none.
+    /// The transport failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// It answered that it could not act, or with something else than was asked.
+    /// The member rejected the request, or sent a response of the wrong kind.
     #[error("the peer rejected the request: {0}")]
     Refused(String),
-    /// It answered, but the answer can't be read here (a newer program may say more): it may well have acted.
+    /// The response can't be decoded, perhaps because it is from a newer version. The request may have taken effect.
     #[error("the peer's response can't be decoded: {0}")]
     NotUnderstood(String),
 }
@@ -222,7 +222,7 @@ impl PeerError {
 impl From<PeerError> for RPCError<TypeConfig> {
     fn from(error: PeerError) -> Self {
         match error {
-            // The connection is there, the answer is late: try again at once.
+            // The member was reachable, so openraft should retry without a backoff.
             PeerError::Call(CallError::NoAnswer { .. }) => Self::Network(NetworkError::new(&AnyError::error(&error))),
             PeerError::Call(_) | PeerError::Refused(_) | PeerError::NotUnderstood(_) => {
                 Self::Unreachable(Unreachable::new(&AnyError::error(&error)))
@@ -231,11 +231,11 @@ impl From<PeerError> for RPCError<TypeConfig> {
     }
 }
 
-/// Makes the clients openraft calls members with.
+/// Creates the clients with which openraft calls members.
 pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) outgoing: Arc<OutgoingTransfers>,
-    /// Whether appends are sent ahead of the answers to those before.
+    /// Whether appends are sent without waiting for earlier responses.
     pub(in crate::raft) pipelined: bool,
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
@@ -273,13 +273,13 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// Calls to one member.
+/// The RPC client for one member.
 pub(in crate::raft) struct PeerClient {
     peers: Peers,
     refusals: Arc<Rejections>,
     pub(in crate::raft) acknowledged: Arc<AckTracker>,
     target: NodeId,
-    /// As it was when this client was made.
+    /// The member's details when this client was created.
     member: Member,
     channel: Channel,
     outgoing: Arc<OutgoingTransfers>,
@@ -328,7 +328,7 @@ impl PeerClient {
         self.peers.contacts.responded(self.target);
     }
 
-    /// How long an append may take, beside what its bytes take on the way.
+    /// The timeout of an append, without its transmission time.
     pub(in crate::raft) fn append_timeout(&self, option: &RPCOption) -> Duration {
         match self.channel {
             Channel::Heartbeat => option.hard_ttl(),
@@ -336,17 +336,16 @@ impl PeerClient {
         }
     }
 
-    /// Who is called.
     pub(in crate::raft) fn target(&self) -> NodeId {
         self.target
     }
 
-    /// The round-trip time to it, where it is known.
+    /// The round-trip time to the member, if known.
     pub(in crate::raft) fn rtt(&self) -> Option<Duration> {
         self.peers.transport.rtt(&self.member().peer_addr)
     }
 
-    /// The member, where it is now.
+    /// The member with its current address.
     fn member(&self) -> Cow<'_, Member> {
         match self.peers.book.address(self.target) {
             Some(moved) if moved != self.member.peer_addr => {
@@ -356,12 +355,12 @@ impl PeerClient {
         }
     }
 
-    /// The bytes of a request to this member, packed where that is worth it.
+    /// Encodes a request to this member, and compresses it if that pays off.
     pub(in crate::raft) async fn encode(&self, request: &Request) -> Result<Bytes, PeerError> {
         self.peers.encode(self.target, &self.member, request).await
     }
 
-    /// A way to send appends ahead of the answers to those before.
+    /// Opens a connection for pipelined appends.
     pub(in crate::raft) async fn pipe(&self, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
         Ok(self.peers.transport.pipe(&self.member().peer_addr, self.channel, deadline).await?)
     }
@@ -383,7 +382,7 @@ impl PeerClient {
         }
     }
 
-    fn send_appends<S>(&mut self, input: S, option: RPCOption) -> BoxedAnswers<'_>
+    fn send_appends<S>(&mut self, input: S, option: RPCOption) -> BoxedResponses<'_>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -409,7 +408,7 @@ impl PeerClient {
     }
 }
 
-/// The last entry that a member has once it has taken this.
+/// The last entry that a member has after accepting `request`.
 pub(in crate::raft) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
@@ -418,8 +417,8 @@ pub(in crate::raft) fn unexpected(response: &Response) -> PeerError {
     PeerError::Refused(format!("unexpected response: {response:?}"))
 }
 
-/// What openraft takes for a stream of answers, once there is one.
-type BoxedAnswers<'s> = BoxFuture<'s, Result<pipeline::Answers<'s>, RPCError<TypeConfig>>>;
+/// The future that yields the stream of append responses, in the form that openraft expects.
+type BoxedResponses<'s> = BoxFuture<'s, Result<pipeline::Responses<'s>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotHandle;
@@ -431,19 +430,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.may_append()?;
         let timeout = self.append_timeout(&option);
-        let question = self.acknowledged.ask(self.target, rpc.vote, rpc.prev_log_id, last_of(&rpc));
+        let pending = self.acknowledged.begin_append(self.target, rpc.vote, rpc.prev_log_id, last_of(&rpc));
         let request = Request::Append(rpc);
         match self.unless_stranded(clock::now(), self.call(self.channel, &request, timeout)).await? {
             Response::Append(response) => {
                 self.responded();
-                self.acknowledged.answered(&question, &response);
+                self.acknowledged.record_response(&pending, &response);
                 Ok(response)
             }
             other => Err(unexpected(&other).into()),
         }
     }
 
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxedAnswers<'s>
+    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxedResponses<'s>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -509,7 +508,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         let mut response = self.call(Channel::Control, &request, option.hard_ttl()).await;
         if matches!(response, Err(PeerError::Call(CallError::NoAnswer { .. }))) {
-            // The connection may have been dead, and a transfer can't be taken back. A repetition is harmless.
+            // The connection may have been dead, and a transfer can't be cancelled. Repeating the request is harmless.
             let member = self.member();
             response = self.peers.call_fresh(self.target, &member, Channel::Control, &request, option.hard_ttl()).await;
         }
@@ -528,13 +527,13 @@ mod tests {
     use super::super::messages::{Form, encode_response, form, head};
     use super::*;
 
-    /// Gives the same answer to everything, and keeps what was asked last.
-    struct Answers {
+    /// A transport that returns the same response to every call, and records the last request.
+    struct FixedTransport {
         answer: Bytes,
-        asked: Mutex<Bytes>,
+        last_request: Mutex<Bytes>,
     }
 
-    impl Transport for Answers {
+    impl Transport for FixedTransport {
         fn call<'a>(
             &'a self,
             _: &'a str,
@@ -542,14 +541,14 @@ mod tests {
             request: Bytes,
             _: Instant,
         ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-            *self.asked.lock() = request;
+            *self.last_request.lock() = request;
             Box::pin(std::future::ready(Ok(self.answer.clone())))
         }
     }
 
-    fn peers(answer: Bytes, zone: &str) -> (Peers, Arc<Answers>) {
-        let transport = Arc::new(Answers { answer, asked: Mutex::default() });
-        let packer = MessageCompressor::default();
+    fn peers(answer: Bytes, zone: &str) -> (Peers, Arc<FixedTransport>) {
+        let transport = Arc::new(FixedTransport { answer, last_request: Mutex::default() });
+        let compressor = MessageCompressor::default();
         let (cluster, me) = (ClusterId::new(1), NodeId::new(1));
         let (book, clocks) = (AddressBook::default(), Clocks::default());
         (
@@ -559,7 +558,7 @@ mod tests {
                 me,
                 book,
                 zone: zone.into(),
-                packer,
+                compressor,
                 clocks,
                 notices: Default::default(),
                 contacts: Contacts::default(),
@@ -592,7 +591,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_are_packed_on_their_way_to_another_zone_and_only_there() {
+    async fn commands_are_compressed_only_between_zones() {
         let answer = encode_response(&Response::Forward(Ok(Vec::new()))).unwrap();
         let (large, small) = (Bytes::from(vec![7; 100_000]), Bytes::from(vec![7; 100]));
         for (mine, theirs, commands, expected) in [
@@ -606,8 +605,8 @@ mod tests {
             let request = Request::Forward { commands: commands.clone(), timeout_ms: 1 };
             let (to, limit) = (NodeId::new(2), Duration::from_secs(1));
             peers.call(to, &member(theirs), Channel::Forward, &request, limit).await.unwrap();
-            let asked = transport.asked.lock().clone();
-            assert_eq!(form(&asked), Some(expected), "{mine} {theirs} {}", commands.len());
+            let last_request = transport.last_request.lock().clone();
+            assert_eq!(form(&last_request), Some(expected), "{mine} {theirs} {}", commands.len());
         }
     }
 }

@@ -30,26 +30,26 @@ pub(in crate::raft) const APPENDS_MAX: usize = 64;
 /// No further append is sent while this many bytes are in flight. It is more than 150 ms at a gigabit per second.
 const BYTES_MAX: usize = FRAME_BYTES_MAX;
 
-/// What openraft takes for a stream of answers.
-pub(in crate::raft) type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+/// The stream of append responses, in the form that openraft expects.
+pub(in crate::raft) type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// An append under way: what it follows, what its last entry is, and when it was sent.
+/// An append in flight: its previous and last log ids, and when it was sent.
 struct InFlightAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
     at: Instant,
     bytes: usize,
-    question: PendingAppend,
+    pending: PendingAppend,
 }
 
 /// Sends the appends from `input`, and yields their responses.
-pub(in crate::raft) fn append<'s, S>(client: &'s mut PeerClient, input: S, option: &RPCOption) -> Answers<'s>
+pub(in crate::raft) fn append<'s, S>(client: &'s mut PeerClient, input: S, option: &RPCOption) -> Responses<'s>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let timeout = client.append_timeout(option);
-    let (sent, answered) = (VecDeque::new(), clock::now());
-    let pipeline = Pipeline { client, timeout, input, input_ended: false, pipe: None, sent, answered };
+    let (sent, last_response_at) = (VecDeque::new(), clock::now());
+    let pipeline = Pipeline { client, timeout, input, input_ended: false, pipe: None, sent, last_response_at };
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
         match pipeline.next().await {
@@ -67,29 +67,29 @@ struct Pipeline<'s, S> {
     input_ended: bool,
     pipe: Option<Box<dyn Pipe>>,
     sent: VecDeque<InFlightAppend>,
-    /// When the last answer came.
-    answered: Instant,
+    /// When the last response arrived.
+    last_response_at: Instant,
 }
 
-/// An answer, and whether the stream ends with it.
+/// A response, and whether the stream ends with it.
 type AppendResult = (StreamAppendResult<TypeConfig>, bool);
 
 impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    /// The next answer; `None` once everything was sent and answered.
+    /// The next response; `None` once all appends were sent and answered.
     async fn next(&mut self) -> Result<Option<AppendResult>, PeerError> {
         loop {
             if self.input_ended && self.sent.is_empty() {
                 return Ok(None);
             }
-            let room = self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX;
-            let (may_send, due) = (room && !self.input_ended, self.due());
-            let since = self.sent.front().map(|front| front.at.max(self.answered));
+            let has_capacity = self.sent.len() < APPENDS_MAX && self.bytes_in_flight() < BYTES_MAX;
+            let (may_send, due) = (has_capacity && !self.input_ended, self.due());
+            let since = self.sent.front().map(|front| front.at.max(self.last_response_at));
             tokio::select! {
                 biased;
-                answer = answer(self.client, &mut self.pipe, since.zip(due)) => return self.take(&answer?),
+                answer = answer(self.client, &mut self.pipe, since.zip(due)) => return self.handle_response(&answer?),
                 request = self.input.next(), if may_send => match request {
                     None => self.input_ended = true,
                     Some(request) => self.send(request).await?,
@@ -102,18 +102,18 @@ where
         self.sent.iter().map(|sent| sent.bytes).sum()
     }
 
-    /// When the next answer must be there. The other end works on one after the other: as long as answers come, it has no
-    /// more than its time for each.
+    /// The deadline of the next response. The member handles appends sequentially, so each timeout starts no earlier
+    /// than the previous response.
     fn due(&self) -> Option<Instant> {
         let front = self.sent.front()?;
-        Some(front.at.max(self.answered) + self.timeout + transmission_time(front.bytes))
+        Some(front.at.max(self.last_response_at) + self.timeout + transmission_time(front.bytes))
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
         self.client.may_append()?;
         let at = clock::now();
         let (prev, last) = (request.prev_log_id, last_of(&request));
-        let question = self.client.acknowledged.ask(self.client.target(), request.vote, prev, last);
+        let pending = self.client.acknowledged.begin_append(self.client.target(), request.vote, prev, last);
         let request = Request::Append(request);
         let mut pipe = match self.pipe.take() {
             Some(pipe) => pipe,
@@ -121,33 +121,33 @@ where
         };
         let request = self.client.encode(&request).await?;
         let bytes = request.len();
-        // All that is before it may have to leave first.
+        // The earlier appends may have to be transmitted first.
         let deadline = at + self.timeout + transmission_time(self.bytes_in_flight() + bytes);
         self.client.unless_stranded(at, async { Ok(pipe.send(request, deadline).await?) }).await?;
         self.pipe = Some(pipe);
         if self.due().is_some_and(|due| due <= clock::now()) {
-            // Nobody has listened since, and an end that takes more is alive.
-            self.answered = clock::now();
+            // No response was read during the send, and a member that accepts data is alive. So restart the timeout.
+            self.last_response_at = clock::now();
         }
-        self.sent.push_back(InFlightAppend { prev, last, at, bytes, question });
+        self.sent.push_back(InFlightAppend { prev, last, at, bytes, pending });
         Ok(())
     }
 
-    /// Makes of an answer what openraft takes.
-    fn take(&mut self, answer: &[u8]) -> Result<Option<AppendResult>, PeerError> {
+    /// Converts the response to the oldest append into openraft's result.
+    fn handle_response(&mut self, answer: &[u8]) -> Result<Option<AppendResult>, PeerError> {
         let response = match parse_response(answer).inspect_err(|error| self.client.note_rejection(error))? {
             Response::Append(response) => response,
             other => return Err(unexpected(&other)),
         };
-        self.answered = clock::now();
+        self.last_response_at = clock::now();
         self.client.responded();
-        let Some(InFlightAppend { prev, last, question, .. }) = self.sent.pop_front() else { return Ok(None) };
-        self.client.acknowledged.answered(&question, &response);
+        let Some(InFlightAppend { prev, last, pending, .. }) = self.sent.pop_front() else { return Ok(None) };
+        self.client.acknowledged.record_response(&pending, &response);
         if self.sent.is_empty() {
-            // Back to the others that idle, where those that idle too long are not used again.
+            // Returns the connection to the pool, which discards it if it stays idle for too long.
             self.pipe = None;
         }
-        // What was taken in part is sent again from there, by a stream of its own.
+        // After a partial success, openraft resends the rest in a new stream.
         let whole = !matches!(&response, AppendEntriesResponse::PartialSuccess(taken) if *taken != last);
         let result = response.into_stream_result(prev, last);
         let ends = result.is_err() || !whole;
@@ -195,16 +195,17 @@ mod tests {
     const OTHER: NodeId = NodeId::new(2);
     const TIMEOUT: Duration = Duration::from_secs(2);
 
-    /// The other end: takes each append within a given time, answers at once, and keeps what came and how long it might take.
+    /// A fake member. Receives each append after a given delay, responds at once, and records each request with its
+    /// timeout.
     #[derive(Clone, Default)]
-    struct End {
-        takes: Arc<Mutex<VecDeque<Duration>>>,
-        came: Arc<Mutex<Vec<(Bytes, Duration)>>>,
-        /// Appends without an answer, and the most there were at a time.
-        under_way: Arc<Mutex<(usize, usize)>>,
+    struct FakeMember {
+        delays: Arc<Mutex<VecDeque<Duration>>>,
+        received: Arc<Mutex<Vec<(Bytes, Duration)>>>,
+        /// The number of unanswered appends, and its peak.
+        in_flight: Arc<Mutex<(usize, usize)>>,
     }
 
-    impl Transport for End {
+    impl Transport for FakeMember {
         fn call<'a>(&'a self, _: &'a str, _: Channel, _: Bytes, _: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
             panic!("appends go through the pipe");
         }
@@ -218,27 +219,27 @@ mod tests {
         }
     }
 
-    impl Pipe for End {
+    impl Pipe for FakeMember {
         fn send<'a>(&'a mut self, request: Bytes, deadline: Instant) -> BoxFuture<'a, Result<(), CallError>> {
             Box::pin(async move {
-                self.came.lock().push((request, deadline - clock::now()));
-                let takes = self.takes.lock().pop_front().unwrap_or_default();
-                tokio::time::sleep(takes).await;
-                assert!(clock::now() <= deadline, "it was not waited for");
-                let mut under_way = self.under_way.lock();
-                under_way.0 += 1;
-                under_way.1 = under_way.1.max(under_way.0);
+                self.received.lock().push((request, deadline - clock::now()));
+                let delay = self.delays.lock().pop_front().unwrap_or_default();
+                tokio::time::sleep(delay).await;
+                assert!(clock::now() <= deadline, "the send deadline is too short");
+                let mut in_flight = self.in_flight.lock();
+                in_flight.0 += 1;
+                in_flight.1 = in_flight.1.max(in_flight.0);
                 Ok(())
             })
         }
 
         fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
             Box::pin(async move {
-                // Over a way of some length, so that what is ready to be sent goes first.
+                // A small latency, so that appends that are ready are sent first.
                 let arrives = tokio::time::timeout_at(deadline, tokio::time::sleep(Duration::from_millis(1))).await;
                 let late = CallError::NoAnswer { peer: "n2".into(), reason: "the deadline passed".into() };
                 arrives.map_err(|_| late)?;
-                self.under_way.lock().0 -= 1;
+                self.in_flight.lock().0 -= 1;
                 Ok(encode_response(&Response::Append(AppendEntriesResponse::Success)).unwrap())
             })
         }
@@ -248,7 +249,7 @@ mod tests {
         LogId { leader_id: LeaderId { term: Term::new(3), node_id: ME }, index }
     }
 
-    /// Appends of one entry each, of so many bytes, which compress well.
+    /// One append per size in `bytes`, each with one compressible entry.
     fn appends(bytes: &[usize]) -> Vec<AppendEntriesRequest<TypeConfig>> {
         let append = |(index, bytes): (u64, &usize)| AppendEntriesRequest {
             vote: Vote::new_committed(Term::new(3), ME),
@@ -262,19 +263,24 @@ mod tests {
         (10..).zip(bytes).map(append).collect()
     }
 
-    /// Sends them to the other end, which stands in another zone if it is `far`; what is told of each.
-    async fn send(end: &End, far: bool, requests: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<Option<LogId>> {
-        let (book, transport) = (AddressBook::default(), Arc::new(end.clone()));
-        let place = |zone: &str| MemberLocation { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
-        book.set(BTreeMap::from([(ME, place("dc1")), (OTHER, place(if far { "dc2" } else { "dc1" }))]));
-        let (packer, clocks) = (MessageCompressor::default(), Clocks::default());
+    /// Sends the appends to the fake member, which is in another zone if `far`. Returns the acknowledged log id of
+    /// each.
+    async fn send(
+        member: &FakeMember,
+        far: bool,
+        requests: Vec<AppendEntriesRequest<TypeConfig>>,
+    ) -> Vec<Option<LogId>> {
+        let (book, transport) = (AddressBook::default(), Arc::new(member.clone()));
+        let location = |zone: &str| MemberLocation { name: "n2".into(), peer_addr: "n2:1".into(), zone: zone.into() };
+        book.set(BTreeMap::from([(ME, location("dc1")), (OTHER, location(if far { "dc2" } else { "dc1" }))]));
+        let (compressor, clocks) = (MessageCompressor::default(), Clocks::default());
         let peers = Peers {
             transport,
             cluster: CLUSTER,
             me: ME,
             book,
             zone: "".into(),
-            packer,
+            compressor,
             clocks,
             notices: Default::default(),
             contacts: Default::default(),
@@ -290,46 +296,49 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn appends_to_another_zone_are_packed_and_answered_in_their_order() {
-        let (end, requests) = (End::default(), appends(&[300_000, 100, 30_000]));
-        let told = send(&end, true, requests.clone()).await;
-        assert_eq!(told, [Some(log_id(11)), Some(log_id(12)), Some(log_id(13))]);
+    async fn appends_to_another_zone_are_compressed_and_answered_in_order() {
+        let (member, requests) = (FakeMember::default(), appends(&[300_000, 100, 30_000]));
+        let matched = send(&member, true, requests.clone()).await;
+        assert_eq!(matched, [Some(log_id(11)), Some(log_id(12)), Some(log_id(13))]);
         let forms = [Form::Zstd, Form::Plain, Form::Zstd];
-        let came = end.came.lock().clone();
-        assert_eq!(came.len(), requests.len());
-        for (((message, _), sent), expected) in came.into_iter().zip(requests).zip(forms) {
+        let received = member.received.lock().clone();
+        assert_eq!(received.len(), requests.len());
+        for (((message, _), sent), expected) in received.into_iter().zip(requests).zip(forms) {
             assert_eq!(form(&message), Some(expected), "{} bytes", message.len());
-            let unpacked = MessageDecompressor::default().unpack(message).await.unwrap().message;
-            let (_, came) = decode_request(&unpacked, CLUSTER, OTHER).unwrap();
-            assert_eq!(format!("{came:?}"), format!("{:?}", Request::Append(sent)));
+            let unpacked = MessageDecompressor::default().decompress(message).await.unwrap().message;
+            let (_, received) = decode_request(&unpacked, CLUSTER, OTHER).unwrap();
+            assert_eq!(format!("{received:?}"), format!("{:?}", Request::Append(sent)));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_append_has_the_time_that_its_bytes_take_on_a_slow_way() {
-        let (end, large) = (End::default(), 16 * 1024 * 1024);
-        send(&end, false, appends(&[100, large])).await;
-        let given: Vec<Duration> = end.came.lock().iter().map(|(_, given)| *given).collect();
-        assert!(given[0] >= TIMEOUT && given[0] < TIMEOUT * 2, "{given:?}");
-        assert!(given[1] >= TIMEOUT + transmission_time(large) && given[1] < Duration::from_secs(60), "{given:?}");
+    async fn the_timeout_of_an_append_includes_its_transmission_time() {
+        let (member, large) = (FakeMember::default(), 16 * 1024 * 1024);
+        send(&member, false, appends(&[100, large])).await;
+        let timeouts: Vec<Duration> = member.received.lock().iter().map(|(_, timeout)| *timeout).collect();
+        assert!(timeouts[0] >= TIMEOUT && timeouts[0] < TIMEOUT * 2, "{timeouts:?}");
+        assert!(
+            timeouts[1] >= TIMEOUT + transmission_time(large) && timeouts[1] < Duration::from_secs(60),
+            "{timeouts:?}"
+        );
     }
 
-    /// While an append leaves slowly nobody listens for the answers to those before it.
+    /// While a slow append is being sent, the responses to earlier ones are not read.
     #[tokio::test(start_paused = true)]
-    async fn answers_that_came_while_an_append_was_sent_are_not_too_late() {
-        let end = End::default();
-        end.takes.lock().extend([Duration::ZERO, Duration::from_secs(5)]);
-        let told = send(&end, false, appends(&[100, 4 * 1024 * 1024, 100])).await;
-        assert_eq!(told.len(), 3);
+    async fn responses_that_arrive_during_a_slow_send_do_not_time_out() {
+        let member = FakeMember::default();
+        member.delays.lock().extend([Duration::ZERO, Duration::from_secs(5)]);
+        let matched = send(&member, false, appends(&[100, 4 * 1024 * 1024, 100])).await;
+        assert_eq!(matched.len(), 3);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_under_way_is_bounded_in_number_and_in_bytes() {
+    async fn appends_in_flight_are_bounded_in_number_and_in_bytes() {
         let large = 3 * 1024 * 1024;
         for (bytes, appended, at_most) in [(100, APPENDS_MAX * 2, APPENDS_MAX), (large, 20, BYTES_MAX / large + 1)] {
-            let end = End::default();
-            let told = send(&end, false, appends(&vec![bytes; appended])).await;
-            assert_eq!((told.len(), end.under_way.lock().1), (appended, at_most), "{bytes} bytes each");
+            let member = FakeMember::default();
+            let matched = send(&member, false, appends(&vec![bytes; appended])).await;
+            assert_eq!((matched.len(), member.in_flight.lock().1), (appended, at_most), "{bytes} bytes each");
         }
     }
 }

@@ -38,13 +38,13 @@ use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::types::{ClusterId, NodeId};
 
-/// A caller that asks for longer is given this long.
+/// The upper limit for the timeout that a caller requests.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The most bytes of outcomes in the response to a forwarded round: a frame, less its overhead.
 const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
-/// Answers for one node.
+/// The peer RPC handler of one node.
 pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) cluster: ClusterId,
     pub(in crate::raft) me: NodeId,
@@ -54,7 +54,7 @@ pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) state: StateAccess,
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) receiver: Arc<Mutex<Receiver>>,
-    /// Where installations run, so that stopping waits for them.
+    /// Tracks snapshot installations, so that shutdown waits for them.
     pub(in crate::raft) tasks: TaskTracker,
     pub(in crate::raft) shutdown: CancellationToken,
     pub(in crate::raft) leadership: Leadership,
@@ -62,7 +62,7 @@ pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) forwarded: TaskTracker,
     pub(in crate::raft) refusals: Arc<Rejections>,
     pub(in crate::raft) votes: VoteGate,
-    pub(in crate::raft) unpacker: MessageDecompressor,
+    pub(in crate::raft) decompressor: MessageDecompressor,
 }
 
 impl PeerHandler for PeerServer {
@@ -79,8 +79,8 @@ impl PeerServer {
     /// `caller` is the name in the peer's certificate, if it has one.
     async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
         let answer = async {
-            // Its share of the memory limit is held until it is answered.
-            let request = self.unpacker.unpack(request).await.map_err(io::Error::other)?;
+            // The request holds its share of the memory limit until it is answered.
+            let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
             let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
             let decoded = decoded.inspect_err(|error| {
                 if matches!(error, MessageError::OtherCluster { .. }) {
@@ -90,7 +90,7 @@ impl PeerServer {
             let (envelope, decoded) = decoded.map_err(io::Error::other)?;
             let identity_mismatch = caller.and_then(|caller| {
                 // While there is no leader, the next one may be the newest member, which this node need not know yet.
-                let is_of_group = !matches!(
+                let allows_new_sender = !matches!(
                     decoded,
                     Request::Forward { .. }
                         | Request::ForwardWithTicket { .. }
@@ -99,7 +99,7 @@ impl PeerServer {
                         | Request::LeasePromise { .. }
                 );
                 let silence = self.read_index.timers.leader_silence();
-                let may_be_new = is_of_group && self.leadership.leader_heard(silence) == Leader::None;
+                let may_be_new = allows_new_sender && self.leadership.leader_heard(silence) == Leader::None;
                 self.read_index.peers.book.identity_mismatch(envelope.from, &caller, may_be_new)
             });
             if let Some(identity_mismatch) = identity_mismatch {
@@ -134,7 +134,7 @@ impl PeerServer {
                     self.raft.append_entries(rpc).await
                 };
                 let response = response.map_err(io::Error::other)?;
-                // One of an older term is refused with the vote that deposed it.
+                // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.leadership.heard();
                 }
@@ -215,7 +215,7 @@ impl PeerServer {
         timeout_ms: u64,
         origin: Option<Origin>,
     ) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
-        let _at_work = self.forwarded.token();
+        let _in_progress = self.forwarded.token();
         if self.state.integrity.is_fenced() {
             // The outcomes would come from a state that can't be trusted. The sender retries with the next leader.
             return Err(ForwardRefusal::NotLeader(None));

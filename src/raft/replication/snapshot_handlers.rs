@@ -35,18 +35,18 @@ impl PeerServer {
         Ok(Response::SnapshotProgress { received })
     }
 
-    /// Has the state of the snapshot here when it returns, on the disk: the leader counts on that from then on. Entries that
-    /// came through the log meanwhile may be applied before they are flushed.
+    /// When this returns, the snapshot's state is durable here, which the leader relies on. The log is synced because
+    /// this node may have reached that state through entries that are applied but not yet flushed.
     pub(super) async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
         let response = self.adopt_snapshot(offer).await?;
         self.log.sync().await.map_err(io::Error::other)?;
         Ok(Response::SnapshotInstalled(response))
     }
 
-    /// Installs the file that was received, unless this node is past it. In a task of its own: were it dropped half way because
-    /// the connection broke, the next transfer would write into a file that is being taken over.
+    /// Installs the received file, unless this node is already past it. The installation runs in its own task. If a
+    /// broken connection cancelled it, the next transfer would write into a file that is being installed.
     async fn adopt_snapshot(&self, offer: SnapshotOffer) -> io::Result<SnapshotResponse<TypeConfig>> {
-        // Held all through: a second transfer waits until this one is installed, and then finds it applied.
+        // Held throughout, so that a second transfer waits for this installation and then finds the snapshot applied.
         let receiver = Arc::clone(&self.receiver).lock_owned().await;
         if self.has_applied(&offer) {
             let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;

@@ -24,14 +24,14 @@ use crate::raft::metrics::StateMetrics;
 use crate::state::{CheckpointWork, Checkpointer};
 use crate::storage;
 
-/// How often a simulation, which has no threads, looks whether a checkpoint is wanted.
-const SIMULATED_LOOK: Duration = Duration::from_millis(5);
+/// The interval at which a simulation, which has no threads, polls for checkpoint work.
+const SIMULATED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Compaction that does not lag pauses for this multiple of the time that it worked ...
-const COMPACTION_RESTS: u32 = 3;
+/// Compaction that does not lag pauses for this multiple of the time that it worked.
+const COMPACTION_PAUSE_FACTOR: u32 = 3;
 
-/// ... and no longer than this: a checkpoint may be wanted.
-const COMPACTION_REST_MAX: Duration = Duration::from_millis(250);
+/// The longest such pause, because a checkpoint may be waiting.
+const COMPACTION_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// How often a checkpoint that does not fit checks the free disk space.
 pub(super) const SPACE_POLL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(in crate::raft) struct CheckpointDisk {
     pub(super) gauge: DiskGauge,
 }
 
-/// A running checkpoint thread; dropping it ends the thread after the checkpoint it is at.
+/// A running checkpoint thread. Dropping this stops the thread after its current checkpoint.
 pub(in crate::raft) struct CheckpointThread {
     handle: Checkpointer,
     thread: WorkerHandle,
@@ -77,22 +77,22 @@ struct CheckpointWorker<C> {
 }
 
 impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
-    /// Does what there is to do; whether there may be more.
+    /// Runs a checkpoint or a compaction step. Returns `false` after a fatal failure.
     fn perform(&self, work: CheckpointWork) -> bool {
-        // Without this thread the overlay fills up, and the writer waits for capacity forever.
-        let (what, made) = match work {
+        // A panic must be fatal: without this thread the overlay fills up, and the writer waits for capacity forever.
+        let (action, result) = match work {
             CheckpointWork::Checkpoint => {
                 ("writing a checkpoint of the state", catch_unwind(AssertUnwindSafe(|| self.checkpoint())))
             }
             CheckpointWork::Compaction => ("compacting the state", catch_unwind(AssertUnwindSafe(|| self.compact()))),
         };
-        match made {
+        match result {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 (self.mark_corrupt)(&error);
-                self.fatal.raise(&format!("{what} failed: {error}"));
+                self.fatal.raise(&format!("{action} failed: {error}"));
             }
-            Err(_) => self.fatal.raise(&format!("{what} panicked; see the message above")),
+            Err(_) => self.fatal.raise(&format!("{action} panicked; see the message above")),
         }
         self.done.notify_waiters();
         self.fatal.reason().is_none()
@@ -141,7 +141,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             tracing::error!("no disk space for a checkpoint; applying the log waits until there is: free disk space");
             while space.is_none() && self.checkpointer.poll_work().is_some() {
                 self.disk.gauge.set_checkpoint_waiting(true);
-                // A replay at startup does not wait with it.
+                // Wakes a replay at startup, which stops instead of waiting for space.
                 self.done.notify_waiters();
                 thread::sleep(SPACE_POLL);
                 space = checkpoint_space(&self.disk.folder, bytes);
@@ -151,7 +151,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         space
     }
 
-    /// Flushes the steps of compaction, unless these bytes fit beside them with as much to spare.
+    /// Flushes the pending compaction steps, unless the free space is twice what they and `bytes` need.
     fn flush_unless_free(&self, bytes: u64) -> Result<(), storage::Error> {
         let unflushed = self.unflushed_bytes.get();
         if unflushed > 0 && checkpoint_space(&self.disk.folder, 2 * (unflushed + bytes)).is_none() {
@@ -165,7 +165,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         if !self.is_compaction_postponed.replace(true) {
             tracing::warn!("no disk space for the next step of compaction; free disk space, or delete more keys");
         }
-        thread::sleep(COMPACTION_REST_MAX);
+        thread::sleep(COMPACTION_PAUSE_MAX);
     }
 
     /// Does not wait for space, because later deletes may free it.
@@ -175,7 +175,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             // This removes the value files that are empty.
             self.checkpointer.flush()?;
         }
-        // From this lag on, no checkpoint would get its turn.
+        // At this lag, compaction takes priority and would starve checkpoints.
         if self.checkpointer.compaction_lag_percent() >= 100 { self.checkpoint() } else { Ok(()) }
     }
 
@@ -231,8 +231,8 @@ impl CheckpointThread {
                     // All members compact and sweep at the same time, and usually no request waits for it.
                     if work != Some(CheckpointWork::Checkpoint) {
                         let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
-                        let rest = started.elapsed() * COMPACTION_RESTS * ease_percent / 100;
-                        thread::sleep(rest.min(COMPACTION_REST_MAX));
+                        let pause = started.elapsed() * COMPACTION_PAUSE_FACTOR * ease_percent / 100;
+                        thread::sleep(pause.min(COMPACTION_PAUSE_MAX));
                     }
                 }
             };
@@ -241,8 +241,8 @@ impl CheckpointThread {
         Ok(Self { handle, thread, done, fatal })
     }
 
-    /// Ends the thread and waits until it has: its engine's directory may be removed then, which a checkpoint that is
-    /// still at work would take for a failing disk.
+    /// Stops the thread and waits for it. Only then may the engine's directory be removed: a running checkpoint would
+    /// report that as a disk failure.
     pub(in crate::raft) async fn end(mut self) {
         self.handle.close();
         // The thread has already reported its own panic.
@@ -273,13 +273,13 @@ impl CheckpointThread {
     }
 }
 
-/// What the thread does, as a task that never waits for a lock.
+/// The thread's loop as a task for simulations, which polls instead of blocking.
 async fn run_as_task(worker: CheckpointWorker<impl Fn(&storage::Error)>) {
     while let Some(work) = worker.checkpointer.poll_work() {
         if work.is_some_and(|work| !worker.perform(work)) || !worker.sweep() {
             return;
         }
-        tokio::time::sleep(SIMULATED_LOOK).await;
+        tokio::time::sleep(SIMULATED_POLL_INTERVAL).await;
     }
 }
 
@@ -301,10 +301,10 @@ mod tests {
     use crate::storage::{Batch, Engine, Error, MemoryEngine, Scan};
     use crate::types::{LogIndex, LogPosition, NodeId, Term};
 
-    /// An engine with a bug.
-    struct Panics(MemoryEngine);
+    /// An engine that panics on every commit.
+    struct PanickingEngine(MemoryEngine);
 
-    impl Engine for Panics {
+    impl Engine for PanickingEngine {
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
             self.0.get(key)
         }
@@ -328,7 +328,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_of_the_checkpoint_thread_ends_the_process_with_a_reason() {
-        let engine = Arc::new(Panics(MemoryEngine::new()));
+        let engine = Arc::new(PanickingEngine(MemoryEngine::new()));
         let mut machine = StateMachine::open(engine, StateConfig::default()).unwrap();
         machine.apply_blank(LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(1) });
         machine.publish();
@@ -336,7 +336,7 @@ mod tests {
         let thread =
             CheckpointThread::spawn(machine.checkpointer(), CheckpointDisk::default(), metrics, fatal.clone(), |_| ())
                 .unwrap();
-        // Whoever waits for room is woken, rather than left to wait for a thread that is gone.
+        // A task that waits for overlay capacity must be woken, although the thread has stopped.
         tokio::time::timeout(Duration::from_secs(30), thread.wait_for_checkpoint()).await.unwrap();
         let reason = tokio::time::timeout(Duration::from_secs(30), fatal.raised()).await.unwrap();
         assert!(reason.contains("checkpoint") && reason.contains("panicked"), "{reason}");

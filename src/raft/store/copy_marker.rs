@@ -14,7 +14,7 @@ use crate::types::LogIndex;
 
 const FILE: &str = "copy.unconfirmed";
 
-/// See the module.
+/// Marks this replica as an unconfirmed copy, across restarts.
 #[derive(Debug)]
 pub(crate) struct CopyMarker {
     dir: PathBuf,

@@ -24,11 +24,11 @@ use crate::storage::{
     ValueOwner, Values,
 };
 
-/// The part of an engine's memory that is for pages which were only read; the rest is for freshly written ones, and a
-/// checkpoint that finds more of those closes the engine and opens it again, which takes 0.1 to 0.2 s.
-const READ_PART: usize = 5;
+/// The read cache gets the engine's memory divided by this. The rest is for freshly written pages. If those exceed it,
+/// a checkpoint reopens the engine, which takes 0.1 to 0.2 s.
+const READ_CACHE_DIVISOR: usize = 5;
 
-/// What freshly written pages may take at least, in bytes: with less, every checkpoint would reopen the engine.
+/// The minimum memory for freshly written pages, in bytes. With less, every checkpoint would reopen the engine.
 const WRITTEN_MIN: u64 = 64 * 1024 * 1024;
 
 /// The suffix, after a generation's number, of the file that says why it must not be opened again.
@@ -38,9 +38,9 @@ const CORRUPTION_MARKER: &str = ".condemned";
 const TEMPORARY: &str = "tmp";
 
 /// The exit code for corrupt data, which is part of the command line's contract.
-const EXIT_DAMAGED: i32 = 4;
+const EXIT_CORRUPT: i32 = 4;
 
-/// What state engines are made of.
+/// The storage engine of the state store.
 #[derive(Debug, Clone, Default)]
 pub enum Engines {
     /// Sled, in files.
@@ -68,12 +68,13 @@ pub(in crate::raft) struct Generation {
     quarantine: OnceLock<PathBuf>,
     /// Whether it was found corrupt.
     corruption_marker: AtomicBool,
-    /// Taken when this is dropped, and not before.
+    /// `None` only during drop.
     engine: Option<Box<dyn Engine>>,
     engines: Engines,
 }
 
-/// The directory of a state that is not a generation yet. It is removed when this is dropped, so close its engine first.
+/// The directory of a state that is not a generation yet. It is removed when this is dropped, so close its engine
+/// first.
 #[derive(Debug)]
 pub(super) struct TemporaryState(PathBuf);
 
@@ -88,17 +89,17 @@ impl Generations {
         Self { dir: dir.to_owned(), cache_bytes, engines: Engines::Sled }
     }
 
-    /// Has its engines made of something else.
+    /// Selects another storage engine.
     pub(in crate::raft) fn with(self, engines: Engines) -> Self {
         Self { engines, ..self }
     }
 
-    /// Where the first generation lives in such a directory.
+    /// The path of the first generation in `dir`.
     pub(in crate::raft) fn first_in(dir: &Path) -> PathBuf {
         dir.join("1")
     }
 
-    /// Generation numbers, newest first. Names that are none are not ours to touch.
+    /// Generation numbers, newest first. Entries with other names are ignored.
     fn numbers(&self) -> Result<Vec<u64>, storage::Error> {
         std::fs::create_dir_all(&self.dir).map_err(|source| self.error("create", source))?;
         let entries = std::fs::read_dir(&self.dir).map_err(|source| self.error("list", source))?;
@@ -170,7 +171,7 @@ impl Generations {
     fn engine_at(&self, path: &Path) -> Result<Box<dyn Engine>, storage::Error> {
         match &self.engines {
             Engines::Sled => {
-                let read = self.cache_bytes / READ_PART;
+                let read = self.cache_bytes / READ_CACHE_DIVISOR;
                 let pinned_bytes = ((self.cache_bytes - read) as u64).max(WRITTEN_MIN);
                 let config =
                     SledConfig { cache_bytes: read, pinned_bytes, on_endless: exit_process, ..SledConfig::default() };
@@ -246,7 +247,7 @@ fn corruption_marker(path: &Path) -> PathBuf {
 /// Makes the next start rebuild the generation. Logs an error if that fails.
 fn write_corruption_marker(path: &Path, reason: &storage::Error) {
     let path = corruption_marker(path);
-    // A reason may name a key.
+    // The reason may contain a key, which must not be written as plaintext to an encrypted directory.
     let reason = encryption::keyring_of(&path)
         .map_or_else(|| reason.to_string(), |_| "corruption; see the log of that run".into());
     if let Err(error) = std::fs::write(&path, reason) {
@@ -254,24 +255,24 @@ fn write_corruption_marker(path: &Path, reason: &storage::Error) {
     }
 }
 
-/// Ends the process at once, its state condemned. The thread that never comes back may be the one that runs everything
-/// else, and may hold locks that an orderly end would wait for. The log has all that matters, as for a kill.
+/// Marks the state as corrupt, and exits at once. The stuck thread may be the one that runs all other tasks, and may
+/// hold locks that a clean shutdown needs. As after a kill, the log has all acknowledged writes.
 #[expect(clippy::exit, reason = "see above")]
 fn exit_process(path: &Path, reason: &storage::Error) {
     write_corruption_marker(path, reason);
     tracing::error!(%reason, "fatal local failure");
     // Exits as the command line does. A closed standard error is ignored.
     let _ = writeln!(io::stderr(), "quorate: exiting after a local failure: {reason}");
-    std::process::exit(EXIT_DAMAGED);
+    std::process::exit(EXIT_CORRUPT);
 }
 
 impl Generation {
-    /// Its directory is removed once its last user has dropped it.
+    /// Schedules the directory for removal when the last user drops this generation.
     pub(in crate::raft) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
 
-    /// Has its directory moved to `folder` when it is retired.
+    /// Makes retirement move the directory to `folder` instead of removing it.
     pub(in crate::raft) fn quarantine_in(&self, folder: PathBuf) {
         let _ = self.quarantine.set(folder);
     }
@@ -318,7 +319,7 @@ impl Drop for Generation {
             remove(&path, &engines);
         };
         if matches!(self.engines, Engines::Memory(_)) {
-            // Nothing in it takes long, and a simulation has no threads.
+            // Closing an in-memory engine is fast, and a simulation has no threads.
             return close();
         }
         if let Err(error) = std::thread::Builder::new().name("retire".into()).spawn(close) {
@@ -408,76 +409,79 @@ mod tests {
     use crate::storage::Write;
 
     #[test]
-    fn a_retired_generation_serves_its_last_user_and_then_goes() {
+    fn a_retired_generation_is_removed_after_its_last_user() {
         let dir = tempfile::tempdir().unwrap();
-        let home = Generations::new(dir.path(), 1024 * 1024);
-        let old = home.open_newest().unwrap();
+        let generations = Generations::new(dir.path(), 1024 * 1024);
+        let old = generations.open_newest().unwrap();
         old.commit(vec![Write::Put(Bytes::from("k"), Bytes::from("v"))]).unwrap();
-        let new = home.open_fresh().unwrap();
+        let new = generations.open_fresh().unwrap();
         old.retire();
         assert_eq!(old.get(b"k").unwrap().as_deref(), Some(&b"v"[..]), "still open");
         old.flush().unwrap();
         drop(old);
         let deadline = crate::clock::now() + std::time::Duration::from_secs(30);
         while dir.path().join("1").exists() {
-            assert!(crate::clock::now() < deadline, "the directory stays");
+            assert!(crate::clock::now() < deadline, "the directory was not removed");
             std::thread::yield_now();
         }
         assert_eq!(new.get(b"k").unwrap(), None);
-        assert_eq!(home.numbers().unwrap(), [2]);
+        assert_eq!(generations.numbers().unwrap(), [2]);
     }
 
     #[test]
-    fn a_generation_that_was_found_damaged_is_not_opened_again() {
+    fn a_generation_marked_as_corrupt_is_not_opened_again() {
         let dir = tempfile::tempdir().unwrap();
-        let home = Generations::new(dir.path(), 1024 * 1024);
+        let generations = Generations::new(dir.path(), 1024 * 1024);
         let full = storage::Error::Io { action: "write".into(), source: io::ErrorKind::StorageFull.into() };
-        home.open_newest().unwrap().mark_corrupt(&full);
-        let generation = home.open_newest().unwrap();
+        generations.open_newest().unwrap().mark_corrupt(&full);
+        let generation = generations.open_newest().unwrap();
         generation.mark_corrupt(&storage::Error::Damaged("rot".into()));
         drop(generation);
-        let refused = home.open_newest().map(drop).unwrap_err();
+        let refused = generations.open_newest().map(drop).unwrap_err();
         assert_eq!(refused.to_string(), "corrupt data: detected during the previous run: corrupt data: rot");
-        let next = home.open_fresh().unwrap();
-        home.remove_others(&next);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the reason goes with the directory");
+        let next = generations.open_fresh().unwrap();
+        generations.remove_others(&next);
+        assert_eq!(
+            std::fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "the corruption marker is removed with the directory"
+        );
     }
 
-    /// Tells the test below that it is the process that is to end, and in which store.
-    const ENDLESS_VARIABLE: &str = "QUORATE_ENGINE_HOME_ENDLESS";
+    /// Set for the child process of the test below, to the path of the store that it marks before it exits.
+    const CHILD_STORE_VARIABLE: &str = "QUORATE_ENGINE_HOME_ENDLESS";
 
     #[test]
-    fn a_call_that_never_comes_back_condemns_the_state_and_ends_the_process() {
-        if let Some(path) = std::env::var_os(ENDLESS_VARIABLE) {
+    fn a_stuck_call_marks_the_state_as_corrupt_and_exits_the_process() {
+        if let Some(path) = std::env::var_os(CHILD_STORE_VARIABLE) {
             exit_process(Path::new(&path), &storage::Error::Damaged("endless".into()));
         }
         let dir = tempfile::tempdir().unwrap();
-        let home = Generations::new(dir.path(), 1024 * 1024);
-        drop(home.open_newest().unwrap());
-        let own =
-            "raft::store::generations::tests::a_call_that_never_comes_back_condemns_the_state_and_ends_the_process";
+        let generations = Generations::new(dir.path(), 1024 * 1024);
+        drop(generations.open_newest().unwrap());
+        let own = "raft::store::generations::tests::a_stuck_call_marks_the_state_as_corrupt_and_exits_the_process";
         let ended = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", own, "--nocapture"])
-            .env(ENDLESS_VARIABLE, dir.path().join("1"))
+            .env(CHILD_STORE_VARIABLE, dir.path().join("1"))
             .output()
             .unwrap();
-        let told = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(EXIT_DAMAGED), "{told}");
-        assert!(told.ends_with("quorate: exiting after a local failure: corrupt data: endless\n"), "{told}");
-        let refused = home.open_newest().map(drop).unwrap_err();
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!(ended.status.code(), Some(EXIT_CORRUPT), "{stderr}");
+        assert!(stderr.ends_with("quorate: exiting after a local failure: corrupt data: endless\n"), "{stderr}");
+        let refused = generations.open_newest().map(drop).unwrap_err();
         assert!(matches!(refused, storage::Error::Damaged(_)), "{refused}");
     }
 
     #[test]
-    fn what_an_earlier_life_left_is_removed_and_foreign_names_stay() {
+    fn old_generations_are_removed_and_other_files_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["3", "7", "notes"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        let home = Generations::new(dir.path(), 1024 * 1024);
-        let newest = home.open_newest().unwrap();
-        home.remove_others(&newest);
-        assert_eq!(home.numbers().unwrap(), [7]);
+        let generations = Generations::new(dir.path(), 1024 * 1024);
+        let newest = generations.open_newest().unwrap();
+        generations.remove_others(&newest);
+        assert_eq!(generations.numbers().unwrap(), [7]);
         assert!(dir.path().join("notes").exists());
     }
 }

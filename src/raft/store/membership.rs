@@ -17,10 +17,10 @@ use crate::types::{MemberV1, NodeId};
 /// The newest format.
 const MEMBERSHIP_VERSION: u8 = 2;
 
-/// The format before.
+/// The previous format.
 const MEMBERSHIP_VERSION_1: u8 = 1;
 
-/// Why bytes are no membership.
+/// Why a membership can't be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// From a newer program.
@@ -55,10 +55,10 @@ pub(in crate::raft) fn decode_membership(bytes: &[u8]) -> Result<StoredMembershi
     }
 }
 
-/// The same membership with today's members.
+/// Converts a membership of format 1 to the current format.
 ///
 /// # Errors
-/// [`MembershipError::Malformed`] if a voter is no member.
+/// [`MembershipError::Malformed`] if a voter is not a member.
 pub(in crate::raft) fn of_v1(old: &openraft::Membership<NodeId, MemberV1>) -> Result<Membership, MembershipError> {
     let nodes: BTreeMap<_, _> = old.nodes().map(|(id, member)| (*id, member.clone().into())).collect();
     let new = Membership::new(old.get_joint_config().clone(), nodes);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_comes_back() {
+    fn a_membership_round_trips() {
         assert_eq!(decode_membership(&encode_membership(&membership())).unwrap(), membership());
         assert_eq!(decode_membership(b"").unwrap(), StoredMembership::default());
     }

@@ -29,7 +29,7 @@ use crate::storage::{self, Values};
 pub(in crate::raft) struct Preloader {
     /// Locked during a load, so that an aborted load releases its memory and files before the next one starts. `None`
     /// after an engine has failed: a failed engine keeps its files open until the process exits.
-    home: Arc<Mutex<Option<Generations>>>,
+    generations: Arc<Mutex<Option<Generations>>>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
@@ -50,10 +50,14 @@ pub(in crate::raft) struct PreloadedState {
 
 impl Preloader {
     /// Returns `None` where preloading is not possible.
-    pub(in crate::raft) fn new(home: Generations, tasks: &TaskTracker, shutdown: &CancellationToken) -> Option<Self> {
-        let is_possible = home.is_on_disk() && !host::is_simulated();
+    pub(in crate::raft) fn new(
+        generations: Generations,
+        tasks: &TaskTracker,
+        shutdown: &CancellationToken,
+    ) -> Option<Self> {
+        let is_possible = generations.is_on_disk() && !host::is_simulated();
         is_possible.then(|| Self {
-            home: Arc::new(Mutex::new(Some(home))),
+            generations: Arc::new(Mutex::new(Some(generations))),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
         })
@@ -62,15 +66,16 @@ impl Preloader {
     /// Starts to load a file that was announced with this length and SHA-256.
     pub(in crate::raft) fn start(&self, file: &Arc<DataFile>, file_bytes: u64, sha256: [u8; 32]) -> Preload {
         let ((growing, stream), (loaded, result)) = (GrowingFile::pair(), oneshot::channel());
-        let (home, shutdown, abort) = (Arc::clone(&self.home), self.shutdown.clone(), growing.abort_guard());
+        let (generations, shutdown, abort) =
+            (Arc::clone(&self.generations), self.shutdown.clone(), growing.abort_guard());
         let work = move || {
-            let mut home = home.lock();
-            match load(home.as_ref()?, stream, (file_bytes, sha256)) {
+            let mut generations = generations.lock();
+            match load(generations.as_ref()?, stream, (file_bytes, sha256)) {
                 // If the transfer is gone, the state is removed here.
                 Ok(state) => return loaded.send(state).ok(),
                 Err(LoadError::Engine(error)) => {
                     tracing::warn!(%error, "can't load a snapshot during its transfer; restart this node to release the disk space of that attempt");
-                    *home = None;
+                    *generations = None;
                 }
                 Err(error) => tracing::info!(%error, "stopped loading a snapshot during its transfer"),
             }
@@ -90,12 +95,12 @@ impl Preloader {
 
 /// Reads a snapshot to its end and loads it into a temporary directory.
 fn load(
-    home: &Generations,
+    generations: &Generations,
     stream: impl Read,
     announced: (u64, [u8; 32]),
 ) -> Result<PreloadedState, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::from_stream(stream).map_err(LoadError::Records)?;
-    let (directory, engine) = home.open_temporary()?;
+    let (directory, engine) = generations.open_temporary()?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
     let filled = state::fill_from(&*engine, &mut reader);
     // Also after an error: closing flushes too, but does not report a failure.
@@ -130,8 +135,8 @@ impl PreloadedState {
     }
 
     /// Opens the state as the next generation. Returns `None` if that fails; the snapshot must be loaded again then.
-    pub(super) fn open(self, home: &Generations, config: &StateConfig) -> Option<StartedMachine> {
-        let opened = home.promote(&self.directory).and_then(|generation| {
+    pub(super) fn open(self, generations: &Generations, config: &StateConfig) -> Option<StartedMachine> {
+        let opened = generations.promote(&self.directory).and_then(|generation| {
             let machine =
                 StateMachine::open(generation.clone(), config.clone()).and_then(|machine| self.check(machine));
             Ok(StartedMachine { machine: machine.inspect_err(|_| generation.retire())?, generation })

@@ -20,49 +20,50 @@ const LOG_ENTRIES_KEPT: u64 = 200_000;
 /// unless writes were faster than `--catchup-limit`.
 const LOG_SIZES_KEPT: u64 = 2;
 
-/// Beyond this many times what makes a snapshot due that is not small the log is removed also if members or archives need it still.
+/// Above this multiple of the usual snapshot threshold, the log is purged even if members or archives still need it.
 const LOG_SIZES_HELD: u64 = 4;
 
 /// The log is purged in steps of this many entries, unless its size requires it sooner.
 const REMOVE_ENTRIES_MIN: u64 = 1_000;
 
-/// The log is kept for a member that was heard from within this time: one that is restarted is, one that is gone is not.
+/// The log is retained for members that have responded within this time. That covers a restart, but not a lasting
+/// failure.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Where the last snapshot is small, the next is due at this part of the usual size of the log, as a divisor: then it costs little,
-/// and a small store that is overwritten for long stays small.
-const SMALL_PART: u64 = 4;
+/// After a small snapshot, the threshold drops as low as the configured one divided by this. Such snapshots are cheap,
+/// and they keep the disk usage of a small, frequently overwritten store low.
+const SMALL_DIVISOR: u64 = 4;
 
 /// A snapshot counts as small, and may be taken early, while the log after it is this many times as large.
 const SMALL_TIMES: u64 = 16;
 
-/// A snapshot has outgrown what it was made of once it is this many times as large as the state is by now, and [`OUTGROWN_BYTES_MIN`]
-/// more.
+/// A snapshot is outgrown once it exceeds this multiple of the state's current size, plus [`OUTGROWN_BYTES_MIN`].
 const OUTGROWN_TIMES: u64 = 2;
 
-/// Less is not worth a snapshot by itself, nor the loss of one.
+/// A smaller saving justifies neither taking a snapshot nor removing one.
 const OUTGROWN_BYTES_MIN: u64 = if cfg!(test) { 64 * 1024 } else { 32 * 1024 * 1024 };
 
-/// By how much of itself, as a divisor, the size of the log that makes a snapshot due differs from node to node at most.
-const SPREAD_PART: u64 = 4;
+/// The snapshot threshold differs between nodes by up to itself divided by this.
+const SPREAD_DIVISOR: u64 = 4;
 
 /// A node is idle once its log has hardly grown for this long.
 pub(in crate::raft) const IDLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Growth up to this part of the configured threshold, as a divisor, does not end idleness: 1 MiB by default.
-const IDLE_GROWTH_PART: u64 = 256;
+/// Growth up to the configured threshold divided by this does not end idleness: 1 MiB by default.
+const IDLE_GROWTH_DIVISOR: u64 = 256;
 
 /// An idle node keeps a log of this many times its snapshot's size. Beyond that, a member that was away catches up
 /// sooner from the snapshot.
 const IDLE_TIMES: u64 = 4;
 
-/// A number whose multiples spread evenly over the range of a `u64`: 2^64 by the golden ratio.
+/// 2^64 divided by the golden ratio. Its multiples spread evenly over the range of a `u64`.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// With little disk space, a snapshot is due once the log after it is this part of its size, as a divisor.
-const TIGHT_PART: u64 = 8;
+/// With little disk space, the snapshot threshold is the last snapshot's size divided by this.
+const TIGHT_DIVISOR: u64 = 8;
 
-/// A node that rejects writes for lack of disk space keeps the log before a new snapshot this long for members and archives.
+/// A node that rejects writes for lack of disk space keeps the log before a new snapshot this long for members and
+/// archives.
 pub(in crate::raft) const NEEDED_WHILE_SHORT: Duration = Duration::from_secs(60);
 
 /// How urgently a node needs disk space.
@@ -75,35 +76,35 @@ pub(in crate::raft) enum Pressure {
     Overdue,
 }
 
-/// What a node knows of its log. Numbers of entries are indexes.
+/// The inputs for deciding how far to purge the log. Entries are given by index.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct LogView<'a> {
-    /// Up to where it was removed.
+    /// The last purged entry.
     pub(in crate::raft) purged: Option<u64>,
     /// The last entries covered by verified snapshots, ascending.
     pub(in crate::raft) snapshots: &'a [u64],
     /// The index up to which all members that need the log have it; `None` if no member needs it.
     pub(in crate::raft) needed: Option<u64>,
-    /// Its size on disk.
+    /// The log's size on disk.
     pub(in crate::raft) bytes: u64,
-    /// The size that makes a snapshot due.
+    /// The current snapshot threshold, in bytes of log.
     pub(in crate::raft) due_bytes: u64,
-    /// The size that makes one due where the last is not small.
+    /// The threshold without the reduction for a small snapshot.
     pub(in crate::raft) usual_due_bytes: u64,
-    /// The size to shrink it to, if the node is idle.
+    /// The log's size limit, if the node is idle.
     pub(in crate::raft) idle_bytes_max: Option<u64>,
     pub(in crate::raft) pressure: Pressure,
 }
 
 impl LogView<'_> {
-    /// Up to which entry it should be removed now, if at all.
+    /// The index up to which the log should be purged now, if any.
     pub(in crate::raft) fn removable(&self) -> Option<u64> {
         let newest = *self.snapshots.last()?;
         let purged = self.purged.unwrap_or(0);
         let by_count = newest.saturating_sub(LOG_ENTRIES_KEPT);
         let by_count = if by_count >= purged + REMOVE_ENTRIES_MIN { by_count } else { 0 };
         let over = |sizes: u64, due_bytes: u64| self.bytes > due_bytes.saturating_mul(sizes);
-        // An older snapshot if that frees anything, so that a member that was away for a while finds more.
+        // Purge only up to the oldest snapshot that frees anything, so that a returning member can still use the log.
         let older = self.snapshots.iter().copied().find(|covered| *covered > purged).unwrap_or(0);
         let is_large = over(LOG_SIZES_KEPT, self.due_bytes) || self.idle_bytes_max.is_some_and(|max| self.bytes > max);
         let by_size = if is_large { older } else { 0 };
@@ -115,12 +116,12 @@ impl LogView<'_> {
     }
 }
 
-/// What a leader knows of another member.
+/// A follower's replication progress, as the leader sees it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct Follower {
     /// The index up to which its log matches the leader's; `None` until it has responded.
     pub(in crate::raft) matched: Option<u64>,
-    /// How long ago it was heard from last.
+    /// The time since its last response.
     pub(in crate::raft) heard: Option<Duration>,
 }
 
@@ -133,24 +134,26 @@ pub(in crate::raft) fn needed(followers: impl Iterator<Item = Follower>, purged:
     reachable.map(|one| one.matched.unwrap_or(purged)).filter(|matched| *matched >= purged).min()
 }
 
-/// How much log makes a snapshot due on this node: the size that is set, less where the newest snapshot is small, and at least that
-/// one's size; and up to a quarter more, for each node another part of it. Nodes of a group write the same log, and would all make
-/// their snapshots at the same time.
-pub(in crate::raft) fn due_bytes(set: u64, newest_bytes: u64, me: NodeId) -> u64 {
-    let bytes = newest_bytes.saturating_mul(SMALL_TIMES).clamp(set / SMALL_PART, set).max(newest_bytes);
-    let place = me.get().wrapping_mul(GOLDEN);
-    let more = (u128::from(bytes / SPREAD_PART) * u128::from(place)) >> 64;
-    bytes.saturating_add(u64::try_from(more).unwrap_or(0))
+/// This node's snapshot threshold, in bytes of log. It is the configured one, lowered if the newest snapshot is small,
+/// and at least that snapshot's size. Each node adds a different offset of up to 25 %. All nodes write the same log,
+/// and would otherwise take their snapshots at the same time.
+pub(in crate::raft) fn due_bytes(configured: u64, newest_bytes: u64, me: NodeId) -> u64 {
+    let bytes =
+        newest_bytes.saturating_mul(SMALL_TIMES).clamp(configured / SMALL_DIVISOR, configured).max(newest_bytes);
+    let fraction = me.get().wrapping_mul(GOLDEN);
+    let offset = (u128::from(bytes / SPREAD_DIVISOR) * u128::from(fraction)) >> 64;
+    bytes.saturating_add(u64::try_from(offset).unwrap_or(0))
 }
 
 /// How much log an idle node keeps, given the configured threshold and the size of the newest snapshot.
-pub(in crate::raft) fn idle_bytes_max(set: u64, newest_bytes: u64) -> u64 {
-    newest_bytes.saturating_mul(IDLE_TIMES).max(set / SMALL_PART)
+pub(in crate::raft) fn idle_bytes_max(configured: u64, newest_bytes: u64) -> u64 {
+    newest_bytes.saturating_mul(IDLE_TIMES).max(configured / SMALL_DIVISOR)
 }
 
-/// How much log makes a snapshot due with little disk space, given the configured threshold and the size of the newest snapshot.
-pub(in crate::raft) fn tight_due_bytes(set: u64, newest_bytes: u64) -> u64 {
-    (newest_bytes / TIGHT_PART).max(set / SMALL_PART)
+/// How much log makes a snapshot due with little disk space, given the configured threshold and the size of the newest
+/// snapshot.
+pub(in crate::raft) fn tight_due_bytes(configured: u64, newest_bytes: u64) -> u64 {
+    (newest_bytes / TIGHT_DIVISOR).max(configured / SMALL_DIVISOR)
 }
 
 /// When the log last grew notably, and how many bytes had been written to it by then.
@@ -161,19 +164,19 @@ pub(in crate::raft) struct LogActivity {
 }
 
 impl LogActivity {
-    /// Records the bytes written so far, and returns whether the node is idle. `set` is the configured threshold.
-    pub(in crate::raft) fn is_idle(&mut self, now: Instant, written: u64, set: u64) -> bool {
-        if written.saturating_sub(self.written) > set / IDLE_GROWTH_PART {
+    /// Records the bytes written so far, and returns whether the node is idle. `configured` is the snapshot threshold.
+    pub(in crate::raft) fn is_idle(&mut self, now: Instant, written: u64, configured: u64) -> bool {
+        if written.saturating_sub(self.written) > configured / IDLE_GROWTH_DIVISOR {
             *self = Self { at: now, written };
         }
         now.saturating_duration_since(self.at) >= IDLE_AFTER
     }
 }
 
-/// Whether a snapshot is mostly of what is gone since, by its size and that of what it would be made of today: the state, or a newer
-/// snapshot.
-pub(in crate::raft) fn is_outgrown(snapshot_bytes: u64, today_bytes: u64) -> bool {
-    snapshot_bytes > today_bytes.saturating_mul(OUTGROWN_TIMES).saturating_add(OUTGROWN_BYTES_MIN)
+/// Whether a snapshot consists mostly of data that has since been compacted. `current_bytes` is the size of the state,
+/// or of a newer snapshot.
+pub(in crate::raft) fn is_outgrown(snapshot_bytes: u64, current_bytes: u64) -> bool {
+    snapshot_bytes > current_bytes.saturating_mul(OUTGROWN_TIMES).saturating_add(OUTGROWN_BYTES_MIN)
 }
 
 #[cfg(test)]
@@ -234,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_entries_is_kept_behind_the_newest_snapshot() {
+    fn a_fixed_number_of_entries_is_retained_before_the_newest_snapshot() {
         assert_eq!(VIEW.removable(), Some(1_800_000));
         assert_eq!(LogView { purged: Some(1_800_000), ..VIEW }.removable(), None);
-        assert_eq!(LogView { purged: Some(1_799_500), ..VIEW }.removable(), None, "not for a few");
+        assert_eq!(LogView { purged: Some(1_799_500), ..VIEW }.removable(), None, "too few entries for a purge");
         assert_eq!(LogView { purged: None, snapshots: &[100], ..VIEW }.removable(), None);
     }
 
@@ -252,19 +255,23 @@ mod tests {
     }
 
     #[test]
-    fn what_members_need_is_kept_as_long_as_there_is_room() {
+    fn entries_that_members_need_are_retained_up_to_a_size_limit() {
         let view = LogView { needed: Some(1_200_000), ..VIEW };
         assert_eq!(view.removable(), Some(1_200_000));
         assert_eq!(LogView { bytes: 1_024 * MIB, ..view }.removable(), Some(1_200_000));
         assert_eq!(LogView { bytes: 1_025 * MIB, ..view }.removable(), Some(1_800_000), "no member fills the disk");
         let small = LogView { due_bytes: 64 * MIB, ..view };
-        assert_eq!(LogView { bytes: 1_024 * MIB, ..small }.removable(), Some(1_200_000), "small snapshots or not");
+        assert_eq!(
+            LogView { bytes: 1_024 * MIB, ..small }.removable(),
+            Some(1_200_000),
+            "small snapshots do not lower that limit"
+        );
         assert_eq!(LogView { needed: Some(1_000_000), ..VIEW }.removable(), None);
-        assert_eq!(LogView { needed: Some(5), ..VIEW }.removable(), None, "it has what it had");
+        assert_eq!(LogView { needed: Some(5), ..VIEW }.removable(), None, "the needed index is already purged");
     }
 
     #[test]
-    fn the_log_is_kept_for_who_can_be_reached_and_served_from_it() {
+    fn the_log_is_retained_for_reachable_followers_that_can_catch_up_from_it() {
         let follower = |matched, seconds| Follower { matched, heard: Some(Duration::from_secs(seconds)) };
         let needed = |followers: &[Follower]| needed(followers.iter().copied(), Some(100));
         assert_eq!(needed(&[follower(Some(900), 0), follower(Some(300), 5)]), Some(300));
@@ -281,7 +288,7 @@ mod tests {
             let mut sizes: Vec<u64> = (1..=nodes).map(|id| due_bytes(256 * MIB, 100 * MIB, NodeId::new(id))).collect();
             assert!(sizes.iter().all(|size| (256 * MIB..=320 * MIB).contains(size)), "{sizes:?}");
             sizes.sort_unstable();
-            // An even spread of so many would be 64 MiB by their number.
+            // With an even spread, the gap would be 64 MiB divided by the number of nodes.
             let least = 64 * MIB / nodes / 2;
             assert!(sizes.windows(2).all(|pair| pair[1] - pair[0] >= least), "{sizes:?}");
         }
@@ -291,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_due_sooner_where_the_last_one_is_small_and_later_where_it_is_large() {
-        // No more for its place among the nodes.
+        // Node id 0 has no offset.
         let due = |newest: u64| due_bytes(256 * MIB, newest, NodeId::new(0));
         assert_eq!([0, MIB, 4 * MIB].map(due), [64 * MIB; 3]);
         assert_eq!(due(8 * MIB), 128 * MIB);

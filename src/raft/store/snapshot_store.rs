@@ -29,29 +29,29 @@ use crate::types::{ClusterId, LogIndex, LogPosition};
 const FILES_KEPT: usize = 2;
 
 /// The suffix of a quarantined corrupt file, which is kept for an operator to inspect.
-const DAMAGED: &str = ".damaged";
+const QUARANTINE_SUFFIX: &str = ".damaged";
 
-/// What a complete file is called.
+/// The extension of a complete snapshot file.
 pub(in crate::raft) const EXTENSION: &str = "snapshot";
 
-/// What a file from elsewhere is called until it is taken over; removed at the next start if it never was.
+/// The temporary name of a snapshot that is copied from another directory. Startup removes a leftover file.
 const FOREIGN: &str = "foreign.part";
 
 /// Bytes that are read at once for a digest.
 const DIGEST_BUFFER_BYTES: usize = 256 * 1024;
 
-/// The free disk space is checked after each so many bytes of records that are written.
+/// The free disk space is checked whenever this many bytes of records have been written.
 const SPACE_CHECK_BYTES: usize = 256 * 1024;
 
-/// What goes wrong with snapshot files.
+/// Why an operation on snapshot files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotStoreError {
     /// The directory can't be used.
     #[error("can't use the snapshot directory {path}: {source}")]
     Dir {
-        /// Which directory.
+        /// The directory's path.
         path: String,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -75,7 +75,8 @@ pub enum SnapshotStoreError {
 }
 
 impl SnapshotStoreError {
-    /// Whether the file itself is bad, rather than unreadable at the moment, from a newer program, or another's.
+    /// Whether the file is corrupt, as opposed to temporarily unreadable, from a newer program, or from another
+    /// cluster.
     pub(in crate::raft) fn is_damage(&self) -> bool {
         match self {
             Self::File(error) => error.is_damage(),
@@ -106,7 +107,7 @@ impl From<SnapshotStoreError> for io::Error {
     }
 }
 
-/// A complete snapshot file. While it is held, the file stays.
+/// A handle to a complete snapshot file. The file is not removed while the handle exists.
 #[derive(Debug, Clone)]
 pub struct SnapshotHandle(Arc<SnapshotFile>);
 
@@ -117,7 +118,7 @@ struct SnapshotFile {
     raft_meta: SnapshotMeta,
     file_bytes: u64,
     sha256: OnceLock<[u8; 32]>,
-    damaged: AtomicBool,
+    corrupt: AtomicBool,
     /// Whether the next snapshot replaces it even at the same log position.
     outgrown: AtomicBool,
     /// The state that was loaded while this file was received, until it is installed.
@@ -125,10 +126,10 @@ struct SnapshotFile {
 }
 
 impl SnapshotHandle {
-    /// Opens a file wherever it lies; only its header is read.
+    /// Opens a snapshot file at any path. Only its header is read.
     ///
     /// # Errors
-    /// It can't be read, does not begin as a snapshot, or is of another cluster.
+    /// The file can't be read, has no valid header, or belongs to another cluster.
     pub(in crate::raft) fn open(path: PathBuf, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
         let meta = snapshot::inspect(&path)?;
         let size = DataFile::open(&path).and_then(|file| file.size());
@@ -149,29 +150,29 @@ impl SnapshotHandle {
         let last_membership = decode_membership(&meta.membership)?;
         let raft_meta = SnapshotMeta { last_log_id: meta.position.map(Into::into), last_membership };
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
-        let (damaged, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (corrupt, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
         let preloaded = Mutex::default();
-        Ok(Self(Arc::new(SnapshotFile { path, meta, raft_meta, file_bytes, sha256, damaged, outgrown, preloaded })))
+        Ok(Self(Arc::new(SnapshotFile { path, meta, raft_meta, file_bytes, sha256, corrupt, outgrown, preloaded })))
     }
 
-    /// Where it lies.
+    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// What it holds.
+    /// The snapshot's metadata.
     #[must_use]
     pub fn meta(&self) -> &snapshot::SnapshotMeta {
         &self.0.meta
     }
 
-    /// What it holds, in openraft's terms.
+    /// The snapshot's metadata, as openraft's type.
     pub(in crate::raft) fn raft_meta(&self) -> &SnapshotMeta {
         &self.0.raft_meta
     }
 
-    /// Its size in bytes.
+    /// The file's size in bytes.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.0.file_bytes
@@ -181,21 +182,21 @@ impl SnapshotHandle {
     /// skipped from now on.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The file is corrupt or can't be read.
     pub(in crate::raft) fn verify_again(&self) -> Result<(), SnapshotError> {
-        snapshot::verify(&self.0.path).map(drop).inspect_err(|error| self.mark_damaged(error))
+        snapshot::verify(&self.0.path).map(drop).inspect_err(|error| self.mark_corrupt(error))
     }
 
-    /// Has it passed over from now on.
-    pub(in crate::raft) fn mark_damaged(&self, error: &dyn std::fmt::Display) {
+    /// Marks the file as corrupt, so that it is skipped from now on.
+    pub(in crate::raft) fn mark_corrupt(&self, error: &dyn std::fmt::Display) {
         tracing::error!(file = %self.0.path.display(), %error, "skipping a corrupt snapshot");
-        self.0.damaged.store(true, Ordering::Release);
+        self.0.corrupt.store(true, Ordering::Release);
     }
 
     /// Lets the next snapshot replace this one, because most of its contents were compacted. Does nothing while another
     /// holder may be sending it. Returns whether it was marked.
     pub(in crate::raft) fn mark_outgrown(&self) -> bool {
-        // The other holder is the list.
+        // The two holders are the caller and the store's list.
         let is_free = Arc::strong_count(&self.0) <= 2;
         self.0.outgrown.fetch_or(is_free, Ordering::AcqRel);
         is_free
@@ -206,11 +207,11 @@ impl SnapshotHandle {
         self.0.preloaded.lock().take()
     }
 
-    fn is_damaged(&self) -> bool {
-        self.0.damaged.load(Ordering::Acquire)
+    fn is_corrupt(&self) -> bool {
+        self.0.corrupt.load(Ordering::Acquire)
     }
 
-    /// Its SHA-256. Verifies and reads the whole file the first time, where it was not written by this process.
+    /// The file's SHA-256. Unless this process wrote the file, the first call reads and verifies all of it.
     ///
     /// # Errors
     /// The file is corrupt or can't be read.
@@ -218,7 +219,7 @@ impl SnapshotHandle {
         if let Some(digest) = self.0.sha256.get() {
             return Ok(*digest);
         }
-        let digest = snapshot::verify(&self.0.path).inspect_err(|error| self.mark_damaged(error))?.sha256;
+        let digest = snapshot::verify(&self.0.path).inspect_err(|error| self.mark_corrupt(error))?.sha256;
         Ok(*self.0.sha256.get_or_init(|| digest))
     }
 }
@@ -230,7 +231,7 @@ fn digest_of(path: &Path) -> io::Result<(u64, [u8; 32])> {
     Ok((bytes, digest.finalize()))
 }
 
-/// What the file of a snapshot is called.
+/// The file name of a snapshot.
 pub(in crate::raft) fn file_name(meta: &snapshot::SnapshotMeta) -> String {
     file_name_at(meta.position)
 }
@@ -257,24 +258,24 @@ pub struct SnapshotStore {
     /// For the files that were skipped at opening and may be intact: the highest index in their names, and why that
     /// file can't be read.
     unread: Option<(LogIndex, String)>,
-    /// Snapshots are stamped as commands are: a restore to a time goes by both.
+    /// Snapshots are timestamped like commands, because point-in-time recovery uses both.
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) disk: DiskGauge,
     pub(in crate::raft) copy_marker: CopyMarker,
 }
 
 impl SnapshotStore {
-    /// Opens the directory, creating it if need be. Leftovers of interrupted writes are removed; a file that can't be read
-    /// is left where it is and passed over.
+    /// Opens the directory, and creates it if needed. Removes leftovers of interrupted writes. An unreadable file is
+    /// skipped, but not removed.
     ///
     /// # Errors
     /// The directory can't be read or holds a snapshot of another cluster.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: dir.display().to_string(), source };
         std::fs::create_dir_all(dir).map_err(io)?;
-        if let Some(above) = dir.parent() {
+        if let Some(parent) = dir.parent() {
             // The log is purged up to this file, so its directory entry must be durable too.
-            std::fs::File::open(above).and_then(|above| above.sync_all()).map_err(io)?;
+            std::fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
         }
         let (mut files, mut unread) = (Vec::new(), None);
         for entry in std::fs::read_dir(dir).map_err(io)? {
@@ -303,11 +304,11 @@ impl SnapshotStore {
         Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks, disk, copy_marker })
     }
 
-    /// Why a file that reaches as far as `purged` was passed over, if it may be whole, and only can't be read by this program or
+    /// Why a snapshot that covers `purged` was skipped, if it may be intact and is unreadable only for this version or
     /// user.
     pub(in crate::raft) fn unread(&self, purged: Option<LogPosition>) -> Option<String> {
-        let (index, why) = self.unread.as_ref()?;
-        (Some(*index) >= purged.map(|purged| purged.index)).then(|| why.clone())
+        let (index, reason) = self.unread.as_ref()?;
+        (Some(*index) >= purged.map(|purged| purged.index)).then(|| reason.clone())
     }
 
     /// The directory.
@@ -319,36 +320,36 @@ impl SnapshotStore {
     /// The newest snapshot that is not known to be corrupt.
     #[must_use]
     pub fn newest(&self) -> Option<SnapshotHandle> {
-        self.files.lock().iter().find(|file| !file.is_damaged()).cloned()
+        self.files.lock().iter().find(|file| !file.is_corrupt()).cloned()
     }
 
     /// All snapshots that are not known to be corrupt, newest first.
     #[must_use]
     pub fn all(&self) -> Vec<SnapshotHandle> {
-        self.files.lock().iter().filter(|file| !file.is_damaged()).cloned().collect()
+        self.files.lock().iter().filter(|file| !file.is_corrupt()).cloned().collect()
     }
 
     /// Whether a file was found corrupt since startup, and was not replaced yet.
-    pub(in crate::raft) fn any_damaged(&self) -> bool {
-        self.files.lock().iter().any(SnapshotHandle::is_damaged)
+    pub(in crate::raft) fn any_corrupt(&self) -> bool {
+        self.files.lock().iter().any(SnapshotHandle::is_corrupt)
     }
 
-    /// Passes over the files that end before `position`: the log no longer continues them. They stay on disk.
+    /// Stops using the files that end before `position`, because the log no longer continues them. They stay on disk.
     pub(in crate::raft) fn forget_before(&self, position: LogPosition) {
         self.files.lock().retain(|file| file.meta().position >= Some(position));
     }
 
-    /// Bytes all files take.
+    /// The total size of the snapshot files, in bytes.
     #[must_use]
     pub fn size_on_disk(&self) -> u64 {
         self.files.lock().iter().map(SnapshotHandle::file_bytes).sum()
     }
 
-    /// Writes a snapshot of a pinned state, fsynced and read back. Takes as long as the state is large. What was pinned can be
-    /// written once.
+    /// Writes a snapshot of a pinned state, fsyncs it, and verifies it by reading it back. The time is proportional to
+    /// the size of the state. A pinned state can be written only once.
     ///
     /// # Errors
-    /// The disk or the state engine failed, or what was read back is not what was written.
+    /// The disk or the state engine failed, or the written file failed verification.
     pub fn write(&self, pinned: &PinnedState) -> Result<SnapshotHandle, SnapshotStoreError> {
         if let Some(newest) = self.newest()
             && newest.meta().position == pinned.applied().position
@@ -375,7 +376,7 @@ impl SnapshotStore {
         Ok(handle)
     }
 
-    /// Takes over a file that was received: verifies it and gives it its final name.
+    /// Adds a received file to the store: verifies it and gives it its final name.
     ///
     /// # Errors
     /// The file is corrupt, belongs to another cluster, or does not match the announced digest.
@@ -461,7 +462,7 @@ impl SnapshotStore {
         Ok(handle)
     }
 
-    /// Makes sure that a snapshot is one of this store's files; one that lies elsewhere is copied and verified.
+    /// Makes sure that a snapshot is in this store. A file in another directory is copied and verified.
     pub(in crate::raft) fn keep(&self, snapshot: &SnapshotHandle) -> Result<(), SnapshotStoreError> {
         if self.files.lock().iter().any(|file| file.path() == snapshot.path()) {
             return Ok(());
@@ -477,14 +478,14 @@ impl SnapshotStore {
     /// Quarantines the files that were found corrupt, for an operator to inspect.
     pub(in crate::raft) fn quarantine_corrupt(&self) {
         self.files.lock().retain(|file| {
-            if file.is_damaged() {
-                let mut aside = file.path().as_os_str().to_owned();
-                aside.push(DAMAGED);
-                if let Err(error) = std::fs::rename(file.path(), &aside) {
+            if file.is_corrupt() {
+                let mut quarantined = file.path().as_os_str().to_owned();
+                quarantined.push(QUARANTINE_SUFFIX);
+                if let Err(error) = std::fs::rename(file.path(), &quarantined) {
                     tracing::warn!(file = %file.path().display(), %error, "can't rename a corrupt snapshot");
                 }
             }
-            !file.is_damaged()
+            !file.is_corrupt()
         });
     }
 
@@ -506,13 +507,13 @@ impl SnapshotStore {
     }
 
     fn remove_old(files: &mut Vec<SnapshotHandle>, kept: usize) {
-        let newest_bytes = files.iter().find(|file| !file.is_damaged()).map_or(0, SnapshotHandle::file_bytes);
+        let newest_bytes = files.iter().find(|file| !file.is_corrupt()).map_or(0, SnapshotHandle::file_bytes);
         let mut rank = 0;
         files.retain(|file| {
             // A corrupt snapshot must not displace a valid one.
-            rank += usize::from(!file.is_damaged());
-            // A second snapshot is not worth more disk space than this.
-            let is_kept = rank <= kept && (file.is_damaged() || !is_outgrown(file.file_bytes(), newest_bytes));
+            rank += usize::from(!file.is_corrupt());
+            // An older snapshot that consists mostly of compacted data is not worth its disk space.
+            let is_kept = rank <= kept && (file.is_corrupt() || !is_outgrown(file.file_bytes(), newest_bytes));
             // One holder is this list.
             if is_kept || Arc::strong_count(&file.0) > 1 {
                 return true;
@@ -592,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outgrown_snapshot_is_made_anew_behind_the_same_entry_unless_somebody_holds_it() {
+    fn an_outgrown_snapshot_is_rewritten_at_the_same_position_unless_it_is_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(dir.path(), ClusterId::new(7)).unwrap();
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
@@ -608,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_from_a_failing_one() {
+    fn a_full_disk_is_distinguished_from_a_failing_one() {
         let error = |kind: io::ErrorKind| {
             SnapshotStoreError::Write(snapshot::WriteError::Io { action: "write".into(), source: kind.into() })
         };

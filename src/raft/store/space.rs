@@ -1,4 +1,5 @@
-//! The free disk space that a node reserves for its own work, so that a full disk is refused and not fatal.
+//! The free disk space that a node reserves for its own work, so that a nearly full disk rejects writes and is not
+//! fatal.
 //!
 //! The reserve has three parts:
 //!
@@ -7,8 +8,8 @@
 //!   until they are compacted;
 //! - a margin for compaction, and for the writes that arrive until the other members know ([`margin`]).
 //!
-//! `maintenance` measures it, and frees what it can before it is reached. `node::kv::space` rejects writes. A member that
-//! the cluster does not wait for, such as a learner, rejects entries and snapshots before it runs out ([`floor`]).
+//! `maintenance` measures it, and frees what it can before it is reached. `node::kv::space` rejects writes. A member
+//! that the cluster does not wait for, such as a learner, rejects entries and snapshots before it runs out ([`floor`]).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,11 +36,11 @@ const LOG_FLOOR_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// A checkpoint writes up to this multiple of the overlay, because sled pads its pages and copies them on write.
 const CHECKPOINT_TIMES: u64 = 2;
 
-/// Rows beyond this multiple of a snapshot are taken for free pages, which sled has not returned yet.
+/// Row bytes above this multiple of the snapshot size are assumed to be free pages that sled has not released yet.
 const ROWS_TIMES_MAX: u64 = 8;
 
-/// The most of a disk, as divisors, for the overlay, for the log between two snapshots, and for a chunk of the log. The
-/// open chunk can't be purged.
+/// The overlay, the log between two snapshots, and a chunk of the log are each limited to the disk's size divided by
+/// these. The open chunk can't be purged.
 const OVERLAY_DIVISOR: u64 = 16;
 const SNAPSHOT_LOG_DIVISOR: u64 = 16;
 const CHUNK_DIVISOR: u64 = 64;
@@ -53,8 +54,8 @@ fn margin(disk: DiskSpace) -> u64 {
     MARGIN_BYTES_MAX.min(disk.size / MARGIN_DIVISOR)
 }
 
-/// The free space that snapshots and entries from the leader never take. Taking the last bytes, even for a moment, would
-/// fail a write to the log or a checkpoint, and that is fatal.
+/// The free space that snapshots and entries from the leader never take. Taking the last bytes, even for a moment,
+/// would fail a write to the log or a checkpoint, and that is fatal.
 fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
@@ -64,7 +65,7 @@ fn no_space() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "this member's disk is nearly full; free disk space on it")
 }
 
-/// Some file systems say that they have no size.
+/// Returns `None` for file systems that report a size of zero.
 fn disk_of(path: &Path) -> Option<DiskSpace> {
     host::disk_space(path).filter(|disk| disk.size > 0)
 }
@@ -173,7 +174,7 @@ fn snapshot_bytes(folder: &Path) -> (u64, u64) {
     (complete, partial)
 }
 
-/// What a member's disk allows.
+/// How much more can be written to a member's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DiskReport {
     /// Whether less than the reserve is free. It stays so until half a margin more is free.

@@ -31,27 +31,28 @@ pub enum StartupError {
     /// The log can't be read.
     #[error("can't read the log: {0}")]
     Log(#[source] std::io::Error),
-    /// A fresh engine can't be made or filled.
+    /// A new engine can't be created or loaded.
     #[error("can't rebuild the state: {0}")]
     Storage(#[from] storage::Error),
-    /// This machine lacks what it takes to open the engine; nothing was changed.
+    /// The machine lacks a resource, such as disk space or file descriptors, to open the engine. Nothing was changed.
     #[error("can't open the state: {0}; nothing was changed: free disk space or raise the limit, then start again")]
     Shortage(#[source] storage::Error),
-    /// Entries are gone from the log and no whole snapshot covers them.
+    /// Entries were purged from the log, and no intact snapshot covers them.
     #[error("the state can't be rebuilt: the log starts after entry {purged}, and no intact snapshot reaches that far")]
     Unrecoverable {
-        /// The last entry that is gone.
+        /// The last purged entry.
         purged: u64,
     },
-    /// Entries are gone from the log, and what covers them may be whole, but can't be read by this program or user.
+    /// Entries were purged from the log. A snapshot that covers them may be intact, but this version or user can't read
+    /// it.
     #[error(
         "the state can't be rebuilt: the log starts after entry {purged}, and a snapshot that may reach that \
          far can't be read: {why}; nothing was changed"
     )]
     Unread {
-        /// The last entry that is gone.
+        /// The last purged entry.
         purged: u64,
-        /// Why it can't be read.
+        /// Why the snapshot can't be read.
         why: String,
     },
 }
@@ -71,19 +72,19 @@ struct LogExtent {
 
 /// Opens the state, or rebuilds it, and makes the log continue it.
 pub(in crate::raft) async fn open_machine(
-    home: Generations,
+    generations: Generations,
     snapshots: &SnapshotStore,
     log: &mut LogStore,
     config: StateConfig,
 ) -> Result<StartedMachine, StartupError> {
     let state = log.get_log_state().await.map_err(StartupError::Log)?;
     let extent = LogExtent { purged: state.last_purged_log_id, last: state.last_log_id };
-    let started = match open_trusted(&home, &extent, log, &config).await? {
-        Ok(started) => with_newer_snapshot(started, &home, snapshots, &config).await?,
+    let started = match open_trusted(&generations, &extent, log, &config).await? {
+        Ok(started) => with_newer_snapshot(started, &generations, snapshots, &config).await?,
         Err(reason) => {
             tracing::warn!(reason, "the state store can't be trusted; rebuilding it from snapshot and log");
             let (candidates, unread) = (snapshots.all(), snapshots.unread(extent.purged.map(Into::into)));
-            host::blocking(move || rebuild(&home, candidates, unread, &extent, &config))
+            host::blocking(move || rebuild(&generations, candidates, unread, &extent, &config))
                 .await
                 .map_err(|panic| StartupError::Log(panic.into()))??
         }
@@ -100,14 +101,14 @@ pub(in crate::raft) async fn open_machine(
 
 /// The state of the newest generation, or why it can't be trusted.
 async fn open_trusted(
-    home: &Generations,
+    generations: &Generations,
     extent: &LogExtent,
     log: &mut LogStore,
     config: &StateConfig,
 ) -> Result<Result<StartedMachine, String>, StartupError> {
     let opening = {
-        let (home, config) = (home.clone(), config.clone());
-        host::blocking(move || open_newest(&home, config))
+        let (generations, config) = (generations.clone(), config.clone());
+        host::blocking(move || open_newest(&generations, config))
     };
     // No time limit: a slow disk says nothing about the data, and the engine detects a call that is stuck.
     Ok(match opening.await {
@@ -115,7 +116,7 @@ async fn open_trusted(
             None => Ok(started),
             Some(reason) => Err(reason),
         },
-        // A state that is rebuilt for that would be lost for nothing, and need more of what is lacking.
+        // A rebuild would discard a valid state, and need even more of the missing resource.
         Ok(Err(error)) if error.is_resource_error() => return Err(StartupError::Shortage(error)),
         Ok(Err(error)) => Err(error.to_string()),
         Err(panic) => Err(format!("opening it panicked: {panic}")),
@@ -126,7 +127,7 @@ async fn open_trusted(
 /// would do that too, but fails on a corrupt one. Here the state and the log are used instead.
 async fn with_newer_snapshot(
     started: StartedMachine,
-    home: &Generations,
+    generations: &Generations,
     snapshots: &SnapshotStore,
     config: &StateConfig,
 ) -> Result<StartedMachine, StartupError> {
@@ -134,9 +135,9 @@ async fn with_newer_snapshot(
         if snapshot.meta().position <= started.machine.applied().position {
             break;
         }
-        let (home, config) = (home.clone(), config.clone());
+        let (generations, config) = (generations.clone(), config.clone());
         let loading = host::blocking(move || {
-            load_snapshot(&home, &snapshot, &config).inspect_err(|error| mark_if_corrupt(&snapshot, error))
+            load_snapshot(&generations, &snapshot, &config).inspect_err(|error| mark_if_corrupt(&snapshot, error))
         });
         match loading.await.map_err(|panic| StartupError::Log(panic.into()))? {
             Ok(newer) => return Ok(newer),
@@ -167,23 +168,23 @@ async fn continue_from(position: LogPosition, extent: &LogExtent, log: &mut LogS
         return Ok(());
     }
     tracing::warn!(state = %applied, log = show(extent.last), "the log does not continue the state; resetting the log to start after the state");
-    // A log gives nothing up that it knows to be committed; that lies before the state, and goes with what is purged.
+    // The log refuses to truncate committed entries. They precede the state, so the reset purges them.
     let committed = log.read_committed().await.map_err(StartupError::Log)?;
     log.truncate_after(extent.purged.max(committed)).await.map_err(StartupError::Log)?;
     log.reset_to(position).await.map_err(|error| StartupError::Log(std::io::Error::other(error)))
 }
 
-/// Has a snapshot that could not be loaded passed over from now on, if the file itself is bad, rather than unreadable at
-/// the moment or from a newer program.
+/// Logs a failed load, and marks the snapshot as corrupt unless it is only temporarily unreadable or from a newer
+/// program.
 pub(in crate::raft) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadError<SnapshotError>) {
     tracing::error!(file = %snapshot.path().display(), %error, "can't load a snapshot");
     if matches!(error, LoadError::Records(error) if error.is_damage()) {
-        snapshot.mark_damaged(error);
+        snapshot.mark_corrupt(error);
     }
 }
 
-fn open_newest(home: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
-    let generation = home.open_newest()?;
+fn open_newest(generations: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
+    let generation = generations.open_newest()?;
     // An interrupted load, or the start of a first checkpoint. Only the marker would reveal its format.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
         return Err(storage::Error::Damaged(
@@ -226,9 +227,9 @@ fn show(id: Option<LogId>) -> String {
     id.map_or_else(|| "the beginning".into(), |id| id.to_string())
 }
 
-/// Fills a fresh generation from the newest whole snapshot that the log continues.
+/// Loads the newest intact snapshot that the log continues into a new generation.
 fn rebuild(
-    home: &Generations,
+    generations: &Generations,
     candidates: Vec<SnapshotHandle>,
     mut unread: Option<String>,
     extent: &LogExtent,
@@ -239,12 +240,12 @@ fn rebuild(
             break;
         }
         let load = || {
-            if home.lacks_space_for_rebuild() {
+            if generations.lacks_space_for_rebuild() {
                 // If the snapshot is corrupt, the old state may be the only copy of the data.
                 state::snapshot::verify(snapshot.path()).map_err(LoadError::Records)?;
-                home.free_space_for_rebuild();
+                generations.free_space_for_rebuild();
             }
-            load_snapshot(home, &snapshot, config)
+            load_snapshot(generations, &snapshot, config)
         };
         match load() {
             Ok(started) => return Ok(started),
@@ -260,31 +261,31 @@ fn rebuild(
         }
     }
     if let Some(purged) = extent.purged.map(|purged| purged.index) {
-        // Whole, perhaps: nothing to give this member up for.
+        // An unreadable snapshot may be intact, so it does not make the member unrecoverable.
         return Err(unread.map_or(StartupError::Unrecoverable { purged }, |why| StartupError::Unread { purged, why }));
     }
-    home.free_space_for_rebuild();
-    let generation = home.open_fresh()?;
+    generations.free_space_for_rebuild();
+    let generation = generations.open_fresh()?;
     Ok(StartedMachine { machine: StateMachine::open(generation.clone(), config.clone())?, generation })
 }
 
 /// Loads a snapshot into the next generation.
 pub(in crate::raft) fn load_snapshot(
-    home: &Generations,
+    generations: &Generations,
     snapshot: &SnapshotHandle,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
     let mut reader = SnapshotReader::open(snapshot.path()).map_err(LoadError::Records)?.without_sha256();
-    load_from(home, &mut reader, config)
+    load_from(generations, &mut reader, config)
 }
 
 /// As [`load_snapshot`], from a file that is open.
 pub(in crate::raft) fn load_from(
-    home: &Generations,
+    generations: &Generations,
     reader: &mut SnapshotReader,
     config: &StateConfig,
 ) -> Result<StartedMachine, LoadError<SnapshotError>> {
-    let generation = home.open_fresh().map_err(LoadError::Engine)?;
+    let generation = generations.open_fresh().map_err(LoadError::Engine)?;
     state::fill_from(&*generation, reader)?;
     generation.flush()?;
     let machine = StateMachine::open(generation.clone(), config.clone()).map_err(LoadError::Engine)?;

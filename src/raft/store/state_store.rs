@@ -66,7 +66,7 @@ impl From<&Applied> for AppliedTo {
     }
 }
 
-/// What others may use of the state while openraft owns it.
+/// Read access to the state for the rest of the node, while openraft owns the state machine.
 #[derive(Clone)]
 pub(in crate::raft) struct StateAccess {
     reader: Arc<ArcSwap<StateReader>>,
@@ -87,7 +87,7 @@ impl StateAccess {
         self.reader.load_full()
     }
 
-    /// The bytes that `apply` has stored since startup, although the log lacks them.
+    /// The bytes that `apply` has copied from the state since startup. They take disk space, but are not in the log.
     pub(in crate::raft) fn copied_bytes(&self) -> u64 {
         self.snapshots.disk.copied_bytes(&self.reader.load())
     }
@@ -128,7 +128,7 @@ pub(in crate::raft) struct StateStore {
     membership: StoredMembership,
     generation: Arc<Generation>,
     checkpoint: CheckpointThread,
-    home: Generations,
+    generations: Generations,
     origins: Arc<Origins>,
     config: StateConfig,
     reader: Arc<ArcSwap<StateReader>>,
@@ -149,7 +149,7 @@ pub(in crate::raft) struct StateStore {
 impl StateStore {
     pub(in crate::raft) fn new(
         started: StartedMachine,
-        home: Generations,
+        generations: Generations,
         origins: Arc<Origins>,
         config: StateConfig,
         snapshots: Arc<SnapshotStore>,
@@ -157,9 +157,9 @@ impl StateStore {
         fatal: Fatal,
     ) -> io::Result<(Self, StateAccess)> {
         let StartedMachine { machine, generation } = started;
-        home.remove_others(&generation);
+        generations.remove_others(&generation);
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
-        let checkpoint = checkpoints_of(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
+        let checkpoint = spawn_checkpoint_thread(&machine, &generation, &snapshots, metrics.clone(), fatal.clone())?;
         let reader = Arc::new(ArcSwap::from_pointee(machine.reader()));
         let (applied, applied_rx) = latest_value::channel(machine.applied().into());
         let (targets, targets_rx) = latest_value::channel(machine.applied().targets.declarations_only());
@@ -189,7 +189,7 @@ impl StateStore {
                 membership,
                 generation,
                 checkpoint,
-                home,
+                generations,
                 origins,
                 config,
                 reader,
@@ -210,7 +210,7 @@ impl StateStore {
         ))
     }
 
-    /// `spent` is the cost of what this task has applied since it last let others run.
+    /// `spent` is the cost of the entries that this task has applied since it last yielded.
     async fn apply_entry(&mut self, entry: Entry, spent: &mut usize) -> io::Result<ApplyReply> {
         let position = LogPosition::from(entry.log_id);
         match entry.payload {
@@ -245,7 +245,7 @@ impl StateStore {
             });
             return applying.await?.map_err(io::Error::other);
         }
-        // A change of threads would cost plain writes more than their own work.
+        // For plain writes, switching threads would cost more than applying them.
         *spent += cost;
         if *spent > INLINE_COST_MAX {
             *spent = cost;
@@ -258,13 +258,13 @@ impl StateStore {
         self.machine.lock().has_capacity()
     }
 
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk space.
-    /// openraft's own replay would wait, and the member could neither vote nor serve stale reads meanwhile.
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk
+    /// space. openraft's own replay would wait, and the member could neither vote nor serve stale reads meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
         let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
         let (from, to) = (next(self.applied.borrow().position), next(log.committed()));
         for first in (from..to).step_by(REPLAY_ENTRIES) {
-            // openraft reports a log with a gap.
+            // If the log has a gap, leave it to openraft to report.
             if first != next(self.applied.borrow().position) || first < next(log.purged()) {
                 break;
             }
@@ -294,7 +294,7 @@ impl StateStore {
         let (mut count, mut spent) = (0_u32, 0);
         while let Some((entry, responder)) = entries.try_next().await? {
             while !self.has_capacity() {
-                // What is applied must be visible before the checkpoint can move it.
+                // A checkpoint writes only published records.
                 let applied = self.machine.lock().publish();
                 if is_replay && self.snapshots.disk.is_checkpoint_waiting() {
                     self.notify_subscribers(&applied);
@@ -326,7 +326,7 @@ impl StateStore {
 
     /// Publishes the applied state to all subscribers.
     fn notify_subscribers(&self, applied: &Applied) {
-        // Before the mark: who has seen that a change is applied sees it.
+        // The applied position is published last, so a task that sees it also sees all these changes.
         self.targets.send_if_modified(|targets| {
             let changed = !targets.is_same(&applied.targets);
             if changed {
@@ -362,20 +362,20 @@ impl StateStore {
     }
 
     async fn install(&mut self, snapshot: SnapshotHandle) -> io::Result<()> {
-        let (home, config) = (self.home.clone(), self.config.clone());
+        let (generations, config) = (self.generations.clone(), self.config.clone());
         let snapshots = self.snapshots.clone();
         let loaded = background::run("snapshot-load", move || {
             snapshots.keep(&snapshot).map_err(io::Error::other)?;
-            let preloaded = snapshot.take_preloaded().and_then(|state| state.open(&home, &config));
-            preloaded.map_or_else(|| load_snapshot(&home, &snapshot, &config).map_err(io::Error::other), Ok)
+            let preloaded = snapshot.take_preloaded().and_then(|state| state.open(&generations, &config));
+            preloaded.map_or_else(|| load_snapshot(&generations, &snapshot, &config).map_err(io::Error::other), Ok)
         });
         self.replace(loaded.await??, None).await
     }
 
     /// Opens an empty generation for a refill.
     pub(in crate::raft) async fn open_generation(&mut self) -> io::Result<(Arc<Generation>, StateConfig)> {
-        let home = self.home.clone();
-        Ok((host::blocking(move || home.open_fresh()).await?.map_err(io::Error::other)?, self.config.clone()))
+        let generations = self.generations.clone();
+        Ok((host::blocking(move || generations.open_fresh()).await?.map_err(io::Error::other)?, self.config.clone()))
     }
 
     /// Replaces the state by another one at the same log position, and moves the old one to `quarantine`.
@@ -390,7 +390,7 @@ impl StateStore {
         let StartedMachine { machine, generation } = started;
         let membership = decode_membership(&machine.applied().membership).map_err(io::Error::other)?;
         let checkpoint =
-            checkpoints_of(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone())?;
+            spawn_checkpoint_thread(&machine, &generation, &self.snapshots, self.metrics.clone(), self.fatal.clone())?;
         let replaced = std::mem::replace(&mut self.checkpoint, checkpoint);
         self.membership = membership;
         self.reader.store(Arc::new(machine.reader()));
@@ -405,18 +405,19 @@ impl StateStore {
         Ok(())
     }
 
-    /// Moves everything applied to the engine.
+    /// Checkpoints all applied entries to the engine.
     #[cfg(test)]
     pub(in crate::raft) async fn checkpoint_now(&self) {
         self.checkpoint.wait_for_checkpoint().await;
     }
 
-    /// The same, and removes all that can go.
+    /// Writes a checkpoint, and runs compaction until no work is left.
     #[cfg(test)]
     pub(in crate::raft) fn settle(&self) {
         let checkpointer = self.machine.lock().checkpointer();
         checkpointer.run().unwrap();
-        // Twice in a row: each step waits for the one that the thread is at, which may bring more.
+        // Idle twice in a row, because each step waits for the background thread's current step, which may create more
+        // work.
         let mut idle = 0;
         while idle < 2 {
             checkpointer.compact().unwrap();
@@ -438,7 +439,7 @@ impl StateStore {
     /// The newest snapshot that is not known to be corrupt. If the only one is corrupt, a new one is taken.
     async fn valid_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
         let newest = self.snapshots.newest();
-        if newest.is_some() || !self.snapshots.any_damaged() || self.integrity.is_fenced() {
+        if newest.is_some() || !self.snapshots.any_corrupt() || self.integrity.is_fenced() {
             return Ok(newest);
         }
         let mut builder = self.get_snapshot_builder().await;
@@ -496,8 +497,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// The checkpoints of a state. Corruption that one of them finds marks the engine for a rebuild.
-fn checkpoints_of(
+/// Starts the checkpoint thread of a state. Corruption that it finds marks the engine for a rebuild.
+fn spawn_checkpoint_thread(
     machine: &StateMachine,
     generation: &Arc<Generation>,
     snapshots: &SnapshotStore,

@@ -11,17 +11,20 @@ fn owner(number: usize) -> ValueOwner {
     owner
 }
 
-/// Differs from that of any other number, in each of its parts.
+/// A value that differs throughout from that of another number.
 fn value(number: usize, len: usize) -> Bytes {
     (0..len).map(|at| (at * 31 + at / 256 + number * 7) as u8).collect()
 }
 
 fn append(values: &dyn Values, numbers: std::ops::Range<usize>, len: usize) -> Vec<(usize, usize, Location)> {
     let batch: Vec<(ValueOwner, Bytes)> = numbers.clone().map(|number| (owner(number), value(number, len))).collect();
-    let places = values.append(&batch).expect("append");
-    assert_eq!(places.len(), batch.len());
-    assert!(places.iter().all(|at| (at.len - values.overhead_bytes()) as usize == len), "quotas count by this");
-    numbers.zip(places).map(|(number, at)| (number, len, at)).collect()
+    let locations = values.append(&batch).expect("append");
+    assert_eq!(locations.len(), batch.len());
+    assert!(
+        locations.iter().all(|at| (at.len - values.overhead_bytes()) as usize == len),
+        "quotas rely on this length"
+    );
+    numbers.zip(locations).map(|(number, at)| (number, len, at)).collect()
 }
 
 fn check_all(values: &dyn Values, written: &[(usize, usize, Location)]) {
@@ -31,7 +34,7 @@ fn check_all(values: &dyn Values, written: &[(usize, usize, Location)]) {
     }
 }
 
-/// Values of every length come back, at once and after each opening, and only to their owner.
+/// Values of any length can be read back, at once and after reopening, but only with the right owner and location.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -41,7 +44,7 @@ pub fn long_values_come_back_to_their_owner<M: Medium>(medium: &M) {
         let engine = open(medium);
         let Some(values) = engine.values() else { return };
         check_all(values, &written);
-        // More at a time than one call of a system writes.
+        // The first batch has more values than one system call writes.
         for (len, count) in [(1, 1_300), (0, 2), (4_097, 40), (1 << 20, 3)] {
             let first = opening * 10_000 + written.len();
             written.extend(append(values, first..first + count, len));
@@ -61,7 +64,7 @@ pub fn long_values_come_back_to_their_owner<M: Medium>(medium: &M) {
     }
 }
 
-/// A file lists what was appended to it, in order and in pieces, takes nothing more then, and is gone once removed.
+/// A file lists its values in order and in pages. A listed file gets no further values, and a removed one is gone.
 ///
 /// # Panics
 /// If the engine breaks the contract.
@@ -86,12 +89,12 @@ pub fn files_of_values_are_listed_and_removed<M: Medium>(medium: &M) {
     let later = append(values, 50..60, 100);
     assert!(later.iter().all(|(.., at)| at.file > file), "a file that was listed has grown");
     values.remove(file).expect("remove");
-    values.remove(file).expect("remove what is gone");
+    values.remove(file).expect("removing a missing file succeeds");
     assert_eq!(values.read(&owner(0), written[0].2).expect("read"), None);
     assert!(values.list(file, 0, 9).expect("list").is_empty());
     assert!(!values.files().expect("files").contains_key(&file));
     check_all(values, &later);
-    // Also the one that is written to.
+    // The file that is being appended to can be removed too.
     values.remove(later[9].2.file).expect("remove");
     check_all(values, &append(values, 60..70, 100));
 }

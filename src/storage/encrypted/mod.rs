@@ -66,9 +66,9 @@ pub struct EncryptedEngine {
 
 #[derive(Default)]
 struct PageIndex {
-    /// Numbers by fence.
+    /// Page numbers by fence.
     pages: BTreeMap<Bytes, u64>,
-    /// The pages of the commit that is under way: sled may have half of each.
+    /// The pages of the commit in progress, which may be only partly written to sled.
     unwritten: BTreeMap<u64, Bytes>,
 }
 
@@ -77,7 +77,7 @@ struct PageIndex {
 struct LoadedPage {
     number: Option<u64>,
     fence: Bytes,
-    /// The fence of the next.
+    /// The fence of the next page.
     end: Option<Bytes>,
     page: Bytes,
 }
@@ -98,7 +98,7 @@ fn pieces_of(plain: &[u8]) -> usize {
     (plain.len() + OVERHEAD_BYTES) / PIECE_BYTES + 1
 }
 
-/// The authenticated data of a page. No end is empty, so an empty one means that there is none.
+/// The associated data that authenticates a page. A real `end` is never empty, so empty bytes can stand for `None`.
 fn page_context(number: u64, fence: &[u8], end: Option<&Bytes>) -> Vec<u8> {
     [&piece_key(PAGE, number, fence.len())[..], fence, end.map_or(&[][..], |end| end)].concat()
 }
@@ -146,11 +146,11 @@ impl EncryptedEngine {
         let rows = |start: &[u8], end, limit| {
             self.sled.scan(Scan { start: Excluded(start), end, order: Order::Ascending, limit, bytes_max: usize::MAX })
         };
-        let (mut pages, mut behind) = (BTreeMap::new(), Bytes::from_static(&[FENCE]));
+        let (mut pages, mut after) = (BTreeMap::new(), Bytes::from_static(&[FENCE]));
         loop {
-            let found = rows(&behind, Excluded(&[FENCE + 1][..]), BATCH_OPERATIONS_MAX)?;
+            let found = rows(&after, Excluded(&[FENCE + 1][..]), BATCH_OPERATIONS_MAX)?;
             let Some((last, _)) = found.last() else { break };
-            behind = last.clone();
+            after = last.clone();
             for (key, _) in &found {
                 if let Some((number, [0, 0, 0, 0])) = key[1..].split_first_chunk() {
                     let number = u64::from_be_bytes(*number);
@@ -241,7 +241,7 @@ impl EncryptedEngine {
 
     /// Replaces a page with as many pages as `rows` need.
     fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
-        let (mut pages, mut own) = (page::cut(found.fence.clone(), rows).into_iter().peekable(), found.number);
+        let (mut pages, mut own) = (page::split(found.fence.clone(), rows).into_iter().peekable(), found.number);
         while let Some((fence, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
                 plan.delete(PAGE, number, pieces_of(&page)..pieces_of(&found.page));
@@ -285,7 +285,7 @@ impl Engine for EncryptedEngine {
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let (mut pairs, mut bytes) = (Vec::new(), 0_usize);
-        // What is left of the range: pages may be cut and joined between two that are read.
+        // The remaining key range. Pages may be split or merged between two reads, so the position is kept as a key.
         let (mut start, mut end) = (scan.start.map(Bytes::copy_from_slice), scan.end.map(Bytes::copy_from_slice));
         loop {
             let left = (start.as_ref().map(|key| &key[..]), end.as_ref().map(|key| &key[..]));
@@ -322,7 +322,7 @@ impl Engine for EncryptedEngine {
         let mut next = self.writer.lock();
         let CommitPlan { writes, pages } = self.plan(batch, &mut next)?;
         self.publish(pages);
-        // A failure breaks sled for good, so that the batches before it are never flushed.
+        // A failure permanently breaks the engine, so a partly written commit is never flushed.
         writes.chunks(BATCH_OPERATIONS_MAX).try_for_each(|writes| self.sled.commit(writes.to_vec()))?;
         self.index.write().unwritten.clear();
         Ok(())
@@ -366,8 +366,8 @@ impl Values for EncryptedEngine {
 
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let Some(stored) = self.value_files().read(owner, at)? else { return Ok(None) };
-        let damaged = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));
-        Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(damaged)?.into()))
+        let corrupt = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));
+        Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(corrupt)?.into()))
     }
 
     fn overhead_bytes(&self) -> u32 {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 /// Each read decrypts a page, and each page takes some 100 bytes of memory. Encrypted, this fits four pieces.
 pub(super) const PAGE_BYTES_MAX: usize = 3_800;
 
-/// A smaller page joins the one before it.
+/// A smaller page is merged into the previous one.
 pub(super) const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
 
 const LENGTHS_BYTES: usize = 8;
@@ -34,13 +34,13 @@ pub(super) fn rows(mut page: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// What rows take in pages.
+/// The encoded size of the rows.
 pub(super) fn bytes_of(rows: &Rows) -> usize {
     rows.iter().map(|(key, value)| LENGTHS_BYTES + key.len() + value.len()).sum()
 }
 
-/// At least one page, all of about the same size, each with the least key that belongs into it: `fence` for the first.
-pub(super) fn cut(mut fence: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
+/// Splits rows into one or more pages of similar size. Returns each with its fence, which is `fence` for the first.
+pub(super) fn split(mut fence: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
     let total = bytes_of(rows);
     let even = total.div_ceil(total.div_ceil(PAGE_BYTES_MAX).max(1));
     let (mut pages, mut page) = (Vec::new(), Vec::with_capacity(PAGE_BYTES_MAX));

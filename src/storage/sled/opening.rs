@@ -19,7 +19,7 @@ use crate::clock;
 /// The interval between checks of the thread's CPU time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A slow opening is logged after each so many checks, which is a minute.
+/// A slow opening is logged once per this many checks, which is a minute.
 const CHECKS_PER_WARNING: u64 = 600;
 
 /// Why the thread returned no result.
@@ -28,7 +28,7 @@ pub(super) enum Failure {
     NoThread(io::Error),
     /// With the message of the panic.
     Panicked(String),
-    /// It has used its CPU time without progress, and still runs.
+    /// The thread has used up its CPU time without progress, and is still running.
     Stuck,
 }
 

@@ -20,7 +20,7 @@ use crate::storage::engine::{Order, Scan};
 /// A scan checks for newly loaded leaves after this many pairs, which is the size of a leaf after a split.
 const REPORT_EVERY_PAIRS: usize = super::LEAF_FANOUT / 2;
 
-/// The pairs that a scan wants.
+/// Runs a scan, and returns its pairs.
 pub(super) fn page(db: &Db, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> {
     match scan.order {
         _ if scan.limit == 0 => Ok(Vec::new()),
@@ -29,7 +29,7 @@ pub(super) fn page(db: &Db, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> 
     }
 }
 
-/// Takes what a scan wants from pairs that are in its order and not before its start.
+/// Collects pairs up to the scan's limits. `pairs` must be in the scan's order, and begin at its starting bound.
 fn take(
     db: &Db,
     mut pairs: impl Iterator<Item = io::Result<(InlineArray, InlineArray)>>,
@@ -68,7 +68,7 @@ fn is_beyond(key: &[u8], end: Bound<&[u8]>) -> bool {
     }
 }
 
-/// How often any thread has loaded a leaf, and found one in memory.
+/// The cache misses and hits of all threads.
 fn cache_counters(db: &Db) -> (u64, u64) {
     let cache = db.storage_stats().cache;
     (cache.cache_misses, cache.cache_hits)
@@ -92,7 +92,7 @@ impl ScannedKeys<'_> {
     fn report_to_cache(&mut self) -> io::Result<()> {
         let Some(last) = self.keys.len().checked_sub(1) else { return Ok(()) };
         let (loaded, found) = cache_counters(self.db);
-        // An iterator does not reveal where its leaves end. If it visited only one, it is still there.
+        // An iterator does not reveal its leaf boundaries. If it visited only one leaf, the last key is in that leaf.
         let keys = match (loaded - self.before.0, found - self.before.1) {
             (0, _) => &[],
             (1, 0) => &self.keys[last..],
@@ -112,14 +112,14 @@ mod tests {
 
     const KEYS: u32 = 200_000;
 
-    /// Reads all in short scans; tells how many leaves were loaded for it.
+    /// Reads the whole store in short scans, and returns the number of leaves loaded.
     fn loads(engine: &SledEngine, order: Order, limit: usize) -> u64 {
         let loaded = || engine.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
         let (before, mut last) = (loaded(), None::<Bytes>);
         loop {
-            let behind = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let after = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let (start, end) =
-                if order == Order::Ascending { (behind, Bound::Unbounded) } else { (Bound::Unbounded, behind) };
+                if order == Order::Ascending { (after, Bound::Unbounded) } else { (Bound::Unbounded, after) };
             match engine.scan(Scan { start, end, order, limit, bytes_max: usize::MAX }).unwrap().pop() {
                 Some((key, _)) => last = Some(key),
                 None => return loaded() - before,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_that_short_scans_have_loaded_leave_memory_again() {
+    fn leaves_loaded_by_short_scans_are_evicted() {
         let (folder, config) = (tempfile::tempdir().unwrap(), SledConfig { cache_bytes: 1, ..SledConfig::default() });
         let open = || SledEngine::open(folder.path(), &config).unwrap();
         let put = |key: u32| Write::Put(Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
@@ -140,7 +140,7 @@ mod tests {
         for (order, limit) in [(Order::Ascending, 512), (Order::Descending, 50)] {
             let engine = open();
             let (cold, again) = (loads(&engine, order, limit), loads(&engine, order, limit));
-            // However small it is, the cache keeps two leaves in each of its 256 parts.
+            // However small it is, the cache keeps two leaves in each of its 256 shards.
             assert!(cold > 3_000 && again + 600 > cold, "{order:?}: {cold} leaves, then {again}");
         }
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! values/<number>        the chunk
 //! values/<number>.heads  "QHED" | version 1 (1) | zeros (27) | a slot for each 2,048 bytes of the chunk
-//! slot: zeros, or of the value that begins in these bytes: its head (24) | its offset in the chunk (8)
+//! slot: head (24) | offset in the chunk (8) of the value that begins in these bytes; zeros if none does
 //! ```
 //!
 //! A [`Location`] in such a file reads as if the header preceded the value. The chunk is only read, and only in its
@@ -27,11 +27,11 @@ const SLOT_BYTES: usize = HEAD + 8;
 /// Values with a smaller total size are copied, which is fast and does not keep a chunk alive.
 const LINK_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
 
-/// A chunk is linked only if its other bytes are at most its size divided by this. From a half on, its values would be
-/// moved out again.
+/// A chunk is linked only if the bytes other than values are at most its size divided by this. At half of its size,
+/// compaction would copy the values out again.
 const GARBAGE_DIVISOR: u64 = 3;
 
-/// The chunk that was linked last: the next checkpoint brings the rest of its values.
+/// The chunk that was linked last. The next checkpoint adds its remaining values.
 pub(super) struct LinkedChunk {
     pub(super) number: u64,
     chunk: PathBuf,
@@ -39,12 +39,13 @@ pub(super) struct LinkedChunk {
     end: u64,
 }
 
-/// Where the heads of a file are, if it is linked.
+/// The path of the heads file that belongs to a linked value file.
 pub(super) fn heads_of(file: &Path) -> PathBuf {
     file.with_extension(EXTENSION)
 }
 
-/// Where the slot of a value begins, by its offset in the chunk. No two begin in the bytes of one: none is shorter.
+/// The offset of a value's slot, given its offset in the chunk. No two values share a slot, because each is at least
+/// [`LINKED_BYTES_MIN`] long.
 fn slot(offset: u64) -> u64 {
     (1 + offset / LINKED_BYTES_MIN as u64) * SLOT_BYTES as u64
 }
@@ -67,7 +68,7 @@ pub(super) fn list(heads: &File, file: u64, from: u64, limit: usize) -> io::Resu
     Ok(slots.chunks(SLOT_BYTES).filter_map(value).take(limit).collect())
 }
 
-/// The numbers that have heads, each with its file unless that is gone.
+/// The number of each heads file, with the metadata of its value file if that exists.
 fn with_heads(directory: &Path) -> io::Result<Vec<(u64, Option<fs::Metadata>)>> {
     let mut found = Vec::new();
     for entry in none_if_missing(fs::read_dir(directory))?.into_iter().flatten() {
@@ -87,7 +88,7 @@ pub(super) fn all(directory: &Path) -> io::Result<BTreeMap<u64, LinkedFile>> {
     Ok(with_heads(directory)?.into_iter().filter_map(|(number, file)| Some((number, linked(file?)))).collect())
 }
 
-/// Removes heads whose file is gone, which a crash may leave: its number may be given again.
+/// Removes heads files without a value file, which a crash may leave. Their numbers may be reused.
 pub(super) fn remove_orphaned_heads(directory: &Path) -> io::Result<()> {
     let mut strays = with_heads(directory)?.into_iter().filter(|(_, file)| file.is_none());
     strays.try_for_each(|(number, _)| fs::remove_file(heads_of(&directory.join(number.to_string()))))
@@ -101,7 +102,7 @@ impl ValueFiles {
         let (mut end, synced) = (known.as_ref().map_or(HEAD_BYTES, |link| link.end), chunk.synced_bytes());
         let mut taken = 0;
         for logged in values {
-            // A follower applies what it has not synced yet.
+            // A follower may apply entries that it has not synced yet.
             if logged.offset < end || logged.end() > synced || logged.value.len() < LINKED_BYTES_MIN {
                 break;
             }
@@ -131,7 +132,8 @@ impl ValueFiles {
     /// Hard-links a chunk durably. Returns `false` if the chunk was purged, is on another file system, or links are not
     /// supported.
     fn begin_link(&self, chunk: &Path, number: u64) -> io::Result<bool> {
-        // Two names here, one of them from before a restart, would each wait for the other to go.
+        // The chunk may have been linked before a restart. With two links here, each would look shared and never be
+        // removed.
         if chunk.metadata().is_ok_and(|chunk| chunk.nlink() > 1) {
             return Ok(false);
         }
@@ -141,14 +143,14 @@ impl ValueFiles {
             return Ok(false);
         }
         fs::write(heads_of(&self.path(number)), PREAMBLE)?;
-        // The count of its names is the file's own.
+        // The link count is in the inode, so the file itself must be synced too.
         File::open(self.path(number))?.sync_all()?;
         File::open(&self.directory)?.sync_all()?;
         Ok(true)
     }
 }
 
-/// Fills the slots of values, in rising order, durably.
+/// Writes and syncs the slots of `values`, which must be sorted by offset.
 fn write_heads(path: &Path, file: u64, values: &[LoggedValue<'_>]) -> io::Result<Vec<Location>> {
     let Some(first) = values.first().map(|first| slot(first.offset)) else { return Ok(Vec::new()) };
     let (mut slots, mut locations) = (Vec::new(), Vec::with_capacity(values.len()));

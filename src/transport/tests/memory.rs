@@ -6,15 +6,15 @@ use crate::transport::memory::{MemoryTransport, Network};
 const CALLER: &str = "caller:1";
 const CALLED: &str = "called:1";
 
-struct Board {
+struct MemoryRig {
     network: Network,
     transport: MemoryTransport,
-    handler: Arc<Scripted>,
+    handler: Arc<ScriptedHandler>,
 }
 
-impl Board {
+impl MemoryRig {
     fn new() -> Self {
-        let (network, handler) = (Network::new(), Arc::new(Scripted::default()));
+        let (network, handler) = (Network::new(), Arc::new(ScriptedHandler::default()));
         network.serve(CALLED, Arc::clone(&handler) as Arc<dyn PeerHandler>);
         Self { transport: network.endpoint(CALLER), network, handler }
     }
@@ -24,7 +24,7 @@ impl Board {
     }
 }
 
-impl Rig for Board {
+impl Rig for MemoryRig {
     fn transport(&self) -> Arc<dyn Transport> {
         Arc::new(self.transport.clone())
     }
@@ -33,11 +33,11 @@ impl Rig for Board {
         CALLED.to_owned()
     }
 
-    fn nobody(&self) -> OwnedFuture<'_, String> {
+    fn unused_address(&self) -> OwnedFuture<'_, String> {
         Box::pin(async { "nobody:1".to_owned() })
     }
 
-    fn handler(&self) -> Arc<Scripted> {
+    fn handler(&self) -> Arc<ScriptedHandler> {
         Arc::clone(&self.handler)
     }
 
@@ -49,53 +49,53 @@ impl Rig for Board {
     }
 }
 
-conformance!(async { super::Board::new() });
+conformance!(async { super::MemoryRig::new() });
 
 #[tokio::test]
 async fn a_cut_link_is_unreachable_until_it_is_healed() {
-    let board = Board::new();
-    board.network.cut(CALLER, CALLED);
-    assert!(matches!(board.call(b"x", AMPLE).await, Err(CallError::Unreachable { .. })));
-    assert_eq!(board.handler.begun(), 0);
-    board.network.heal(CALLER, CALLED);
-    assert_eq!(board.call(b"x", AMPLE).await.unwrap(), "x");
+    let rig = MemoryRig::new();
+    rig.network.cut(CALLER, CALLED);
+    assert!(matches!(rig.call(b"x", AMPLE).await, Err(CallError::Unreachable { .. })));
+    assert_eq!(rig.handler.begun(), 0);
+    rig.network.heal(CALLER, CALLED);
+    assert_eq!(rig.call(b"x", AMPLE).await.unwrap(), "x");
 }
 
 #[tokio::test]
-async fn a_cut_way_back_loses_the_answer_of_a_call_that_was_handled() {
-    let board = Board::new();
-    board.network.cut(CALLED, CALLER);
-    assert!(matches!(board.call(b"x", BRIEF).await, Err(CallError::NoAnswer { .. })));
-    assert_eq!(board.handler.begun(), 1);
+async fn a_cut_return_link_loses_the_response_of_a_handled_call() {
+    let rig = MemoryRig::new();
+    rig.network.cut(CALLED, CALLER);
+    assert!(matches!(rig.call(b"x", BRIEF).await, Err(CallError::NoAnswer { .. })));
+    assert_eq!(rig.handler.begun(), 1);
 }
 
 #[tokio::test]
-async fn dropped_answers_are_counted_off() {
-    let board = Board::new();
-    board.network.drop_answers(CALLER, CALLED, 2);
+async fn only_the_given_number_of_responses_is_dropped() {
+    let rig = MemoryRig::new();
+    rig.network.drop_answers(CALLER, CALLED, 2);
     for _ in 0..2 {
-        assert!(matches!(board.call(b"x", AMPLE).await, Err(CallError::NoAnswer { .. })));
+        assert!(matches!(rig.call(b"x", AMPLE).await, Err(CallError::NoAnswer { .. })));
     }
-    assert_eq!(board.call(b"x", AMPLE).await.unwrap(), "x");
-    assert_eq!(board.handler.begun(), 3);
+    assert_eq!(rig.call(b"x", AMPLE).await.unwrap(), "x");
+    assert_eq!(rig.handler.begun(), 3);
 }
 
 #[tokio::test]
 async fn a_delay_counts_against_the_deadline_each_way() {
-    let board = Board::new();
+    let rig = MemoryRig::new();
     for (there, back) in [(BRIEF, Duration::ZERO), (Duration::ZERO, BRIEF)] {
-        board.network.delay(CALLER, CALLED, there);
-        board.network.delay(CALLED, CALLER, back);
+        rig.network.delay(CALLER, CALLED, there);
+        rig.network.delay(CALLED, CALLER, back);
         let started = clock::now();
-        assert_eq!(board.call(b"x", AMPLE).await.unwrap(), "x");
+        assert_eq!(rig.call(b"x", AMPLE).await.unwrap(), "x");
         assert!(started.elapsed() >= BRIEF);
     }
-    board.network.delay(CALLED, CALLER, AMPLE);
-    assert!(matches!(board.call(b"x", BRIEF).await, Err(CallError::NoAnswer { .. })));
-    assert_eq!(board.handler.begun(), 3, "the request had arrived");
-    board.network.delay(CALLER, CALLED, AMPLE);
-    assert!(matches!(board.call(b"x", BRIEF).await, Err(CallError::Unreachable { .. })));
-    assert_eq!(board.handler.begun(), 3, "the request was still under way");
+    rig.network.delay(CALLED, CALLER, AMPLE);
+    assert!(matches!(rig.call(b"x", BRIEF).await, Err(CallError::NoAnswer { .. })));
+    assert_eq!(rig.handler.begun(), 3, "the request had arrived");
+    rig.network.delay(CALLER, CALLED, AMPLE);
+    assert!(matches!(rig.call(b"x", BRIEF).await, Err(CallError::Unreachable { .. })));
+    assert_eq!(rig.handler.begun(), 3, "the request was still in transit");
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn a_partition_cuts_both_ways_between_groups_only() {
         async move { transport.call(&to, Channel::Control, Bytes::new(), clock::now() + AMPLE).await.is_ok() }
     };
     for member in ["a", "b", "c"] {
-        network.serve(member, Arc::new(Scripted::default()));
+        network.serve(member, Arc::new(ScriptedHandler::default()));
     }
     network.partition(&["a"], &["b", "c"]);
     for (from, to, expected) in
@@ -119,13 +119,13 @@ async fn a_partition_cuts_both_ways_between_groups_only() {
 }
 
 #[tokio::test]
-async fn a_stopped_member_ends_what_it_was_answering() {
-    let board = Board::new();
-    let (answer, ()) = tokio::join!(board.call(b"wait", AMPLE), async {
-        board.handler.waiting.notified().await;
-        board.network.stop(CALLED);
+async fn stopping_a_member_cancels_its_running_requests() {
+    let rig = MemoryRig::new();
+    let (answer, ()) = tokio::join!(rig.call(b"wait", AMPLE), async {
+        rig.handler.waiting.notified().await;
+        rig.network.stop(CALLED);
     });
     assert!(matches!(answer, Err(CallError::NoAnswer { .. })));
-    assert_eq!(board.handler.ended.load(Ordering::SeqCst), 0);
-    assert!(matches!(board.call(b"x", AMPLE).await, Err(CallError::Unreachable { .. })));
+    assert_eq!(rig.handler.ended.load(Ordering::SeqCst), 0);
+    assert!(matches!(rig.call(b"x", AMPLE).await, Err(CallError::Unreachable { .. })));
 }

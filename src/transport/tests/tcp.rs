@@ -15,15 +15,15 @@ use crate::transport::listener::{ListenerLimits, SHUTDOWN_GRACE, serve};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::{CONNECTIONS_PER_CHANNEL_MAX, PEERS_MAX, TcpTransport};
 
-/// A hello of this program for the append channel, and what it is answered.
+/// This version's hello for the append channel, and the response that accepts it.
 const HELLO: &[u8; 8] = b"QPER\x01\x01\x02\x00";
 const ACCEPTED: &[u8; 8] = b"QPER\x00\x01\x01\x01";
 
 /// A listening member and a caller.
-struct Wire {
+struct TcpRig {
     address: SocketAddr,
     transport: Arc<TcpTransport>,
-    handler: Arc<Scripted>,
+    handler: Arc<ScriptedHandler>,
     limits: ListenerLimits,
     registry: Registry,
     metrics: TransportMetrics,
@@ -31,7 +31,7 @@ struct Wire {
     tracker: TaskTracker,
 }
 
-impl Wire {
+impl TcpRig {
     async fn new() -> Self {
         Self::with_limits(ListenerLimits::default()).await
     }
@@ -39,7 +39,7 @@ impl Wire {
     async fn with_limits(limits: ListenerLimits) -> Self {
         let mut registry = Registry::default();
         let metrics = TransportMetrics::register(&mut registry);
-        let mut wire = Self {
+        let mut rig = Self {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             transport: Arc::new(TcpTransport::new(metrics.clone())),
             handler: Arc::default(),
@@ -49,8 +49,8 @@ impl Wire {
             shutdown: CancellationToken::new(),
             tracker: TaskTracker::new(),
         };
-        wire.start().await;
-        wire
+        rig.start().await;
+        rig
     }
 
     async fn start(&mut self) {
@@ -72,11 +72,11 @@ impl Wire {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// What the listener says until it closes to one who sends `bytes`.
-    async fn said_to(&self, bytes: &[u8]) -> Vec<u8> {
+    /// Sends `bytes` on a new connection, and returns all that the listener sends until it closes.
+    async fn response_to(&self, bytes: &[u8]) -> Vec<u8> {
         let mut stream = self.connect().await;
         stream.write_all(bytes).await.unwrap();
-        heard(&mut stream).await
+        read_until_closed(&mut stream).await
     }
 
     /// The value of one series.
@@ -97,8 +97,8 @@ impl Wire {
     }
 }
 
-/// All that comes until the other side closes or resets.
-async fn heard(stream: &mut TcpStream) -> Vec<u8> {
+/// Reads until the other side closes or resets the connection.
+async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 64];
     while let Ok(count @ 1..) =
@@ -109,8 +109,8 @@ async fn heard(stream: &mut TcpStream) -> Vec<u8> {
     bytes
 }
 
-/// A member that is none: does what `act` says with each connection; its address.
-async fn impostor<F: Future<Output = ()> + Send + 'static>(act: impl Fn(TcpStream) -> F + Send + 'static) -> String {
+/// Starts a fake member that runs `act` on each connection, and returns its address.
+async fn fake_member<F: Future<Output = ()> + Send + 'static>(act: impl Fn(TcpStream) -> F + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -121,7 +121,7 @@ async fn impostor<F: Future<Output = ()> + Send + 'static>(act: impl Fn(TcpStrea
     address
 }
 
-impl Rig for Wire {
+impl Rig for TcpRig {
     fn transport(&self) -> Arc<dyn Transport> {
         Arc::clone(&self.transport) as Arc<dyn Transport>
     }
@@ -130,14 +130,14 @@ impl Rig for Wire {
         self.address.to_string()
     }
 
-    fn nobody(&self) -> OwnedFuture<'_, String> {
+    fn unused_address(&self) -> OwnedFuture<'_, String> {
         Box::pin(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             listener.local_addr().unwrap().to_string()
         })
     }
 
-    fn handler(&self) -> Arc<Scripted> {
+    fn handler(&self) -> Arc<ScriptedHandler> {
         Arc::clone(&self.handler)
     }
 
@@ -149,54 +149,54 @@ impl Rig for Wire {
     }
 }
 
-conformance!(super::Wire::new());
+conformance!(super::TcpRig::new());
 
 #[tokio::test]
 async fn calls_share_one_connection_while_they_do_not_overlap() {
-    let mut wire = Wire::new().await;
+    let mut rig = TcpRig::new().await;
     for _ in 0..50 {
-        assert_answers(&wire).await;
+        assert_answers(&rig).await;
     }
-    assert_eq!(wire.connects(Channel::Append), 1);
-    wire.restart().await;
-    assert_answers(&wire).await;
-    assert_eq!(wire.connects(Channel::Append), 2, "the dead connection was noticed before anything was written to it");
-    assert_eq!(wire.connects(Channel::Snapshot), 0);
+    assert_eq!(rig.connects(Channel::Append), 1);
+    rig.restart().await;
+    assert_answers(&rig).await;
+    assert_eq!(rig.connects(Channel::Append), 2, "the dead connection was noticed before anything was written to it");
+    assert_eq!(rig.connects(Channel::Snapshot), 0);
 }
 
 #[tokio::test]
 async fn connections_per_peer_and_channel_are_limited() {
-    let wire = Wire::new().await;
-    let stuck = join_all((0..CONNECTIONS_PER_CHANNEL_MAX).map(|_| ask(&wire, Channel::Append, b"hang")));
+    let rig = TcpRig::new().await;
+    let stuck = join_all((0..CONNECTIONS_PER_CHANNEL_MAX).map(|_| ask(&rig, Channel::Append, b"hang")));
     tokio::select! {
         biased;
         _ = stuck => panic!("the stuck calls ended"),
         () = async {
-            while wire.handler.begun() < CONNECTIONS_PER_CHANNEL_MAX {
-                wire.handler.waiting.notified().await;
+            while rig.handler.begun() < CONNECTIONS_PER_CHANNEL_MAX {
+                rig.handler.waiting.notified().await;
             }
-            let answer = ask_within(&wire, Channel::Append, b"one more", BRIEF).await;
+            let answer = ask_within(&rig, Channel::Append, b"one more", BRIEF).await;
             assert!(matches!(answer, Err(CallError::Unreachable { .. })), "{answer:?}");
         } => {}
     }
-    assert_eq!(wire.connects(Channel::Append), CONNECTIONS_PER_CHANNEL_MAX as u64);
-    assert_answers(&wire).await;
+    assert_eq!(rig.connects(Channel::Append), CONNECTIONS_PER_CHANNEL_MAX as u64);
+    assert_answers(&rig).await;
 }
 
 #[tokio::test]
 async fn the_calls_of_other_threads_cannot_take_the_connections_of_the_reserved_one() {
     let raft = crate::host::runtime_thread::RuntimeThread::start("raft").unwrap();
-    let mut wire = Wire::new().await;
-    wire.transport = Arc::new(TcpTransport::new(wire.metrics.clone()).with_reserved_thread(raft.id()));
-    let stuck = join_all((0..CONNECTIONS_PER_CHANNEL_MAX).map(|_| ask(&wire, Channel::Control, b"hang")));
+    let mut rig = TcpRig::new().await;
+    rig.transport = Arc::new(TcpTransport::new(rig.metrics.clone()).with_reserved_thread(raft.id()));
+    let stuck = join_all((0..CONNECTIONS_PER_CHANNEL_MAX).map(|_| ask(&rig, Channel::Control, b"hang")));
     tokio::select! {
         biased;
         _ = stuck => panic!("the stuck calls ended"),
         () = async {
-            while wire.handler.begun() < CONNECTIONS_PER_CHANNEL_MAX {
-                wire.handler.waiting.notified().await;
+            while rig.handler.begun() < CONNECTIONS_PER_CHANNEL_MAX {
+                rig.handler.waiting.notified().await;
             }
-            let (transport, address) = (Arc::clone(&wire.transport), wire.address());
+            let (transport, address) = (Arc::clone(&rig.transport), rig.address());
             let vote = raft.handle().spawn(async move {
                 transport.call(&address, Channel::Control, Bytes::from_static(b"x"), clock::now() + AMPLE).await
             });
@@ -207,77 +207,77 @@ async fn the_calls_of_other_threads_cannot_take_the_connections_of_the_reserved_
 
 #[tokio::test]
 async fn a_name_is_resolved_at_each_connect() {
-    let wire = Wire::new().await;
-    let name = format!("localhost:{}", wire.address.port());
-    let answer = wire.transport.call(&name, Channel::Append, Bytes::from_static(b"x"), clock::now() + AMPLE).await;
+    let rig = TcpRig::new().await;
+    let name = format!("localhost:{}", rig.address.port());
+    let answer = rig.transport.call(&name, Channel::Append, Bytes::from_static(b"x"), clock::now() + AMPLE).await;
     assert_eq!(answer.unwrap(), "x");
     for bad in ["localhost", "no such name:1", "localhost:99999"] {
-        let answer = wire.transport.call(bad, Channel::Append, Bytes::new(), clock::now() + AMPLE).await;
+        let answer = rig.transport.call(bad, Channel::Append, Bytes::new(), clock::now() + AMPLE).await;
         assert!(matches!(answer, Err(CallError::Unreachable { .. })), "{answer:?}");
     }
 }
 
 #[tokio::test]
-async fn strangers_are_closed_without_harm_to_others() {
-    let wire = Wire::new().await;
-    assert_answers(&wire).await;
+async fn connections_with_invalid_input_are_closed_without_affecting_others() {
+    let rig = TcpRig::new().await;
+    assert_answers(&rig).await;
     let cases: [(&[u8], &[u8]); 6] = [
         (b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n", listener::HTTP_ANSWER.as_bytes()),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", b""),
         (&[0; 64], b""),
         (&[0xFF; 4096], b""),
-        // A frame of 4 GiB, and one just over the limit, behind a good hello.
+        // A frame of 4 GiB, and one just over the limit, after a valid hello.
         (&[&HELLO[..], &[0xFF; 4]].concat(), ACCEPTED),
         (&[&HELLO[..], &(FRAME_BYTES_MAX as u32 + 1).to_be_bytes()].concat(), ACCEPTED),
     ];
-    for (sent, said) in cases {
-        assert_eq!(wire.said_to(sent).await, said, "to {}", sent[..8].escape_ascii());
-        assert_answers(&wire).await;
+    for (sent, expected) in cases {
+        assert_eq!(rig.response_to(sent).await, expected, "to {}", sent[..8].escape_ascii());
+        assert_answers(&rig).await;
     }
-    assert_eq!((wire.refused("no_hello"), wire.refused("oversized")), (4, 2));
-    assert_eq!(wire.connects(Channel::Append), 1, "the caller kept its connection throughout");
+    assert_eq!((rig.refused("no_hello"), rig.refused("oversized")), (4, 2));
+    assert_eq!(rig.connects(Channel::Append), 1, "the caller kept its connection throughout");
 }
 
 #[tokio::test]
 async fn the_wire_format_is_a_length_and_a_body() {
-    let wire = Wire::new().await;
-    let mut stream = wire.connect().await;
-    // Byte by byte, and two requests one behind the other: how the bytes arrive means nothing.
+    let rig = TcpRig::new().await;
+    let mut stream = rig.connect().await;
+    // Several requests in a row, sent byte by byte: packet boundaries must not matter.
     for byte in [&HELLO[..], b"\0\0\0\x02hi\0\0\0\0\0\0\0\x03you"].concat() {
         stream.write_all(&[byte]).await.unwrap();
         tokio::task::yield_now().await;
     }
     stream.shutdown().await.unwrap();
     let expected = [&ACCEPTED[..], b"\0\0\0\x02hi\0\0\0\0\0\0\0\x03you"].concat();
-    assert_eq!(heard(&mut stream).await, expected);
+    assert_eq!(read_until_closed(&mut stream).await, expected);
 }
 
 #[tokio::test]
-async fn members_of_other_versions_are_told_why() {
-    let wire = Wire::new().await;
-    assert_eq!(wire.said_to(b"QPER\x02\x07\x02\x00").await, b"QPER\x01\x00\x01\x01");
-    assert_eq!(wire.said_to(b"QPER\x01\x01\x63\x00").await, b"QPER\x03\x00\x01\x01");
-    assert_eq!((wire.refused("version"), wire.refused("channel")), (1, 1));
+async fn an_incompatible_version_is_rejected_with_the_reason() {
+    let rig = TcpRig::new().await;
+    assert_eq!(rig.response_to(b"QPER\x02\x07\x02\x00").await, b"QPER\x01\x00\x01\x01");
+    assert_eq!(rig.response_to(b"QPER\x01\x01\x63\x00").await, b"QPER\x03\x00\x01\x01");
+    assert_eq!((rig.refused("version"), rig.refused("channel")), (1, 1));
 
-    let newer = impostor(|mut stream| async move {
+    let newer = fake_member(|mut stream| async move {
         let mut hello = [0; 8];
         stream.read_exact(&mut hello).await.unwrap();
         stream.write_all(b"QPER\x01\x00\x02\x07").await.unwrap();
     });
     let newer = newer.await;
-    let answer = wire.transport.call(&newer, Channel::Append, Bytes::new(), clock::now() + AMPLE).await.unwrap_err();
-    let why = "it speaks peer protocol versions 2 to 7, this member speaks version 1: upgrade the older of the two";
-    assert_eq!(answer.to_string(), format!("can't reach {newer}: {why}"));
+    let answer = rig.transport.call(&newer, Channel::Append, Bytes::new(), clock::now() + AMPLE).await.unwrap_err();
+    let message = "it speaks peer protocol versions 2 to 7, this member speaks version 1: upgrade the older of the two";
+    assert_eq!(answer.to_string(), format!("can't reach {newer}: {message}"));
 }
 
 #[tokio::test]
-async fn what_is_no_member_is_unreachable() {
+async fn a_server_that_is_not_a_member_is_unreachable() {
     let transport = TcpTransport::new(TransportMetrics::default()).with_connect_timeout(BRIEF);
     let late = format!("no connection within {BRIEF:?}");
-    let silent = impostor(|stream| async move { drop((stream, pending::<()>().await)) }).await;
+    let silent = fake_member(|stream| async move { drop((stream, pending::<()>().await)) }).await;
     let http =
-        impostor(|mut stream| async move { stream.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap() }).await;
-    let closing = impostor(|stream| async move { drop(stream) }).await;
+        fake_member(|mut stream| async move { stream.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap() }).await;
+    let closing = fake_member(|stream| async move { drop(stream) }).await;
     for (address, reason) in
         [(silent, late.as_str()), (http, "not the peer port of a member"), (closing, "no handshake response")]
     {
@@ -292,7 +292,7 @@ async fn an_abandoned_call_reports_whether_it_was_sent() {
     for is_accepted in [false, true] {
         let stalled = CancellationToken::new();
         let signal = stalled.clone();
-        let address = impostor(move |mut stream| {
+        let address = fake_member(move |mut stream| {
             let signal = signal.clone();
             async move {
                 let mut buffer = [0; 8];
@@ -324,7 +324,7 @@ async fn a_request_whose_connection_breaks_is_not_sent_again() {
     let requests = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&requests);
     // Takes the hello, answers the first request of a connection, and closes at the second.
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         let seen = Arc::clone(&seen);
         async move {
             let mut buffer = [0; 8];
@@ -349,10 +349,10 @@ async fn a_request_whose_connection_breaks_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_connection_that_says_more_than_it_was_asked_is_not_used_again() {
+async fn a_connection_with_unsolicited_data_is_not_reused() {
     let connections = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&connections);
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         let number = seen.fetch_add(1, Ordering::SeqCst) as u8;
         async move {
             let mut buffer = [0; 8];
@@ -372,7 +372,7 @@ async fn a_connection_that_says_more_than_it_was_asked_is_not_used_again() {
 }
 
 #[tokio::test]
-async fn every_wait_for_the_other_side_ends() {
+async fn every_wait_of_the_listener_times_out() {
     let limits = ListenerLimits {
         hello_timeout: BRIEF,
         first_request_timeout: BRIEF,
@@ -380,116 +380,116 @@ async fn every_wait_for_the_other_side_ends() {
         frame_timeout: BRIEF,
         ..ListenerLimits::default()
     };
-    let wire = Wire::with_limits(limits).await;
+    let rig = TcpRig::with_limits(limits).await;
     let request = [&HELLO[..], b"\0\0\0\x01x"].concat();
     let answered = [&ACCEPTED[..], b"\0\0\0\x01x"].concat();
-    for (sent, said) in [
+    for (sent, expected) in [
         (&b""[..], &b""[..]),
         (&HELLO[..7], b""),
         (HELLO, ACCEPTED),
         (&[&HELLO[..], b"\0\0\0\x05half"].concat(), ACCEPTED),
         (&request, &answered),
     ] {
-        assert_eq!(wire.said_to(sent).await, said, "to {}", sent.escape_ascii());
+        assert_eq!(rig.response_to(sent).await, expected, "to {}", sent.escape_ascii());
     }
-    assert_eq!(wire.refused("timeout"), 5);
-    // A pooled connection that the listener gave up is replaced without an error.
-    assert_answers(&wire).await;
-    while wire.refused("timeout") < 6 {
+    assert_eq!(rig.refused("timeout"), 5);
+    // A pooled connection that the listener has closed is replaced without an error.
+    assert_answers(&rig).await;
+    while rig.refused("timeout") < 6 {
         tokio::time::sleep(BRIEF / 50).await;
     }
-    assert_answers(&wire).await;
+    assert_answers(&rig).await;
 }
 
 #[tokio::test]
-async fn connections_are_limited_in_total_and_per_address_and_free_again() {
+async fn connection_slots_are_limited_in_total_and_per_address_and_released_on_close() {
     let limits = ListenerLimits { connections_max: 3, connections_per_ip_max: 2, ..ListenerLimits::default() };
-    for (limits, memory_limiter) in [(limits, 2), (ListenerLimits { connections_per_ip_max: 9, ..limits }, 3)] {
-        let wire = Wire::with_limits(limits).await;
+    for (limits, slots) in [(limits, 2), (ListenerLimits { connections_per_ip_max: 9, ..limits }, 3)] {
+        let rig = TcpRig::with_limits(limits).await;
         let mut held = Vec::new();
-        for _ in 0..memory_limiter {
-            let mut stream = wire.connect().await;
+        for _ in 0..slots {
+            let mut stream = rig.connect().await;
             stream.write_all(HELLO).await.unwrap();
             stream.read_exact(&mut [0; 8]).await.unwrap();
             held.push(stream);
         }
-        let answer = ask(&wire, Channel::Append, b"x").await.unwrap_err();
-        let why = format!("can't reach {}: it has reached its connection limit", wire.address);
-        assert_eq!(answer.to_string(), why);
-        assert_eq!(wire.refused("busy"), 1);
-        assert_eq!(wire.series("peer_listener_connections"), memory_limiter);
+        let answer = ask(&rig, Channel::Append, b"x").await.unwrap_err();
+        let message = format!("can't reach {}: it has reached its connection limit", rig.address);
+        assert_eq!(answer.to_string(), message);
+        assert_eq!(rig.refused("busy"), 1);
+        assert_eq!(rig.series("peer_listener_connections"), slots);
 
         let mut gone = held.pop().unwrap();
         gone.shutdown().await.unwrap();
-        // The listener closes its side a moment before it gives the place back: ask until it is free.
-        heard(&mut gone).await;
+        // The listener closes its side just before it releases the slot, so retry until the slot is free.
+        read_until_closed(&mut gone).await;
         let free = async {
-            while ask(&wire, Channel::Append, b"x").await.is_err() {
+            while ask(&rig, Channel::Append, b"x").await.is_err() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(AMPLE, free).await.expect("a place is free");
+        tokio::time::timeout(AMPLE, free).await.expect("a slot is free");
     }
 }
 
 #[tokio::test]
-async fn a_stopping_member_answers_what_it_began_and_waits_for_nothing_else() {
-    let wire = Wire::new().await;
-    assert_eq!(ask(&wire, Channel::Heartbeat, b"idle after this").await.unwrap(), "idle after this");
+async fn a_stopping_listener_waits_only_for_running_requests_within_the_grace_period() {
+    let rig = TcpRig::new().await;
+    assert_eq!(ask(&rig, Channel::Heartbeat, b"idle after this").await.unwrap(), "idle after this");
     let started = clock::now();
     let (waited, hung, ()) =
-        tokio::join!(ask(&wire, Channel::Append, b"wait"), ask(&wire, Channel::Append, b"hang"), async {
-            while wire.handler.begun() < 3 {
-                wire.handler.waiting.notified().await;
+        tokio::join!(ask(&rig, Channel::Append, b"wait"), ask(&rig, Channel::Append, b"hang"), async {
+            while rig.handler.begun() < 3 {
+                rig.handler.waiting.notified().await;
             }
-            wire.shutdown.cancel();
-            wire.handler.release.notify_one();
-            wire.stop().await;
+            rig.shutdown.cancel();
+            rig.handler.release.notify_one();
+            rig.stop().await;
         });
     assert_eq!(waited.unwrap(), "waited");
     assert!(matches!(hung, Err(CallError::NoAnswer { .. })), "{hung:?}");
     assert!(started.elapsed() < 5 * SHUTDOWN_GRACE);
-    assert!(matches!(ask(&wire, Channel::Append, b"x").await, Err(CallError::Unreachable { .. })));
+    assert!(matches!(ask(&rig, Channel::Append, b"x").await, Err(CallError::Unreachable { .. })));
 }
 
 #[tokio::test]
-async fn heartbeats_measure_the_round_trip_and_every_answer_its_time() {
-    let wire = Wire::new().await;
-    let (transport, address) = (&wire.transport, wire.address());
+async fn heartbeats_update_the_round_trip_time_and_any_response_the_last_contact() {
+    let rig = TcpRig::new().await;
+    let (transport, address) = (&rig.transport, rig.address());
     assert_eq!((transport.rtt(&address), transport.last_ok(&address)), (None, None));
     let before = clock::now();
-    assert_answers(&wire).await;
+    assert_answers(&rig).await;
     assert_eq!(transport.rtt(&address), None);
     let last_ok = transport.last_ok(&address).unwrap();
     assert!(before <= last_ok && last_ok <= clock::now());
 
     for _ in 0..10 {
-        ask(&wire, Channel::Heartbeat, b"beat").await.unwrap();
+        ask(&rig, Channel::Heartbeat, b"beat").await.unwrap();
     }
     let rtt = transport.rtt(&address).unwrap();
     assert!(rtt > Duration::ZERO && rtt < before.elapsed());
     assert!(transport.last_ok(&address).unwrap() > last_ok);
-    ask_within(&wire, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
+    ask_within(&rig, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
     assert_eq!(transport.rtt(&address), Some(rtt), "a call without an answer has no round trip");
 
     let pool = format!("{{peer=\"{address}\",channel=\"heartbeat\"}}");
-    assert_eq!(wire.series(&format!("peer_calls_total{pool}")), 10);
-    assert_eq!(wire.series(&format!("peer_sent_bytes_total{pool}")), 40);
-    assert_eq!(wire.series(&format!("peer_call_duration_seconds_count{pool}")), 10);
+    assert_eq!(rig.series(&format!("peer_calls_total{pool}")), 10);
+    assert_eq!(rig.series(&format!("peer_sent_bytes_total{pool}")), 40);
+    assert_eq!(rig.series(&format!("peer_call_duration_seconds_count{pool}")), 10);
     let error = pool.replace('}', ",error=\"no_answer\"}");
-    assert_eq!(wire.series(&format!("peer_call_errors_total{error}")), 1);
+    assert_eq!(rig.series(&format!("peer_call_errors_total{error}")), 1);
 
     transport.forget(&address);
     assert_eq!(transport.rtt(&address), None);
-    assert_eq!(wire.series(&format!("peer_calls_total{pool}")), 0);
+    assert_eq!(rig.series(&format!("peer_calls_total{pool}")), 0);
 }
 
-/// To a peer that is far away, opening a connection takes longer than a heartbeat may.
+/// Connecting to a distant peer takes longer than a heartbeat's timeout.
 #[tokio::test]
-async fn calls_too_short_to_open_a_connection_open_it_together() {
+async fn calls_with_short_deadlines_continue_one_connection_attempt() {
     let accepted = Arc::new(AtomicUsize::new(0));
     let count = accepted.clone();
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         count.fetch_add(1, Ordering::SeqCst);
         async move {
             let mut hello = [0; HELLO.len()];
@@ -504,18 +504,18 @@ async fn calls_too_short_to_open_a_connection_open_it_together() {
         }
     })
     .await;
-    // Without its round trip, the transport would take so slow a handshake for a lost one, and repeat it.
+    // Without a configured round-trip time, the transport would treat such a slow handshake as lost, and repeat it.
     let transport = TcpTransport::new(TransportMetrics::default()).with_rtt(BRIEF);
     let (mut failed, mut late) = (0, 0);
     let started = clock::now();
     while let Err(error) = transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + BRIEF).await {
-        // Once it is open, an answer may come too late on a busy machine, which costs the connection.
+        // On a busy machine, a call may also time out after connecting, which closes the connection.
         let unreachable = matches!(error, CallError::Unreachable { .. });
         *(if unreachable { &mut failed } else { &mut late }) += 1;
         assert!(started.elapsed() < AMPLE);
     }
     assert!(failed > 0, "the peer was not far enough away");
-    assert!(accepted.load(Ordering::SeqCst) <= 1 + late, "each call began anew");
+    assert!(accepted.load(Ordering::SeqCst) <= 1 + late, "each call started a new connection");
     let rtt = transport.rtt(&address).unwrap();
     assert!(rtt < BRIEF, "{rtt:?} is the time of opening the connection");
 }
@@ -525,7 +525,7 @@ async fn calls_too_short_to_open_a_connection_open_it_together() {
 async fn a_call_that_ends_just_before_its_first_response_leaves_its_connection_to_the_next() {
     let (accepted, arrived, release) = (AtomicUsize::new(0), Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let signals = (arrived.clone(), release.clone());
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         let (is_first, (arrived, release)) = (accepted.fetch_add(1, Ordering::SeqCst) == 0, signals.clone());
         async move {
             // No other connection ever opens.
@@ -558,7 +558,7 @@ async fn a_connection_that_stalls_in_its_hello_or_before_its_first_response_is_r
     let accepted = AtomicUsize::new(0);
     let arrived = Arc::new(Semaphore::new(0));
     let signal = arrived.clone();
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         let (number, arrived) = (accepted.fetch_add(1, Ordering::SeqCst), signal.clone());
         async move {
             if number == 0 {
@@ -587,61 +587,61 @@ async fn a_connection_that_stalls_in_its_hello_or_before_its_first_response_is_r
 }
 
 #[tokio::test]
-async fn a_pipe_sends_ahead_of_the_answers_which_come_in_order() {
-    let wire = Wire::new().await;
-    let address = wire.address();
-    let open = || wire.transport.pipe(&address, Channel::Append, clock::now() + AMPLE);
+async fn a_pipe_sends_without_waiting_and_gets_responses_in_order() {
+    let rig = TcpRig::new().await;
+    let address = rig.address();
+    let open = || rig.transport.pipe(&address, Channel::Append, clock::now() + AMPLE);
     let mut pipe = open().await.unwrap();
     for request in ["wait", "1", "2"] {
         pipe.send(Bytes::from_static(request.as_bytes()), clock::now() + AMPLE).await.unwrap();
     }
-    wire.handler.waiting.notified().await;
-    assert_eq!(wire.handler.begun(), 1, "the other end works on one after the other");
-    // Waiting in vain loses nothing.
+    rig.handler.waiting.notified().await;
+    assert_eq!(rig.handler.begun(), 1, "the listener handles one request at a time");
+    // A cancelled wait loses no response.
     let early = tokio::time::timeout(BRIEF, pipe.answer(clock::now() + AMPLE)).await;
     assert!(early.is_err());
-    wire.handler.release.notify_one();
+    rig.handler.release.notify_one();
     for expected in ["waited", "1", "2"] {
         assert_eq!(pipe.answer(clock::now() + AMPLE).await.unwrap(), expected);
     }
-    // With all answered its connection serves others; given up, it does not.
+    // A dropped pipe returns its connection to the pool only if no request is in flight.
     drop(pipe);
-    assert_answers(&wire).await;
+    assert_answers(&rig).await;
     let mut pipe = open().await.unwrap();
-    assert_eq!(wire.connects(Channel::Append), 1);
+    assert_eq!(rig.connects(Channel::Append), 1);
     pipe.send(Bytes::from_static(b"hang"), clock::now() + AMPLE).await.unwrap();
     drop(pipe);
-    assert_answers(&wire).await;
-    assert_eq!(wire.connects(Channel::Append), 2);
+    assert_answers(&rig).await;
+    assert_eq!(rig.connects(Channel::Append), 2);
 }
 
 #[tokio::test]
-async fn a_pipe_ends_with_the_first_answer_that_does_not_come() {
-    let wire = Wire::new().await;
+async fn a_pipe_closes_at_the_first_missing_response() {
+    let rig = TcpRig::new().await;
     for (request, limit) in [(&b"hang"[..], BRIEF), (b"refuse", AMPLE)] {
-        let mut pipe = wire.transport.pipe(&wire.address(), Channel::Append, clock::now() + AMPLE).await.unwrap();
+        let mut pipe = rig.transport.pipe(&rig.address(), Channel::Append, clock::now() + AMPLE).await.unwrap();
         pipe.send(Bytes::from_static(request), clock::now() + AMPLE).await.unwrap();
         pipe.send(Bytes::from_static(b"next"), clock::now() + AMPLE).await.unwrap();
         let answer = pipe.answer(clock::now() + limit).await;
         assert!(matches!(answer, Err(CallError::NoAnswer { .. })), "{answer:?}");
-        assert!(pipe.answer(clock::now() + AMPLE).await.is_err(), "nobody can tell whose the next one is");
+        assert!(pipe.answer(clock::now() + AMPLE).await.is_err(), "later responses can't be matched to requests");
         assert!(pipe.send(Bytes::from_static(b"more"), clock::now() + AMPLE).await.is_err());
     }
-    let nobody = wire.nobody().await;
-    let pipe = wire.transport.pipe(&nobody, Channel::Append, clock::now() + AMPLE).await;
+    let unused_address = rig.unused_address().await;
+    let pipe = rig.transport.pipe(&unused_address, Channel::Append, clock::now() + AMPLE).await;
     assert!(matches!(pipe, Err(CallError::Unreachable { .. })));
 }
 
 #[tokio::test]
 async fn the_peer_that_was_silent_longest_is_forgotten_first() {
-    let wire = Wire::new().await;
-    assert_answers(&wire).await;
+    let rig = TcpRig::new().await;
+    assert_answers(&rig).await;
     for number in 0..=PEERS_MAX {
-        let nobody = format!("not an address {number}");
-        wire.transport.call(&nobody, Channel::Control, Bytes::new(), clock::now() + AMPLE).await.unwrap_err();
+        let unused_address = format!("not an address {number}");
+        rig.transport.call(&unused_address, Channel::Control, Bytes::new(), clock::now() + AMPLE).await.unwrap_err();
     }
-    assert!(wire.transport.last_ok(&wire.address()).is_some(), "the one that answers is kept");
-    assert_eq!(wire.transport.peers_known(), PEERS_MAX);
+    assert!(rig.transport.last_ok(&rig.address()).is_some(), "the one that answers is kept");
+    assert_eq!(rig.transport.peers_known(), PEERS_MAX);
 }
 
 /// An echoing member behind a firewall, with `idle` pooled connections on each of three channels. All of these are old:
@@ -649,7 +649,7 @@ async fn the_peer_that_was_silent_longest_is_forgotten_first() {
 async fn behind_a_firewall(idle: usize, resets: bool) -> (TcpTransport, String) {
     let epoch = Arc::new(AtomicUsize::new(0));
     let current = Arc::clone(&epoch);
-    let address = impostor(move |mut stream| {
+    let address = fake_member(move |mut stream| {
         let (opened_in, current) = (current.load(Ordering::SeqCst), Arc::clone(&current));
         async move {
             stream.read_exact(&mut [0; 8]).await.unwrap();
@@ -697,9 +697,8 @@ async fn a_firewall_that_resets_old_connections_fails_one_call_for_all_channels(
 async fn a_firewall_that_silently_drops_old_connections_fails_two_heartbeats() {
     let (transport, address) = behind_a_firewall(CONNECTIONS_PER_CHANNEL_MAX, false).await;
     let mut answered = Vec::new();
-    for patience in [BRIEF, BRIEF, AMPLE, AMPLE] {
-        answered
-            .push(transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + patience).await.is_ok());
+    for timeout in [BRIEF, BRIEF, AMPLE, AMPLE] {
+        answered.push(transport.call(&address, Channel::Heartbeat, Bytes::new(), clock::now() + timeout).await.is_ok());
     }
     assert_eq!(answered, [false, false, true, true]);
 }
@@ -707,21 +706,21 @@ async fn a_firewall_that_silently_drops_old_connections_fails_two_heartbeats() {
 #[tokio::test]
 async fn a_firewall_that_silently_drops_old_connections_fails_one_forwarded_call() {
     let (transport, address) = behind_a_firewall(CONNECTIONS_PER_CHANNEL_MAX, false).await;
-    let forward = |patience| transport.call(&address, Channel::Forward, Bytes::new(), clock::now() + patience);
+    let forward = |timeout| transport.call(&address, Channel::Forward, Bytes::new(), clock::now() + timeout);
     forward(3 * crate::transport::tcp::FORWARD_SILENCE_MIN).await.unwrap_err();
     forward(AMPLE).await.unwrap();
 }
 
 #[tokio::test]
 async fn slow_calls_close_no_connection_of_other_calls() {
-    let wire = Wire::new().await;
-    assert_answers(&wire).await;
+    let rig = TcpRig::new().await;
+    assert_answers(&rig).await;
     for _ in 0..3 {
-        ask_within(&wire, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
+        ask_within(&rig, Channel::Heartbeat, b"hang", BRIEF).await.unwrap_err();
     }
-    ask(&wire, Channel::Heartbeat, b"x").await.unwrap();
-    assert_answers(&wire).await;
-    assert_eq!(wire.connects(Channel::Append), 1);
+    ask(&rig, Channel::Heartbeat, b"x").await.unwrap();
+    assert_answers(&rig).await;
+    assert_eq!(rig.connects(Channel::Append), 1);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::raft::log_store::codec::RECORD_OVERHEAD_BYTES;
 
-/// Entries of a log in several chunks, closed cleanly.
+/// A cleanly closed log with `count` entries, in small chunks.
 async fn written(count: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
@@ -21,8 +21,8 @@ fn newest(dir: &TempDir) -> PathBuf {
     chunk_files(dir.path()).pop().unwrap()
 }
 
-/// As if what is cut off afterwards had never been synced.
-fn forget_mark(dir: &TempDir) {
+/// Removes the end mark, so that data truncated afterwards looks as if it was never synced.
+fn remove_mark(dir: &TempDir) {
     std::fs::remove_file(dir.path().join("end")).unwrap();
 }
 
@@ -36,7 +36,7 @@ fn contents(dir: &TempDir) -> BTreeMap<PathBuf, Vec<u8>> {
     chunk_files(dir.path()).into_iter().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
 }
 
-/// Opening is refused and leaves every byte as it was.
+/// Asserts that opening fails and changes no chunk, and returns the error.
 fn refused(dir: &TempDir) -> LogError {
     let before = contents(dir);
     let error = LogStore::open(dir.path(), small()).unwrap_err();
@@ -44,11 +44,11 @@ fn refused(dir: &TempDir) -> LogError {
     error
 }
 
-fn assert_damaged(dir: &TempDir, at: impl Into<Option<u64>>, why: &str) {
+fn assert_corrupt(dir: &TempDir, at: impl Into<Option<u64>>, expected_reason: &str) {
     match refused(dir) {
         LogError::Damaged { offset, reason, .. } | LogError::LostEnd(LostEnd { offset, reason, .. }) => {
-            assert!(reason.contains(why), "{reason}");
-            assert!(at.into().is_none_or(|at| at == offset), "damage was found at {offset}");
+            assert!(reason.contains(expected_reason), "{reason}");
+            assert!(at.into().is_none_or(|at| at == offset), "corruption was found at {offset}");
         }
         other => panic!("{other}"),
     }
@@ -99,9 +99,9 @@ async fn an_end_of_zeros_is_repaired() {
     }
 }
 
-/// The entries of [`written`] in one chunk, and the first from `index` on whose record begins inside of a sector, with where
-/// that is.
-async fn of_many_sectors(index: u64) -> (TempDir, u64, usize) {
+/// Writes 60 entries into one chunk. Also returns the index and offset of the first entry from `index` on whose record
+/// starts inside a sector.
+async fn multi_sector_log(index: u64) -> (TempDir, u64, usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     store.save_vote(&vote(2)).await.unwrap();
@@ -113,14 +113,14 @@ async fn of_many_sectors(index: u64) -> (TempDir, u64, usize) {
     (dir, index, begins(index))
 }
 
-/// The last sync had ended in front of an entry. Of what was written since, the first blocks are missing.
+/// The last fsync ended just before an entry. The first blocks written after it are missing.
 #[tokio::test]
 async fn an_unsynced_end_that_lacks_its_first_blocks_is_repaired() {
     for block in [512, 4_096] {
-        let (dir, next, begins) = of_many_sectors(20).await;
+        let (dir, next, begins) = multi_sector_log(20).await;
         edit(&newest(&dir), |bytes| bytes[begins..begins.next_multiple_of(block)].fill(0));
-        assert_damaged(&dir, begins as u64, "fsynced bytes after that offset are missing");
-        forget_mark(&dir);
+        assert_corrupt(&dir, begins as u64, "fsynced bytes after that offset are missing");
+        remove_mark(&dir);
         for start in 1..=2 {
             let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
             assert_eq!(store.last(), Some(position(2, next - 1)), "blocks of {block} bytes, start {start}");
@@ -131,10 +131,10 @@ async fn an_unsynced_end_that_lacks_its_first_blocks_is_repaired() {
     }
 }
 
-/// What was synced may hold zeros, too; then all that was acknowledged behind them counts.
+/// Zeros in synced data are not a torn tail: the records after them were acknowledged.
 #[tokio::test]
-async fn synced_blocks_that_are_lost_are_damage() {
-    let (dir, _, begins) = of_many_sectors(20).await;
+async fn lost_synced_blocks_are_corruption() {
+    let (dir, _, begins) = multi_sector_log(20).await;
     let whole = std::fs::read(newest(&dir)).unwrap();
     let sector = begins.next_multiple_of(512);
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
@@ -142,11 +142,11 @@ async fn synced_blocks_that_are_lost_are_damage() {
     append(&mut store, [entry(4, 60)]).await.unwrap();
     drop(store);
     let with_vote = std::fs::read(newest(&dir)).unwrap();
-    forget_mark(&dir);
+    remove_mark(&dir);
     for (what, bytes, lost) in [
         ("a whole sector", &whole, sector..sector + 512),
         ("a part of one", &whole, begins..begins + 14),
-        ("the first one behind a sync, and a vote was synced since", &with_vote, begins..sector),
+        ("the first sector after an fsync, before a synced vote", &with_vote, begins..sector),
     ] {
         let mut bytes = bytes.clone();
         bytes[lost].fill(0);
@@ -168,9 +168,9 @@ async fn a_rotation_that_was_not_finished_is_repaired() {
     };
     let next = start + std::fs::metadata(&path).unwrap().len();
     let name = raft_log::chunked_wal::Config::chunk_file_name(next.into());
-    // The next file was made, and its first record half written; the end of the older one did not get to the disk.
+    // The next chunk was created with half of its first record. The end of the previous chunk did not reach the disk.
     std::fs::write(dir.path().join(name), [0, 0, 0, 5, 1, 1]).unwrap();
-    forget_mark(&dir);
+    remove_mark(&dir);
     edit(&path, |bytes| bytes.truncate(bytes.len() - 5));
     let mut store = open(dir.path());
     assert_eq!(store.last().unwrap().index.next(), before.unwrap().index);
@@ -178,7 +178,7 @@ async fn a_rotation_that_was_not_finished_is_repaired() {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_with_records_behind_it_is_damage() {
+async fn a_flipped_bit_before_valid_records_is_corruption() {
     let whole = written(6).await;
     let bytes = std::fs::read(newest(&whole)).unwrap();
     let record = record_of(&bytes, 2);
@@ -188,50 +188,50 @@ async fn a_flipped_bit_with_records_behind_it_is_damage() {
         let mut bad = bytes.clone();
         bad[at] ^= 0x80;
         std::fs::write(dir.path().join(newest(&whole).file_name().unwrap()), &bad).unwrap();
-        assert_damaged(&dir, record as u64, "valid records follow");
+        assert_corrupt(&dir, record as u64, "valid records follow");
     }
 }
 
 #[tokio::test]
-async fn a_complete_last_record_that_is_bad_is_damage() {
+async fn a_complete_but_invalid_last_record_is_corruption() {
     let dir = written(5).await;
     edit(&newest(&dir), |bytes| {
         let at = record_of(bytes, 4) + 60;
         bytes[at] ^= 1;
     });
-    assert_damaged(&dir, None, "complete but corrupt");
+    assert_corrupt(&dir, None, "complete but corrupt");
 }
 
 #[tokio::test]
-async fn a_damaged_older_chunk_is_damage() {
+async fn a_corrupt_older_chunk_is_rejected() {
     for change in [(|bytes: &mut Vec<u8>| bytes[700] ^= 4) as fn(&mut Vec<u8>), |bytes| bytes.truncate(900)] {
         let dir = written(60).await;
         edit(&chunk_files(dir.path())[1], change);
-        assert_damaged(&dir, None, "");
+        assert_corrupt(&dir, None, "");
     }
 }
 
 #[tokio::test]
-async fn missing_chunks_are_damage() {
+async fn missing_chunks_are_corruption() {
     let in_the_middle = written(60).await;
     std::fs::remove_file(&chunk_files(in_the_middle.path())[1]).unwrap();
-    assert_damaged(&in_the_middle, 0, "missing or too short");
+    assert_corrupt(&in_the_middle, 0, "missing or too short");
 
     let at_the_start = written(60).await;
     std::fs::remove_file(&chunk_files(at_the_start.path())[0]).unwrap();
-    assert_damaged(&at_the_start, 0, "entry 0 is missing");
+    assert_corrupt(&at_the_start, 0, "entry 0 is missing");
 
     let dir = written(60).await;
     let mut files = chunk_files(dir.path());
     let only = files.pop().unwrap();
     files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
     edit(&only, Vec::clear);
-    forget_mark(&dir);
-    assert_damaged(&dir, 0, "lost its contents");
+    remove_mark(&dir);
+    assert_corrupt(&dir, 0, "lost its contents");
 }
 
 #[tokio::test]
-async fn a_newer_format_is_named() {
+async fn a_newer_format_is_reported_with_its_version() {
     for tail in [true, false] {
         let dir = written(60).await;
         let files = chunk_files(dir.path());
@@ -249,7 +249,7 @@ async fn a_newer_format_is_named() {
 }
 
 #[tokio::test]
-async fn a_log_inside_a_value_is_not_taken_for_the_log() {
+async fn log_records_inside_a_value_are_not_mistaken_for_real_ones() {
     let inner = written(3).await;
     let value = std::fs::read(newest(&inner)).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -260,20 +260,20 @@ async fn a_log_inside_a_value_is_not_taken_for_the_log() {
         append(&mut store, [Entry { log_id: id(1, 0), payload: Payload::Normal(batch.into()) }]).await.unwrap();
     }
     edit(&newest(&dir), |bytes| bytes.truncate(bytes.len() - 2));
-    forget_mark(&dir);
+    remove_mark(&dir);
     assert_eq!(LogStore::open(dir.path(), config).unwrap().last(), None);
 }
 
-/// Takes away what begins at the last record.
+/// Destroys the end of a log, given the offset of its last record.
 type Cut = fn(&TempDir, usize);
 
-/// Takes away all.
+/// Destroys files of a log.
 type Loss = fn(&TempDir);
 
-/// What was synced is missing at the end: at the boundary of a record, inside of one, as zeros, or as whole chunks. The log
-/// looks like a shorter one, which the mark alone can tell it from.
+/// Synced data is missing at the end: from a record boundary, from inside a record, as zeros, or as whole chunks. Only
+/// the end mark distinguishes this from a shorter log.
 #[tokio::test]
-async fn an_end_that_was_synced_and_is_gone_is_damage() {
+async fn a_lost_synced_tail_is_corruption() {
     let last = |bytes: &[u8]| record_of(bytes, 59);
     let cuts: [(&str, Cut); 5] = [
         ("at a record", |dir, last| edit(&newest(dir), |bytes| bytes.truncate(last))),
@@ -284,23 +284,23 @@ async fn an_end_that_was_synced_and_is_gone_is_damage() {
     ];
     for (what, cut) in cuts {
         let dir = written(60).await;
-        assert_eq!(open(dir.path()).last(), Some(position(2, 59)), "a whole log is opened");
+        assert_eq!(open(dir.path()).last(), Some(position(2, 59)), "an intact log opens");
         cut(&dir, last(&std::fs::read(newest(&dir)).unwrap()));
-        assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
-        forget_mark(&dir);
-        assert!(open(dir.path()).last() < Some(position(2, 59)), "{what}: only the mark has told");
+        assert_corrupt(&dir, None, "fsynced bytes after that offset are missing");
+        remove_mark(&dir);
+        assert!(open(dir.path()).last() < Some(position(2, 59)), "{what}: only the mark reveals the loss");
     }
 }
 
-/// Where a chunk file stands in the stream of all chunks.
+/// The offset of a chunk file in the stream of all chunks.
 fn start_of(path: &Path) -> u64 {
     let name = path.file_name().unwrap().to_string_lossy().into_owned();
     raft_log::chunked_wal::Config::parse_chunk_file_name(&name).unwrap()
 }
 
-/// It is read for a recovery, any number of times, and told what is missing; but no node ever gets to vote with it.
+/// Recovery can read such a log repeatedly, and learns what is missing. No node can ever vote with it.
 #[tokio::test]
-async fn the_rest_of_a_log_that_lost_its_end_can_be_read_and_stays_refused() {
+async fn a_log_that_lost_its_end_opens_only_for_recovery() {
     let cuts: [(&str, Cut); 5] = [
         ("at a record", |dir, last| edit(&newest(dir), |bytes| bytes.truncate(last))),
         ("inside a record", |dir, last| edit(&newest(dir), |bytes| bytes.truncate(last + 30))),
@@ -316,25 +316,29 @@ async fn the_rest_of_a_log_that_lost_its_end_can_be_read_and_stays_refused() {
         assert_eq!(end, start_of(&path) + bytes.len() as u64);
         cut(&dir, last);
         let (left, before) = (newest(&dir), contents(&dir));
-        for look in 1..=2 {
-            let (mut rest, lost) = LogStore::open_rest(dir.path(), small()).unwrap();
+        for attempt in 1..=2 {
+            let (mut rest, lost) = LogStore::open_for_recovery(dir.path(), small()).unwrap();
             let lost = lost.unwrap();
-            assert_eq!((&lost.file, start_of(&left) + lost.offset + lost.missing_bytes), (&left, end), "{what} {look}");
-            assert!(left != path || lost.offset == last as u64, "{what} {look}: {lost:?}");
+            assert_eq!(
+                (&lost.file, start_of(&left) + lost.offset + lost.missing_bytes),
+                (&left, end),
+                "{what} {attempt}"
+            );
+            assert!(left != path || lost.offset == last as u64, "{what} {attempt}: {lost:?}");
             let entries = all(&mut rest).await;
-            assert!(entries.len() == 59 || left != path && entries.len() < 59, "{what} {look}: {}", entries.len());
+            assert!(entries.len() == 59 || left != path && entries.len() < 59, "{what} {attempt}: {}", entries.len());
             assert_eq!(entries, (0..entries.len() as u64).map(|index| entry(2, index)).collect::<Vec<_>>());
             drop(rest);
             assert!(matches!(refused(&dir), LogError::LostEnd(again) if again.missing_bytes == lost.missing_bytes));
         }
-        // No byte is lost over it.
+        // The truncated bytes are saved.
         let kept = std::fs::read(left.with_extension("lost-end")).unwrap_or_default();
         assert_eq!([std::fs::read(&left).unwrap(), kept].concat(), before[&left], "{what}");
     }
 }
 
 #[tokio::test]
-async fn the_rest_of_a_log_with_other_damage_than_at_its_end_is_refused() {
+async fn recovery_rejects_corruption_other_than_a_lost_end() {
     let losses: [(&str, Loss); 6] = [
         ("an older chunk", |dir| edit(&chunk_files(dir.path())[1], |bytes| bytes[700] ^= 4)),
         ("a hole", |dir| std::fs::remove_file(&chunk_files(dir.path())[1]).unwrap()),
@@ -342,15 +346,15 @@ async fn the_rest_of_a_log_with_other_damage_than_at_its_end_is_refused() {
             let files = chunk_files(dir.path());
             std::fs::remove_file(&files[files.len() - 2]).unwrap();
         }),
-        ("a file of something else", |dir| edit(&newest(dir), |bytes| bytes.fill(0xA5))),
-        ("a chunk of another place", |dir| {
+        ("a file that is not a chunk", |dir| edit(&newest(dir), |bytes| bytes.fill(0xA5))),
+        ("a chunk from another offset", |dir| {
             std::fs::copy(&chunk_files(dir.path())[0], newest(dir)).unwrap();
         }),
         ("everything", |dir| chunk_files(dir.path()).iter().for_each(|file| std::fs::remove_file(file).unwrap())),
     ];
     let refuses = |dir: &TempDir, what: &str| {
         let before = contents(dir);
-        let error = LogStore::open_rest(dir.path(), small()).unwrap_err();
+        let error = LogStore::open_for_recovery(dir.path(), small()).unwrap_err();
         assert!(matches!(error, LogError::Damaged { .. }), "{what}: {error}");
         assert_eq!(contents(dir), before, "{what}: files were changed although the log was refused");
     };
@@ -367,28 +371,29 @@ async fn the_rest_of_a_log_with_other_damage_than_at_its_end_is_refused() {
         bytes[middle] ^= 1;
     });
     refuses(&dir, "a record in the middle of the newest chunk");
-    // Nothing would tell the next start that it was there.
+    // Without the mark, the next start could not detect that the record had existed.
     let dir = written(6).await;
     edit(&newest(&dir), |bytes| {
         let last = record_of(bytes, 5) + 60;
         bytes[last] ^= 1;
     });
-    forget_mark(&dir);
+    remove_mark(&dir);
     refuses(&dir, "a bad last record without a mark");
 }
 
 #[tokio::test]
-async fn a_vote_that_was_synced_and_is_gone_is_damage() {
+async fn a_lost_synced_vote_is_corruption() {
     let dir = written(5).await;
     let before = std::fs::read(newest(&dir)).unwrap();
     open(dir.path()).save_vote(&vote(3)).await.unwrap();
     std::fs::write(newest(&dir), before).unwrap();
-    assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
+    assert_corrupt(&dir, None, "fsynced bytes after that offset are missing");
 }
 
-/// Refused once, a node may be started again by whoever watches over it: it must not find a log then that the first start made.
+/// A supervisor may restart a node that failed to start. The second start must not find a log that the first one
+/// created.
 #[tokio::test]
-async fn a_log_of_which_nothing_is_left_is_refused_again_and_again() {
+async fn a_completely_lost_log_is_rejected_at_every_start() {
     let losses: [(&str, Loss); 4] = [
         ("torn in its first record", |dir| edit(&newest(dir), |bytes| bytes.truncate(3))),
         ("empty", |dir| edit(&newest(dir), Vec::clear)),
@@ -396,13 +401,13 @@ async fn a_log_of_which_nothing_is_left_is_refused_again_and_again() {
         ("without a directory", |dir| std::fs::remove_dir_all(dir.path()).unwrap()),
     ];
     for (what, lose) in losses {
-        for damaged_mark in [false, true] {
+        for corrupt_mark in [false, true] {
             let dir = written(1).await;
             assert_eq!(chunk_files(dir.path()).len(), 1);
-            if damaged_mark {
+            if corrupt_mark {
                 edit(&dir.path().join("end"), |bytes| bytes[6] ^= 1);
             } else {
-                forget_mark(&dir);
+                remove_mark(&dir);
             }
             lose(&dir);
             let before = dir.path().exists().then(|| contents(&dir));
@@ -415,21 +420,21 @@ async fn a_log_of_which_nothing_is_left_is_refused_again_and_again() {
     }
 }
 
-/// The mark of a log that was found whole is written at once, not with the next append.
+/// The mark of an intact log is written on opening, not with the next append.
 #[tokio::test]
 async fn a_log_without_a_mark_has_one_once_it_was_opened() {
     let dir = written(5).await;
-    forget_mark(&dir);
+    remove_mark(&dir);
     drop(open(dir.path()));
     edit(&newest(&dir), |bytes| bytes.truncate(record_of(bytes, 4)));
-    assert_damaged(&dir, None, "fsynced bytes after that offset are missing");
+    assert_corrupt(&dir, None, "fsynced bytes after that offset are missing");
 }
 
-/// The mark is a hint: a node whose log is whole starts without it.
+/// The mark is a hint: a node with an intact log starts without it.
 #[tokio::test]
-async fn a_mark_that_cant_be_read_or_written_keeps_no_whole_log_from_opening() {
+async fn an_intact_log_opens_with_an_unusable_end_mark() {
     let dir = written(5).await;
-    forget_mark(&dir);
+    remove_mark(&dir);
     std::fs::create_dir(dir.path().join("end")).unwrap();
     let mut store = open(dir.path());
     append(&mut store, [entry(2, 5)]).await.unwrap();

@@ -7,20 +7,20 @@ use rand::Rng as _;
 
 use super::*;
 
-/// Names the directory for the child.
+/// The environment variable that passes the log's directory to the child.
 const CHILD_DIR: &str = "QUORATE_LOG_STORE_CHILD";
 
 /// How often a process is killed.
 const KILLS: usize = 6;
 
-/// What the child has been promised.
+/// The entries and the vote that the child's log has reported as durable.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Promised {
+struct DurableWrites {
     entries: u64,
     term: u64,
 }
 
-/// Not a test of its own: the process that is killed. Says why it had to end, if it had to.
+/// Not a test by itself: the body of the child process. Prints the error if a write fails.
 #[tokio::test]
 async fn child_writes_until_it_is_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
@@ -30,7 +30,7 @@ async fn child_writes_until_it_is_killed() {
     println!("\nfailed {error}\nfatal {}", store.fatal().borrow().clone().unwrap());
 }
 
-/// Writes entries and votes and says what is promised, until it fails. No bound: the parent kills the process.
+/// Writes entries and votes, and prints each once it is durable. Runs until a write fails or the parent kills it.
 async fn write_and_promise(store: &mut LogStore) -> io::Result<std::convert::Infallible> {
     let mut next = store.last().map_or(0, |last| last.index.get() + 1);
     let mut term = store.read_vote().await?.map_or(1, |vote| vote.leader_id.term.get());
@@ -68,9 +68,9 @@ fn child(dir: &Path, wrapper: &str) -> Child {
         .unwrap()
 }
 
-/// The child's words, until it has made `promises` promises or has ended.
-fn listen(child: &mut Child, promises: usize) -> (Promised, Vec<String>) {
-    let (mut promised, mut heard, mut others) = (Promised::default(), 0, Vec::new());
+/// Reads the child's output until it exits, and kills it after `promises` durable writes.
+fn read_output(child: &mut Child, promises: usize) -> (DurableWrites, Vec<String>) {
+    let (mut promised, mut heard, mut others) = (DurableWrites::default(), 0, Vec::new());
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     while let Some(Ok(line)) = lines.next() {
         let number = |text: &str| text.parse().unwrap();
@@ -85,7 +85,7 @@ fn listen(child: &mut Child, promises: usize) -> (Promised, Vec<String>) {
         heard += 1;
         if heard == promises {
             child.kill().unwrap();
-            // What was promised before the kill arrived counts too.
+            // Keep reading: writes acknowledged before the signal arrives count too.
         }
     }
     child.wait().unwrap();
@@ -93,13 +93,14 @@ fn listen(child: &mut Child, promises: usize) -> (Promised, Vec<String>) {
 }
 
 #[tokio::test]
-async fn nothing_promised_is_lost_to_a_kill() {
+async fn acknowledged_writes_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
-    let mut before = Promised::default();
+    let mut before = DurableWrites::default();
     for round in 0..KILLS {
         let promises = rand::rng().random_range(1..400);
-        let (promised, _) = listen(&mut child(dir.path(), ""), promises);
-        let promised = Promised { entries: promised.entries.max(before.entries), term: promised.term.max(before.term) };
+        let (promised, _) = read_output(&mut child(dir.path(), ""), promises);
+        let promised =
+            DurableWrites { entries: promised.entries.max(before.entries), term: promised.term.max(before.term) };
         let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
         let entries = all(&mut store).await;
         assert!(entries.len() as u64 >= promised.entries, "round {round}: {} of {promised:?}", entries.len());
@@ -107,22 +108,22 @@ async fn nothing_promised_is_lost_to_a_kill() {
         assert!(entries.iter().cloned().eq(expected), "round {round}: entries are not what was written");
         let term = store.read_vote().await.unwrap().map_or(0, |vote| vote.leader_id.term.get());
         assert!(term >= promised.term, "round {round}: the vote went back from {promised:?} to term {term}");
-        before = Promised { entries: entries.len() as u64, term };
+        before = DurableWrites { entries: entries.len() as u64, term };
     }
     assert!(before.entries > 0 && before.term > 1);
 }
 
-/// A file size limit stands for the disk that fails: the write is refused by the kernel in the writer's thread, which
-/// reports a failed write and a failed fdatasync the same way. (A failing fdatasync alone needs a faulty device or a
-/// preloaded library.)
+/// A file size limit simulates a failing disk. The kernel rejects the write on the writer's thread, which reports a
+/// failed write and a failed fdatasync the same way. (Failing only the fdatasync needs a faulty device or a preloaded
+/// library.)
 #[tokio::test]
-async fn a_failed_write_is_told_and_promises_nothing_more() {
+async fn a_failed_write_is_reported_and_never_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     // In blocks of 512 bytes: 8 KiB, below the size of a chunk.
-    let (promised, others) = listen(&mut child(dir.path(), "trap '' XFSZ; ulimit -f 16;"), usize::MAX);
+    let (promised, others) = read_output(&mut child(dir.path(), "trap '' XFSZ; ulimit -f 16;"), usize::MAX);
     assert!(promised.entries > 0);
-    let said = |what: &str| others.iter().any(|line| line.starts_with(what));
-    assert!(said("failed ") && said("fatal the Raft log can no longer be written"), "{others:?}");
+    let printed = |what: &str| others.iter().any(|line| line.starts_with(what));
+    assert!(printed("failed ") && printed("fatal the Raft log can no longer be written"), "{others:?}");
     let mut store = LogStore::open(dir.path(), LogConfig::default()).unwrap();
     let entries = all(&mut store).await;
     assert!(entries.len() as u64 >= promised.entries);

@@ -10,7 +10,7 @@ use crate::types::Member;
 const FIXTURE_V1: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/raft-log-v1");
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/raft-log-v2");
 
-/// Set to write the fixture anew: only ever for a new directory of a new format.
+/// Set this variable to write the fixture. Do so only for a new format, in a new directory.
 const BLESS: &str = "QUORATE_BLESS_FIXTURES";
 
 fn entries() -> Vec<Entry> {

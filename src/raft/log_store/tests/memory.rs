@@ -26,7 +26,7 @@ async fn openrafts_suite_passes_in_memory() {
 }
 
 #[tokio::test]
-async fn a_power_cut_leaves_what_was_synced_and_as_much_more_as_it_likes() {
+async fn a_power_cut_keeps_synced_records_and_any_prefix_of_the_rest() {
     for keep in 0..4 {
         let dir = tempfile::tempdir().unwrap();
         let log = MemoryLog::held();
@@ -41,7 +41,7 @@ async fn a_power_cut_leaves_what_was_synced_and_as_much_more_as_it_likes() {
         assert_eq!((log.unsynced(), all(&mut store).await.len()), (3, 8));
         drop(store);
         log.crash(keep);
-        assert!(rx.await.unwrap().is_err(), "nobody was told that these are on disk");
+        assert!(rx.await.unwrap().is_err(), "these entries were never reported as flushed");
         let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
         assert!(!store.created());
         assert_eq!(all(&mut store).await, (0..5 + keep as u64).map(|index| entry(1, index)).collect::<Vec<_>>());
@@ -49,7 +49,7 @@ async fn a_power_cut_leaves_what_was_synced_and_as_much_more_as_it_likes() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_told_and_nothing_is_taken_after_it() {
+async fn a_failed_sync_is_reported_and_later_writes_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let log = MemoryLog::held();
     let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
@@ -62,13 +62,13 @@ async fn a_failed_sync_is_told_and_nothing_is_taken_after_it() {
 }
 
 #[tokio::test]
-async fn what_the_files_refuse_is_refused_in_memory() {
+async fn the_memory_log_rejects_the_same_writes_as_the_disk_log() {
     for config in [small(), memory()] {
         let dir = tempfile::tempdir().unwrap();
         let mut store = LogStore::open(dir.path(), config).unwrap();
         append(&mut store, (0..3).map(|index| entry(2, index))).await.unwrap();
         assert!(append(&mut store, [entry(2, 4)]).await.is_err(), "a gap");
-        assert!(append(&mut store, [entry(1, 3)]).await.is_err(), "an older term behind a newer one");
+        assert!(append(&mut store, [entry(1, 3)]).await.is_err(), "an older term after a newer one");
         assert_eq!(all(&mut store).await.len(), 3);
         store.save_vote(&vote(2)).await.unwrap();
         assert!(store.save_vote(&vote(1)).await.is_err(), "a vote goes back");

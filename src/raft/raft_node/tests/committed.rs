@@ -5,7 +5,7 @@ use crate::raft::raft_node::CommittedError;
 use crate::state::{LogContent, LogEntry};
 use crate::types::LogIndex;
 
-/// Everything that is applied, in pieces of at most `bytes_max`.
+/// Reads all applied entries, in batches of about `bytes_max` bytes.
 async fn all(node: &RaftNode, mut after: Option<LogPosition>, bytes_max: u64) -> Vec<LogEntry> {
     let applied = node.applied().borrow().position.unwrap();
     let mut entries: Vec<LogEntry> = Vec::new();
@@ -36,7 +36,7 @@ async fn committed_entries_are_the_same_on_every_node_in_pieces_of_any_size() {
         assert_eq!(&own[..of_leader.len()], &of_leader[..], "node {id}");
         let applied = *node.applied().borrow();
         assert_eq!((applied.revision, applied.hash), (node.reader().applied().revision, node.reader().applied().hash));
-        // Nothing behind what is applied, and nothing behind what was asked for.
+        // No entry after the applied index or after the requested index is returned.
         assert!(node.committed_entries(applied.position, LogIndex::new(u64::MAX - 1), 1).await.unwrap().is_empty());
         let two = node.committed_entries(None, LogIndex::new(1), u64::MAX).await.unwrap();
         assert_eq!(two, of_leader[..2]);
@@ -45,7 +45,7 @@ async fn committed_entries_are_the_same_on_every_node_in_pieces_of_any_size() {
 }
 
 #[tokio::test]
-async fn what_is_gone_and_what_is_of_another_history_are_told_apart() {
+async fn purged_entries_and_a_diverged_history_have_distinct_errors() {
     let cluster = Cluster::start(1).await;
     let node = cluster.node(1);
     for number in 0..20 {
@@ -78,7 +78,7 @@ async fn the_log_is_kept_until_it_is_archived() {
     let node = cluster.node(1);
     node.retain_log_after(Some(LogIndex::new(2)));
     let due = 64 * 1024;
-    // More than is kept without need, less than is held for those who need it.
+    // More than the log normally retains, but less than it may retain for the archive.
     while node.log_bytes() < 3 * due {
         node.propose(put("key", vec![1; 4_096]), soon(20_000)).await.unwrap().unwrap();
     }
@@ -86,6 +86,6 @@ async fn the_log_is_kept_until_it_is_archived() {
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     assert!(node.log_starts_after().is_none_or(|purged| purged.index.get() <= 2));
     node.retain_log_after(node.applied().borrow().position.map(|position| position.index));
-    until("the log is removed", || node.log_starts_after().is_some_and(|purged| purged.index.get() > 2)).await;
+    until("the log is purged", || node.log_starts_after().is_some_and(|purged| purged.index.get() > 2)).await;
     cluster.stop_all().await;
 }

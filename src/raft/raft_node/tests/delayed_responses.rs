@@ -6,24 +6,24 @@ use super::*;
 use crate::transport::memory::MemoryTransport;
 use crate::transport::{CallError, Pipe};
 
-/// A member's calls, with pipes whose answers a test holds back.
+/// A transport on which a test can hold back the responses to pipelined requests.
 #[derive(Clone)]
-struct Held {
+struct HoldingTransport {
     calls: MemoryTransport,
-    /// Whose answers.
-    of: Arc<latest_value::Sender<BTreeSet<String>>>,
-    /// By member: requests that went there through pipes, and answers that are back from there, held or not.
+    /// The addresses of the members whose responses are held.
+    held_peers: Arc<latest_value::Sender<BTreeSet<String>>>,
+    /// By member: the number of pipelined requests, and the number of responses that have arrived, held or not.
     counted: Arc<parking_lot::Mutex<BTreeMap<String, [u64; 2]>>>,
 }
 
 struct HeldPipe {
     peer: String,
-    held: Held,
+    held: HoldingTransport,
     requests: mpsc::Sender<Bytes>,
     answers: mpsc::Receiver<Bytes>,
 }
 
-impl Held {
+impl HoldingTransport {
     fn counted(&self, id: u64) -> [u64; 2] {
         self.counted.lock().get(&address(id)).copied().unwrap_or_default()
     }
@@ -33,11 +33,11 @@ impl Held {
     }
 
     fn release(&self, id: u64) {
-        self.of.send_modify(|held| assert!(held.remove(&address(id))));
+        self.held_peers.send_modify(|held| assert!(held.remove(&address(id))));
     }
 }
 
-impl Transport for Held {
+impl Transport for HoldingTransport {
     fn call<'a>(
         &'a self,
         peer: &'a str,
@@ -63,7 +63,7 @@ impl Transport for Held {
         let (held, to) = (self.clone(), peer.to_owned());
         tokio::spawn(async move {
             while let Some(request) = asked.recv().await {
-                // Where the link is cut it is lost with all behind it, and nobody says so.
+                // On a cut link, this request and all later ones are lost silently.
                 let Ok(answer) = held.calls.call(&to, channel, request, soon(20_000)).await else { return };
                 if answered.send(answer).await.is_ok() {
                     held.count(&to, 1);
@@ -78,15 +78,15 @@ impl Transport for Held {
 impl Pipe for HeldPipe {
     fn send<'a>(&'a mut self, request: Bytes, _: Instant) -> BoxFuture<'a, Result<(), CallError>> {
         self.held.count(&self.peer, 0);
-        // Lost, if those before it were.
+        // If an earlier request was lost, this one is lost too.
         let _ = self.requests.try_send(request);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Deadlines are of no account: a process that slept finds the answer there, and takes it.
+    /// Ignores the deadline, like a suspended process that finds the response when it resumes.
     fn answer<'a>(&'a mut self, _: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
-            self.held.of.subscribe().wait_for(|held| !held.contains(&self.peer)).await.unwrap();
+            self.held.held_peers.subscribe().wait_for(|held| !held.contains(&self.peer)).await.unwrap();
             match self.answers.recv().await {
                 Some(answer) => Ok(answer),
                 None => std::future::pending().await,
@@ -95,16 +95,15 @@ impl Pipe for HeldPipe {
     }
 }
 
-/// openraft takes the answer to an append for that to a later one without entries, which went out behind the question of the
-/// reader.
+/// openraft attributes the response to an append to a later empty append, which was sent after the read began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_answers_prove_no_read_of_a_leader_that_was_overtaken() {
+async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     let far = Timers::for_rtt(Duration::from_millis(40));
     let mut cluster = Cluster::empty(far);
     let calls = cluster.network.endpoint(&address(1));
-    let held = Held { calls, of: Arc::default(), counted: Arc::default() };
-    // It is no leader without a quorum in its own eyes: as if it had slept all the while.
-    let asleep = Timers { election_min: PATIENCE * 2, election_max: PATIENCE * 4, ..far };
+    let held = HoldingTransport { calls, held_peers: Arc::default(), counted: Arc::default() };
+    // With these timers, member 1 never notices that it has lost its quorum, as if it were suspended.
+    let asleep = Timers { election_min: TIMEOUT * 2, election_max: TIMEOUT * 4, ..far };
     cluster.open_as(1, RaftConfig { timers: asleep, ..cluster.config(1) }, Arc::new(held.clone())).await;
     for id in [2, 3] {
         cluster.open(id).await;
@@ -117,12 +116,12 @@ async fn late_answers_prove_no_read_of_a_leader_that_was_overtaken() {
     cluster.write(1, "before").await;
     let before = old.applied().borrow().position.map(|position| position.index.get());
 
-    held.of.send_replace([2, 3].map(address).into());
+    held.held_peers.send_replace([2, 3].map(address).into());
     let late = tokio::spawn({
         let old = old.clone();
         async move { old.propose(put("late", "v"), soon(20_000)).await }
     });
-    until("all have it, and their answers are back", || {
+    until("all members have the entry and have responded", || {
         let last = |id| cluster.node(id).status().last_log_index();
         let [two, three] = [2, 3].map(|id| held.counted(id));
         last(1) > before && last(1) == last(2) && last(1) == last(3) && two[0] == two[1] && three[0] == three[1]
@@ -135,24 +134,26 @@ async fn late_answers_prove_no_read_of_a_leader_that_was_overtaken() {
     let new = cluster.leader_among(&[2, 3]).await;
     cluster.write(new, "after").await;
 
-    // As a client here asks, and a member that leaves the proof to the leader.
+    // One read index as a follower requests it from the leader, and one read of a local client.
     let (source, limit) = (&old.0.server.read_index, 2_000);
     let mut reads =
         pin!(futures::future::join(source.as_leader(Duration::from_millis(limit)), old.read_barrier(soon(limit))));
     assert!(futures::poll!(&mut reads).is_pending());
-    // What openraft was asked before this it has worked on.
+    // Once this returns, openraft has handled all earlier requests.
     old.0.server.read_index.leadership_status().await.unwrap();
     let sent = held.counted(3)[0];
     held.release(2);
-    until("the news that it is committed is under way to the other one", || held.counted(3)[0] > sent).await;
+    until("the commit notice is sent to member 3", || held.counted(3)[0] > sent).await;
     held.release(3);
     let last = old.status().last_log_index();
-    until("the answer came", || old.status().matched(NodeId::new(3)).map(|position| position.index.get()) == last)
-        .await;
+    until("member 3's response has arrived", || {
+        old.status().matched(NodeId::new(3)).map(|position| position.index.get()) == last
+    })
+    .await;
     late.await.unwrap().unwrap().unwrap();
     let (index, read) = reads.await;
     assert!(cluster.value(1, "late").is_some() && cluster.value(1, "after").is_none());
-    assert!(index.is_err() && read.is_err(), "a read was proven that lacks what was acknowledged: {index:?} {read:?}");
+    assert!(index.is_err() && read.is_err(), "a confirmed read misses an acknowledged write: {index:?} {read:?}");
 
     cluster.network.heal_all();
     cluster.barrier(1).await;

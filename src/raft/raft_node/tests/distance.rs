@@ -11,8 +11,8 @@ fn far() -> Timers {
     Timers {
         rtt: Duration::from_millis(50),
         heartbeat: Duration::from_secs(10),
-        election_min: PATIENCE,
-        election_max: PATIENCE * 2,
+        election_min: TIMEOUT,
+        election_max: TIMEOUT * 2,
     }
 }
 
@@ -98,10 +98,10 @@ async fn a_follower_of_five_completes_the_quorum_with_its_own_neighbour() {
 /// Reads at member 1 until a read needs no other member.
 async fn read_under_lease(cluster: &Cluster) {
     cluster.node(1).enable_read_leases();
-    let deadline = clock::now() + PATIENCE;
+    let deadline = clock::now() + TIMEOUT;
     while cluster.node(1).0.server.read_index.read_by_lease().await.is_none() {
         assert!(clock::now() < deadline, "no lease");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -144,12 +144,12 @@ async fn a_restarted_voter_grants_no_vote_for_a_whole_promise() {
     let request = Request::Vote(openraft::raft::VoteRequest::new(Vote::new(Term::new(9), NodeId::new(2)), last_log_id));
     let (peers, voter) = (cluster.peers(2), member(3));
     loop {
-        let response = peers.call(NodeId::new(3), &voter, Channel::Control, &request, PATIENCE).await.unwrap();
+        let response = peers.call(NodeId::new(3), &voter, Channel::Control, &request, TIMEOUT).await.unwrap();
         if matches!(response, Response::Vote(response) if response.vote_granted) {
             break;
         }
-        assert!(started.elapsed() < PATIENCE, "the promise never ended");
-        tokio::time::sleep(LOOK).await;
+        assert!(started.elapsed() < TIMEOUT, "the promise never ended");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(started.elapsed() >= PROMISE);
     cluster.stop_all().await;

@@ -18,7 +18,7 @@ async fn a_member_that_was_cut_off_comes_back_without_an_election() {
         others[0].propose(put(&format!("k{round}"), "v"), soon(20_000)).await.unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(cluster.node(follower).status().term(), term, "it asks before it campaigns");
+    assert_eq!(cluster.node(follower).status().term(), term, "a failed pre-vote does not raise the term");
     cluster.network.heal_all();
     cluster.barrier(follower).await;
     assert!(cluster.value(follower, &format!("k{round}")).is_some());
@@ -39,16 +39,17 @@ async fn a_group_without_a_leader_elects_one_through_pre_votes() {
     cluster.isolate(old);
     cluster.leader_among(&others).await;
     let asked = others.iter().map(control).sum::<u64>() - before;
-    assert!(asked >= 2, "a pre-vote and a vote were asked for, not {asked} calls");
+    assert!(asked >= 2, "expected a pre-vote and a vote, but saw {asked} calls");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_answers_are_lost_one_way_is_replaced() {
+async fn a_leader_that_can_send_but_not_receive_is_replaced() {
     let cluster = Cluster::start(3).await;
     let old = cluster.leader().await;
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
-    // Its heartbeats arrive, the answers to them do not: it has no quorum, yet keeps the others quiet.
+    // The leader's heartbeats arrive, but the responses do not. It has no quorum, yet keeps the others from
+    // campaigning.
     for other in &others {
         cluster.network.cut(&address(*other), &address(old));
     }

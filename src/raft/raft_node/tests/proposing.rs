@@ -16,8 +16,9 @@ async fn proposed_entries(node: &RaftNode) -> usize {
     entries.iter().filter(|entry| matches!(entry.payload, openraft::EntryPayload::Normal(_))).count()
 }
 
-/// Has the leader put as many entries into its log as may be in flight; nobody else takes them until their gates are released.
-/// Heartbeats go on: without them the leader would take an entry for no longer than a lease, however slow the machine is.
+/// Makes the leader append as many entries as may be in flight. The followers receive them only when their gates are
+/// released. Heartbeats continue, because the leader would otherwise reject entries after one lease, which a slow
+/// machine can exceed.
 async fn fill_rounds(
     cluster: &Cluster,
     leader: u64,
@@ -28,17 +29,17 @@ async fn fill_rounds(
     }
     let node = cluster.node(leader);
     let before = proposed_entries(&node).await;
-    let give_up = clock::now() + PATIENCE;
+    let give_up = clock::now() + TIMEOUT;
     let mut proposed = Vec::new();
     for round in 1..=OWN_ROUNDS_MAX {
-        // The first waits for nobody, a further one until it is worth while.
+        // The first round starts at once. A further round needs a minimum number of commands.
         for at in 0..if round == 1 { 1 } else { OWN_FURTHER_MIN } {
             let (node, name) = (node.clone(), format!("in-log-{round}-{at}"));
             proposed.push(tokio::spawn(async move { node.propose(put(&name, "v"), deadline).await }));
         }
         while proposed_entries(&node).await < before + round {
             assert!(clock::now() < give_up, "round {round} is not in the log");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     proposed
@@ -52,13 +53,13 @@ async fn commands_that_wait_share_an_entry() {
     for other in &others {
         cluster.network.delay(&address(leader), &address(*other), Duration::from_millis(10));
     }
-    let others: Vec<&Gate> = others.iter().map(|id| cluster.gate(*id)).collect();
+    let others: Vec<&CallGate> = others.iter().map(|id| cluster.gate(*id)).collect();
     for from in [leader, cluster.follower().await] {
         let before = cluster.node(leader).status().last_log_index().unwrap();
         let node = cluster.node(from);
         let names: Vec<String> = (0..500).map(|at| format!("{from}-{at}")).collect();
         let proposals = names.iter().map(|name| node.propose(put(name, "v"), soon(20_000)));
-        // Rounds end only once all of them wait, however long this machine takes to ask so often.
+        // No round ends before all commands are queued, however slow this machine is.
         let outcomes = if from == leader {
             at_once(&others, Channel::Append, proposals).await
         } else {
@@ -105,20 +106,22 @@ async fn entries_are_not_filled_beyond_their_limits_but_a_large_command_gets_its
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_refused_for_want_of_a_quorum_is_never_applied() {
+async fn a_write_rejected_for_lack_of_a_quorum_is_never_applied() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
-    // Two are in the log before the leader knows; those behind them wait, and are given up in time.
+    // Two entries are appended before the leader notices the partition. Later commands stay queued until their
+    // deadline.
     let in_log = fill_rounds(&cluster, leader, soon(10_000)).await;
     cluster.isolate(leader);
     let waiting: Vec<_> = (0..20).map(|at| format!("waiting-{at}")).collect();
     let refused = join_all(waiting.iter().map(|name| node.propose(put(name, "v"), soon(700)))).await;
-    assert!(in_log.iter().all(|proposal| !proposal.is_finished()), "not only with what is in the log");
+    assert!(in_log.iter().all(|proposal| !proposal.is_finished()), "queued commands fail before the appended ones do");
     for result in refused {
         assert!(matches!(result, Err(ProposeError::NoQuorum | ProposeError::NoLeader)), "{result:?}");
     }
-    // Rounds whose callers have all gone hold up nobody either: the next is refused by Raft, and retried till then.
+    // Rounds whose callers have timed out do not block the next one. Raft rejects it, and it is retried until its
+    // deadline.
     for result in join_all(in_log).await {
         assert!(is_unknown(&result.unwrap()));
     }
@@ -138,12 +141,12 @@ async fn what_was_refused_for_want_of_a_quorum_is_never_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_tells_what_its_leader_knows() {
+async fn a_follower_reports_that_the_leader_did_not_propose_a_forwarded_write() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     // Replication to both is stuck, so that the leader has no quorum, but the follower reaches it.
     let in_log = fill_rounds(&cluster, leader, soon(12_000)).await;
-    // The leader has seven eighths of this time, and its answer the rest.
+    // The leader gets seven eighths of this timeout. The rest is reserved for its response.
     let forwarded = cluster.node(follower).propose(put("forwarded", "v"), soon(5_000)).await;
     assert!(matches!(forwarded, Err(ProposeError::NoLeader | ProposeError::NoQuorum)), "{forwarded:?}");
     for result in join_all(in_log).await {
@@ -156,7 +159,7 @@ async fn a_follower_tells_what_its_leader_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_small_between_zones_and_arrives_whole() {
+async fn a_write_is_compressed_between_zones_and_arrives_intact() {
     const BYTES: usize = 1024 * 1024;
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
@@ -184,7 +187,7 @@ async fn a_forwarded_command_is_not_forwarded_again() {
     let request =
         Request::Forward { commands: Batch::encode(&[put("looped", "v")]).as_bytes().clone(), timeout_ms: 10_000 };
     let to = NodeId::new(ids[1]);
-    let answer = peers.call(to, &member(ids[1]), Channel::Forward, &request, PATIENCE).await.unwrap();
+    let answer = peers.call(to, &member(ids[1]), Channel::Forward, &request, TIMEOUT).await.unwrap();
     assert!(
         matches!(&answer, Response::Forward(Err(ForwardRefusal::NotLeader(Some(hint)))) if *hint == NodeId::new(leader)),
         "{answer:?}"
@@ -194,7 +197,7 @@ async fn a_forwarded_command_is_not_forwarded_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_round_stuck_at_an_old_leader_holds_up_nobody() {
+async fn a_round_stuck_at_an_old_leader_does_not_block_later_writes() {
     let cluster = Cluster::start(3).await;
     let (old, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.gate(old).hold(Channel::Forward);
@@ -203,16 +206,16 @@ async fn a_round_stuck_at_an_old_leader_holds_up_nobody() {
         async move { node.propose(put("stuck", "v"), soon(40_000)).await }
     });
     until("the round has arrived", || cluster.gate(old).calls(Channel::Forward) > 0).await;
-    let behind = tokio::spawn({
+    let queued = tokio::spawn({
         let node = cluster.node(follower);
         async move { node.propose(put("behind", "v"), soon(25_000)).await }
     });
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
     cluster.isolate(old);
     cluster.leader_among(&others).await;
-    behind.await.unwrap().unwrap().unwrap();
+    queued.await.unwrap().unwrap().unwrap();
 
-    // The old leader comes back to life, does not lead, and says so: the stuck one is proposed anew.
+    // The old leader reconnects and responds that it is not the leader, so the stuck command is proposed again.
     cluster.network.heal_all();
     cluster.leader().await;
     cluster.gate(old).release();
@@ -241,11 +244,11 @@ async fn commands_wait_for_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_is_bounded_in_bytes() {
+async fn the_queue_is_bounded_in_bytes() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
-    // Nobody takes entries; the leader keeps its quorum, so that it turns nobody away.
+    // No follower receives entries. Heartbeats keep the quorum, so the leader does not reject writes for lack of one.
     for other in cluster.members.keys().filter(|id| **id != leader) {
         cluster.gate(*other).hold(Channel::Append);
     }
@@ -254,18 +257,18 @@ async fn what_waits_is_bounded_in_bytes() {
     let overloaded = results.iter().filter(|result| matches!(result, Err(ProposeError::Overloaded))).count();
     assert!((20..=30).contains(&overloaded), "{overloaded} of 40 were refused at once");
     cluster.release_all();
-    // What was given up gives its room back, once the proposer has come past it.
+    // Abandoned commands release their share of the limit once the proposer has dropped them.
     cluster.write(leader, "past-it").await;
     let small = Bytes::from(vec![7; 1024 * 1024]);
     for result in join_all((0..40).map(|at| node.propose(put(&format!("s{at}"), small.clone()), soon(60_000)))).await {
-        // Forty megabytes on their way may cost a starved leader its quorum for a moment, but there is room for them.
+        // Replicating 40 MiB may briefly cost a starved leader its quorum, but the queue has capacity for them.
         assert!(matches!(result, Ok(Ok(_)) | Err(ProposeError::NoQuorum | ProposeError::NoLeader)), "{result:?}");
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_that_go_away_leave_the_proposer_whole() {
+async fn cancelled_callers_do_not_break_the_proposer() {
     let cluster = Cluster::start(3).await;
     for id in [1, 2, 3] {
         let node = cluster.node(id);
@@ -285,7 +288,7 @@ async fn callers_that_go_away_leave_the_proposer_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_lost_on_its_way_is_an_outcome_unknown() {
+async fn a_lost_response_is_an_unknown_outcome() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.gate(leader).hold(Channel::Forward);
@@ -299,7 +302,7 @@ async fn an_answer_lost_on_its_way_is_an_outcome_unknown() {
     assert!(is_unknown(&lost.await.unwrap()));
     cluster.network.heal_all();
     cluster.write(follower, "after").await;
-    assert_eq!(cluster.value(leader, "lost").as_deref(), Some(&b"v"[..]), "it was done all the same");
+    assert_eq!(cluster.value(leader, "lost").as_deref(), Some(&b"v"[..]), "the write was applied nevertheless");
     cluster.stop_all().await;
 }
 

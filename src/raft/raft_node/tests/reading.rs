@@ -10,7 +10,7 @@ async fn many_readers_share_few_rounds() {
     cluster.network.delay(&address(follower), &address(leader), Duration::from_millis(20));
     let node = cluster.node(follower);
     let before = cluster.gate(leader).calls(Channel::Heartbeat);
-    // No round ends before all of them wait, however long this machine takes to ask so often.
+    // No round ends before all readers are queued, however slow this machine is.
     let readers = (0..1_000).map(|_| node.read_barrier(soon(20_000)));
     for result in at_once(&[cluster.gate(leader)], Channel::Heartbeat, readers).await {
         result.unwrap();
@@ -24,7 +24,7 @@ async fn many_readers_share_few_rounds() {
 async fn a_round_that_began_before_the_read_does_not_serve_it() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    // Answers and entries to the follower take a while; a quorum is had without it.
+    // Responses and entries to this follower are delayed. The other two members form a quorum.
     cluster.network.delay(&address(leader), &address(follower), Duration::from_millis(200));
     for round in 0..5 {
         let asked = cluster.gate(leader).calls(Channel::Heartbeat);
@@ -65,7 +65,7 @@ async fn every_member_reads_under_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_barrier_says_why_it_can_not_be_had() {
+async fn a_failed_barrier_reports_its_cause() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
 
@@ -92,12 +92,12 @@ async fn a_barrier_says_why_it_can_not_be_had() {
     cluster.stop_all().await;
 }
 
-/// Cuts off a node that follows. On a busy machine it may have been elected just before: then another one is tried.
+/// Isolates a follower. On a busy machine it may just have been elected; then another member is tried.
 async fn isolated_follower(cluster: &Cluster) -> u64 {
     loop {
         let follower = cluster.follower().await;
         cluster.isolate(follower);
-        // What was under way when it was cut off has come to its end by then.
+        // Lets calls that were in flight at the cut complete.
         tokio::time::sleep(cluster.timers.heartbeat).await;
         if cluster.node(follower).leader() != Leader::Me {
             return follower;
@@ -107,21 +107,21 @@ async fn isolated_follower(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn freshness_is_proven_from_when_the_question_was_sent() {
+async fn staleness_is_measured_from_when_the_request_was_sent() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let node = cluster.node(follower);
     let asked = clock::now();
     node.read_barrier(soon(20_000)).await.unwrap();
-    assert!(node.staleness().unwrap() <= asked.elapsed(), "older than the question");
-    // The way there is quick, the way back slow: from the answer alone the data would seem fresh.
+    assert!(node.staleness().unwrap() <= asked.elapsed(), "older than the request");
+    // The request is fast and the response slow. Measured from the response, the data would seem fresh.
     let back = Duration::from_millis(300);
     cluster.network.delay(&address(leader), &address(follower), back);
     until("the last proof from before is old", || node.staleness().unwrap() > Duration::from_millis(150)).await;
     for _ in 0..5 {
         node.read_barrier(soon(20_000)).await.unwrap();
         let staleness = node.staleness().unwrap();
-        assert!(staleness >= back, "proven to be {staleness:?} old, but the question was sent {back:?} before");
+        assert!(staleness >= back, "proven to be {staleness:?} old, but the request was sent {back:?} before");
     }
     cluster.isolate(follower);
     let last = node.staleness().unwrap();
@@ -129,7 +129,7 @@ async fn freshness_is_proven_from_when_the_question_was_sent() {
     cluster.stop_all().await;
 }
 
-/// A leader that was just elected may name an entry that no other log has.
+/// A newly elected leader may return a read index whose entry is in no other log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() {
     let mut cluster = Cluster::start_quick(3).await;
@@ -148,7 +148,7 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
         () = until("it is in one log only", || node.status().last_log_index() > committed) => {}
     }
     drop(node);
-    // Elected again, it begins its term behind that entry.
+    // After its re-election, the leader appends its blank entry after the unreplicated one.
     cluster.stop(old).await;
     cluster.open(old).await;
     cluster.leader().await;
@@ -158,8 +158,8 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
     });
     let (peers, to, at) = (cluster.peers(others[0]), NodeId::new(old), member(old));
     for _ in 0..5 {
-        let question = Request::ReadIndex { timeout_ms: 20_000 };
-        let answer = peers.call(to, &at, Channel::Heartbeat, &question, PATIENCE).await.unwrap();
+        let request = Request::ReadIndex { timeout_ms: 20_000 };
+        let answer = peers.call(to, &at, Channel::Heartbeat, &request, TIMEOUT).await.unwrap();
         let Response::ReadIndex(Ok(index)) = answer else { panic!("{answer:?}") };
         assert_eq!(Some(index.get()), committed.map(|committed| committed + 2));
     }

@@ -9,10 +9,10 @@ use crate::raft::store::retention::IDLE_AFTER;
 use crate::raft::types::Vote;
 use crate::state::snapshot;
 
-/// Time in which the size of the log is surely looked at: that nothing is removed then gives no news.
-const LOOKS_AT_THE_LOG: Duration = Duration::from_millis(1_500);
+/// Long enough for a check of the log's size. There is no event to wait for if that check purges nothing.
+const LOG_CHECK_WAIT: Duration = Duration::from_millis(1_500);
 
-/// Writes about so many MiB through the leader, then makes a snapshot there and removes the log before it.
+/// Writes about `mib` MiB through the leader, then takes a snapshot there and purges the log up to it.
 async fn fill_and_purge(cluster: &Cluster, mib: u64) -> SnapshotHandle {
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
@@ -41,21 +41,22 @@ async fn purge(node: &RaftNode, file: &SnapshotHandle) {
     until("the log is purged", || node.status().purged().is_some_and(|purged| purged.index.get() >= index)).await;
 }
 
-/// A cluster whose third member is down and too far behind for the log; returns it with the file it will need.
+/// A cluster with one stopped member that needs purged entries. Also returns that member's id and the leader's
+/// snapshot.
 async fn one_behind(mib: u64) -> (Cluster, u64, SnapshotHandle) {
     one_behind_in(Cluster::start(3).await, mib).await
 }
 
 async fn one_behind_in(mut cluster: Cluster, mib: u64) -> (Cluster, u64, SnapshotHandle) {
-    let behind = cluster.follower().await;
-    cluster.stop(behind).await;
+    let lagging = cluster.follower().await;
+    cluster.stop(lagging).await;
     let file = fill_and_purge(&cluster, mib).await;
-    // The other one may come to lead.
+    // The other running member may become the leader, so purge its log too.
     let other = *cluster.members.keys().find(|id| cluster.node(**id).leader() != Leader::Me).unwrap();
     cluster.barrier(other).await;
     let own = cluster.node(other).snapshot(soon(20_000)).await.unwrap();
     purge(&cluster.node(other), &own).await;
-    (cluster, behind, file)
+    (cluster, lagging, file)
 }
 
 async fn caught_up(cluster: &Cluster, id: u64) {
@@ -75,56 +76,56 @@ fn incoming(cluster: &Cluster, id: u64) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_far_behind_is_brought_up_by_a_snapshot() {
-    let (mut cluster, behind, file) = one_behind(5).await;
-    cluster.open(behind).await;
-    caught_up(&cluster, behind).await;
-    let status = cluster.node(behind).status();
+async fn a_member_far_behind_catches_up_from_a_snapshot() {
+    let (mut cluster, lagging, file) = one_behind(5).await;
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
+    let status = cluster.node(lagging).status();
     assert!(status.snapshot() >= file.meta().position, "it keeps the file it was sent");
     assert!(status.purged() >= file.meta().position);
-    assert_eq!(incoming(&cluster, behind), ["copy.unconfirmed"]);
-    // And again after a restart, from what it has now.
-    cluster.stop(behind).await;
-    cluster.open(behind).await;
-    caught_up(&cluster, behind).await;
+    assert_eq!(incoming(&cluster, lagging), ["copy.unconfirmed"]);
+    // The member also restarts from the installed snapshot.
+    cluster.stop(lagging).await;
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quarantined_replica_sends_no_snapshot_and_a_disputed_one_sends_an_unconfirmed_copy() {
-    let (mut cluster, behind, _file) = one_behind(1).await;
+    let (mut cluster, lagging, _file) = one_behind(1).await;
     let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
     running.iter().for_each(|node| node.integrity().set_disputed(true));
     running.iter().for_each(|node| node.integrity().set_fenced(true));
-    cluster.open(behind).await;
+    cluster.open(lagging).await;
     // Long enough for the leader to find that the member needs a snapshot.
-    let heartbeats = || cluster.gate(behind).calls(Channel::Heartbeat);
+    let heartbeats = || cluster.gate(lagging).calls(Channel::Heartbeat);
     let before = heartbeats();
     until("the leader has called the member", || heartbeats() >= before + 15).await;
-    assert_eq!(cluster.gate(behind).calls(Channel::Snapshot), 0);
+    assert_eq!(cluster.gate(lagging).calls(Channel::Snapshot), 0);
     running.into_iter().for_each(|node| node.integrity().set_fenced(false));
-    caught_up(&cluster, behind).await;
-    assert!(cluster.node(behind).copy_marker().is_set());
+    caught_up(&cluster, lagging).await;
+    assert!(cluster.node(lagging).copy_marker().is_set());
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_was_cut_goes_on_where_it_was() {
+async fn an_interrupted_transfer_resumes() {
     // Many small parts of a small file: without optimization, loading takes 0.15 s of CPU per MiB, at a low priority.
     const PART_BYTES: u64 = 64 * 1024;
     let cluster = Cluster::start_limited(3, u64::MAX, 2 * 1024 * 1024, steady()).await;
-    let (mut cluster, behind, file) = one_behind_in(cluster, 2).await;
+    let (mut cluster, lagging, file) = one_behind_in(cluster, 2).await;
     let leader = cluster.leader().await;
-    cluster.open(behind).await;
-    let parts = |cluster: &Cluster| cluster.gate(behind).calls(Channel::Snapshot);
+    cluster.open(lagging).await;
+    let parts = |cluster: &Cluster| cluster.gate(lagging).calls(Channel::Snapshot);
     until("some parts have arrived", || parts(&cluster) >= 8).await;
-    cluster.network.cut(&address(leader), &address(behind));
+    cluster.network.cut(&address(leader), &address(lagging));
     let before = parts(&cluster);
-    // The process is killed, too: what is there is found again.
-    cluster.stop(behind).await;
-    cluster.network.heal(&address(leader), &address(behind));
-    cluster.open(behind).await;
-    caught_up(&cluster, behind).await;
+    // Restart the member too: it must find the partial file again.
+    cluster.stop(lagging).await;
+    cluster.network.heal(&address(leader), &address(lagging));
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
     let whole = file.file_bytes().div_ceil(PART_BYTES);
     let sent_again = parts(&cluster);
     assert!(sent_again < whole, "{whole} parts in all, {before} calls before the cut, {sent_again} after it");
@@ -141,37 +142,37 @@ fn states(cluster: &Cluster, id: u64, suffix: &str) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_transfer_is_loaded_while_it_arrives_and_that_state_is_installed() {
     let cluster = Cluster::start_limited(3, u64::MAX, 2 * 1024 * 1024, steady()).await;
-    let (mut cluster, behind, file) = one_behind_in(cluster, 1).await;
+    let (mut cluster, lagging, file) = one_behind_in(cluster, 1).await;
     let leader = cluster.leader().await;
     for is_resumed in [false, true] {
-        cluster.network.cut(&address(leader), &address(behind));
-        cluster.open(behind).await;
-        cluster.gate(behind).hold_behind(Channel::Snapshot, 6);
-        cluster.network.heal(&address(leader), &address(behind));
-        until("the load has started", || !states(&cluster, behind, ".tmp").is_empty()).await;
-        assert!(cluster.node(behind).applied().borrow().position < file.meta().position);
+        cluster.network.cut(&address(leader), &address(lagging));
+        cluster.open(lagging).await;
+        cluster.gate(lagging).hold_after(Channel::Snapshot, 6);
+        cluster.network.heal(&address(leader), &address(lagging));
+        until("the load has started", || !states(&cluster, lagging, ".tmp").is_empty()).await;
+        assert!(cluster.node(lagging).applied().borrow().position < file.meta().position);
         if !is_resumed {
-            cluster.network.cut(&address(leader), &address(behind));
-            cluster.gate(behind).release();
-            cluster.stop(behind).await;
-            assert!(states(&cluster, behind, ".tmp").is_empty());
+            cluster.network.cut(&address(leader), &address(lagging));
+            cluster.gate(lagging).release();
+            cluster.stop(lagging).await;
+            assert!(states(&cluster, lagging, ".tmp").is_empty());
         }
     }
     // Held open, so that no other directory can get its inode.
-    let state = std::fs::read_dir(cluster.config(behind).data_dir.join("state")).unwrap();
+    let state = std::fs::read_dir(cluster.config(lagging).data_dir.join("state")).unwrap();
     let _held: Vec<_> = state.map(|entry| std::fs::File::open(entry.unwrap().path())).collect();
-    let loading = states(&cluster, behind, ".tmp");
-    cluster.gate(behind).release();
-    caught_up(&cluster, behind).await;
-    until("only the preloaded state is left", || states(&cluster, behind, "") == loading).await;
-    assert!(states(&cluster, behind, ".tmp").is_empty());
+    let loading = states(&cluster, lagging, ".tmp");
+    cluster.gate(lagging).release();
+    caught_up(&cluster, lagging).await;
+    until("only the preloaded state is left", || states(&cluster, lagging, "") == loading).await;
+    assert!(states(&cluster, lagging, ".tmp").is_empty());
     cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
-    const SET: u64 = 2 * 1024 * 1024;
-    let cluster = Cluster::start_with(1, SET).await;
+    const THRESHOLD: u64 = 2 * 1024 * 1024;
+    let cluster = Cluster::start_with(1, THRESHOLD).await;
     let node = cluster.node(1);
     // Values that stay, so that the snapshot does not count as small: 160 KiB that can't be compressed.
     let noise: Vec<u8> = (0..5_120_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
@@ -179,19 +180,19 @@ async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
     let first = node.snapshot(soon(20_000)).await.unwrap().meta().position;
     // Until then the state looks much smaller than the snapshot, which causes another one.
     until("the value is in the engine", || node.reader().engine_bytes().unwrap() > 128 * 1024).await;
-    tokio::time::sleep(LOOKS_AT_THE_LOG).await;
-    // Less than makes a snapshot due. They take no space in one.
+    tokio::time::sleep(LOG_CHECK_WAIT).await;
+    // These values stay below the snapshot threshold, and compress to almost nothing in a snapshot.
     for at in 0..28 {
         node.propose(put("overwritten", vec![at; 64 * 1024]), soon(20_000)).await.unwrap().unwrap();
     }
-    tokio::time::sleep(LOOKS_AT_THE_LOG).await;
+    tokio::time::sleep(LOG_CHECK_WAIT).await;
     assert_eq!((snapshot_at(&cluster, 1), node.status().purged()), (first, None));
-    assert!(node.log_bytes() > SET * 7 / 8);
+    assert!(node.log_bytes() > THRESHOLD * 7 / 8);
 
     tokio::time::pause();
     tokio::time::advance(IDLE_AFTER).await;
     tokio::time::resume();
-    until("the log has shrunk", || node.log_bytes() < SET / 3).await;
+    until("the log has shrunk", || node.log_bytes() < THRESHOLD / 3).await;
     assert!(snapshot_at(&cluster, 1) > first && cluster.value(1, "stays").is_some());
     cluster.stop_all().await;
 }
@@ -202,38 +203,38 @@ fn snapshot_at(cluster: &Cluster, id: u64) -> Option<LogPosition> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_ends_with_the_file_it_began_with_though_there_are_newer_ones() {
-    let (mut cluster, behind, file) = one_behind(4).await;
+async fn a_resumed_transfer_keeps_its_file_although_a_newer_snapshot_exists() {
+    let (mut cluster, lagging, file) = one_behind(4).await;
     let leader = cluster.leader().await;
-    cluster.network.delay(&address(leader), &address(behind), Duration::from_millis(20));
-    cluster.open(behind).await;
-    until("parts have arrived", || cluster.gate(behind).calls(Channel::Snapshot) >= 3).await;
-    cluster.network.cut(&address(leader), &address(behind));
+    cluster.network.delay(&address(leader), &address(lagging), Duration::from_millis(20));
+    cluster.open(lagging).await;
+    until("parts have arrived", || cluster.gate(lagging).calls(Channel::Snapshot) >= 3).await;
+    cluster.network.cut(&address(leader), &address(lagging));
     cluster.write(leader, "meanwhile").await;
     let newer = cluster.node(leader).snapshot(soon(20_000)).await.unwrap();
     assert!(newer.meta().position > file.meta().position);
-    cluster.network.heal(&address(leader), &address(behind));
-    caught_up(&cluster, behind).await;
+    cluster.network.heal(&address(leader), &address(lagging));
+    caught_up(&cluster, lagging).await;
     assert_eq!(cluster.node(leader).leader(), Leader::Me, "another leader has another file");
-    assert_eq!(snapshot_at(&cluster, behind), file.meta().position);
+    assert_eq!(snapshot_at(&cluster, lagging), file.meta().position);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_members_are_sent_one_file_at_once_within_one_limit() {
+async fn concurrent_transfers_share_one_rate_limit() {
     const LIMIT: u64 = 8 * 1024 * 1024;
     let mut cluster = Cluster::start_limited(5, u64::MAX, LIMIT, steady()).await;
     let leader = cluster.leader().await;
-    let behind: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != leader).take(2).collect();
-    for id in &behind {
+    let lagging: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != leader).take(2).collect();
+    for id in &lagging {
         cluster.stop(*id).await;
     }
     let file = fill_and_purge(&cluster, 4).await;
     let started = clock::now();
-    for id in &behind {
+    for id in &lagging {
         cluster.open(*id).await;
     }
-    for id in &behind {
+    for id in &lagging {
         caught_up(&cluster, *id).await;
         assert_eq!(snapshot_at(&cluster, *id), file.meta().position);
     }
@@ -244,71 +245,71 @@ async fn several_members_are_sent_one_file_at_once_within_one_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_behind_a_snapshot_that_is_being_sent_is_kept_until_it_is_installed() {
-    let (mut cluster, behind, file) = one_behind_in(Cluster::start_with(3, 64 * 1024).await, 4).await;
+async fn the_log_after_a_snapshot_in_transfer_is_retained_until_it_is_installed() {
+    let (mut cluster, lagging, file) = one_behind_in(Cluster::start_with(3, 64 * 1024).await, 4).await;
     let leader = cluster.leader().await;
     let first = snapshot_at(&cluster, leader);
-    // Out of reach until its gate is told to stop in the middle.
-    cluster.network.cut(&address(leader), &address(behind));
-    cluster.open(behind).await;
-    cluster.gate(behind).hold_behind(Channel::Snapshot, 3);
-    cluster.network.heal(&address(leader), &address(behind));
-    until("parts have arrived", || cluster.gate(behind).calls(Channel::Snapshot) > 3).await;
-    // More than twice what makes a snapshot due, so that it would be removed, but less than four times, so that it may be
-    // kept. It compresses to nothing: snapshots, and what makes one due, stay as they are.
+    // The member is unreachable until its gate is set to pause the transfer partway.
+    cluster.network.cut(&address(leader), &address(lagging));
+    cluster.open(lagging).await;
+    cluster.gate(lagging).hold_after(Channel::Snapshot, 3);
+    cluster.network.heal(&address(leader), &address(lagging));
+    until("parts have arrived", || cluster.gate(lagging).calls(Channel::Snapshot) > 3).await;
+    // Write more than twice the snapshot threshold, so that the log would be purged, but less than four times, so that
+    // it may be retained. The values compress to nothing, so the snapshot size and the threshold stay the same.
     let node = cluster.node(leader);
     for at in 0..13 {
         let value = vec![at; 1024 * 1024];
         node.propose(put(&format!("plain-{at}"), value), soon(20_000)).await.unwrap().unwrap();
     }
     until("there is a newer snapshot", || snapshot_at(&cluster, leader) > first).await;
-    tokio::time::sleep(LOOKS_AT_THE_LOG).await;
-    assert_eq!(node.status().purged(), first, "removed, although it is needed");
-    cluster.gate(behind).release();
-    caught_up(&cluster, behind).await;
+    tokio::time::sleep(LOG_CHECK_WAIT).await;
+    assert_eq!(node.status().purged(), first, "entries were purged that the transfer needs");
+    cluster.gate(lagging).release();
+    caught_up(&cluster, lagging).await;
     assert_eq!(cluster.node(leader).leader(), Leader::Me, "another leader has another log");
-    // Its beginning, its parts and its end, and no other: the log was there behind it.
-    let calls = cluster.gate(behind).calls(Channel::Snapshot);
+    // Only the begin, the parts and the end of one transfer: the rest came from the log.
+    let calls = cluster.gate(lagging).calls(Channel::Snapshot);
     assert!(calls <= file.file_bytes().div_ceil(1024 * 1024) + 2, "{calls} calls");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_rots_at_the_leader_is_refused_and_replaced() {
-    let (mut cluster, behind, file) = one_behind(3).await;
-    // Its digest is known and kept from the writing; the damage comes later.
+async fn a_snapshot_corrupted_at_the_leader_is_rejected_and_replaced() {
+    let (mut cluster, lagging, file) = one_behind(3).await;
+    // The digest was cached when the file was written, before it is corrupted here.
     let digest = file.sha256().unwrap();
     let mut bytes = std::fs::read(file.path()).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(file.path(), bytes).unwrap();
-    cluster.open(behind).await;
-    caught_up(&cluster, behind).await;
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
     let leader = cluster.leader().await;
     let fresh = cluster.node(leader).snapshot(soon(20_000)).await.unwrap();
     assert_ne!(fresh.sha256().unwrap(), digest);
     assert!(snapshot::verify(fresh.path()).is_ok());
-    assert_eq!(cluster.node(leader).fatal().reason(), None, "the leader goes on");
+    assert_eq!(cluster.node(leader).fatal().reason(), None, "the leader keeps running");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_leader_finishes_a_transfer() {
-    let (mut cluster, behind, _file) = one_behind(8).await;
+    let (mut cluster, lagging, _file) = one_behind(8).await;
     let old = cluster.leader().await;
     let third = *cluster.members.keys().find(|id| **id != old).unwrap();
-    cluster.network.delay(&address(old), &address(behind), Duration::from_millis(20));
-    cluster.open(behind).await;
-    until("a transfer is under way", || cluster.gate(behind).calls(Channel::Snapshot) >= 3).await;
+    cluster.network.delay(&address(old), &address(lagging), Duration::from_millis(20));
+    cluster.open(lagging).await;
+    until("a transfer is under way", || cluster.gate(lagging).calls(Channel::Snapshot) >= 3).await;
     cluster.isolate(old);
-    cluster.leader_among(&[third, behind]).await;
+    cluster.leader_among(&[third, lagging]).await;
     cluster.network.heal_all();
-    caught_up(&cluster, behind).await;
-    assert_eq!(incoming(&cluster, behind), ["copy.unconfirmed"]);
+    caught_up(&cluster, lagging).await;
+    assert_eq!(incoming(&cluster, lagging), ["copy.unconfirmed"]);
     cluster.stop_all().await;
 }
 
-/// What the leader says of a file before it sends it.
+/// The leader's announcement of a snapshot transfer.
 fn offer_of(cluster: &Cluster, leader: u64, file: &SnapshotHandle) -> SnapshotOffer {
     SnapshotOffer {
         vote: Vote::new_committed(cluster.node(leader).status().term(), NodeId::new(leader)),
@@ -319,18 +320,18 @@ fn offer_of(cluster: &Cluster, leader: u64, file: &SnapshotHandle) -> SnapshotOf
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_transfer_may_be_told_more_than_once() {
-    let (mut cluster, behind, file) = one_behind(3).await;
+async fn the_end_of_a_transfer_is_idempotent() {
+    let (mut cluster, lagging, file) = one_behind(3).await;
     let leader = cluster.leader().await;
-    cluster.open(behind).await;
-    caught_up(&cluster, behind).await;
+    cluster.open(lagging).await;
+    caught_up(&cluster, lagging).await;
     let (peers, offer) = (cluster.peers(leader), offer_of(&cluster, leader, &file));
-    let (to, at) = (NodeId::new(behind), member(behind));
+    let (to, at) = (NodeId::new(lagging), member(lagging));
     let (begin, end) = (Request::SnapshotBegin(offer.clone()), Request::SnapshotEnd(offer));
     let answers = tokio::join!(
-        peers.call(to, &at, Channel::Snapshot, &end, PATIENCE),
-        peers.call(to, &at, Channel::Snapshot, &end, PATIENCE),
-        peers.call(to, &at, Channel::Snapshot, &begin, PATIENCE),
+        peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT),
+        peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT),
+        peers.call(to, &at, Channel::Snapshot, &begin, TIMEOUT),
     );
     assert!(matches!(answers.0, Ok(Response::SnapshotInstalled(_))), "{:?}", answers.0);
     assert!(matches!(answers.1, Ok(Response::SnapshotInstalled(_))), "{:?}", answers.1);
@@ -339,18 +340,18 @@ async fn the_end_of_a_transfer_may_be_told_more_than_once() {
         "{:?}",
         answers.2
     );
-    caught_up(&cluster, behind).await;
+    caught_up(&cluster, lagging).await;
     cluster.stop_all().await;
 }
 
 /// Entries are applied once they are committed, which may be before this member has flushed them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_came_through_the_log_meanwhile_counts_once_that_is_flushed() {
+async fn a_snapshot_of_already_applied_entries_is_acknowledged_only_once_they_are_flushed() {
     let mut cluster = Cluster::empty(steady());
     let log = MemoryLog::held();
     let mut config = cluster.config(3);
     config.log.medium = LogMedium::Memory(log.clone());
-    // Its disk works for as long as it is not stopped.
+    // The simulated disk completes flushes while `works` is true.
     let (works, _) = latest_value::channel(true);
     let disk = {
         let (log, mut works) = (log.clone(), works.subscribe());
@@ -370,22 +371,22 @@ async fn a_snapshot_that_came_through_the_log_meanwhile_counts_once_that_is_flus
     let leader = cluster.leader().await;
     cluster.write(leader, "before").await;
     cluster.barrier(3).await;
-    until("its disk has nothing to do", || log.orders() == 0).await;
+    until("member 3 has no pending flush", || log.orders() == 0).await;
     works.send_replace(false);
     cluster.write(leader, "applied").await;
     let file = cluster.node(leader).snapshot(soon(20_000)).await.unwrap();
     let position = file.meta().position;
-    until("it has applied as much", || node.applied().borrow().position >= position).await;
+    until("member 3 has applied the snapshot's last entry", || node.applied().borrow().position >= position).await;
     assert!(!log.durably_holds(position.unwrap()));
 
     let offer = offer_of(&cluster, leader, &file);
     let (peers, to, at) = (cluster.peers(leader), NodeId::new(3), member(3));
     let (begin, end) = (Request::SnapshotBegin(offer.clone()), Request::SnapshotEnd(offer));
-    let mut installed = pin!(peers.call(to, &at, Channel::Snapshot, &end, PATIENCE));
+    let mut installed = pin!(peers.call(to, &at, Channel::Snapshot, &end, TIMEOUT));
     tokio::select! {
         biased;
         answer = &mut installed => panic!("{answer:?}"),
-        begun = peers.call(to, &at, Channel::Snapshot, &begin, PATIENCE) => {
+        begun = peers.call(to, &at, Channel::Snapshot, &begin, TIMEOUT) => {
             assert!(matches!(begun, Ok(Response::SnapshotProgress { received }) if received == file.file_bytes()), "{begun:?}");
         }
     }
@@ -398,7 +399,7 @@ async fn a_snapshot_that_came_through_the_log_meanwhile_counts_once_that_is_flus
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_follow_the_size_of_the_log_and_the_purge_follows_them() {
+async fn the_log_size_triggers_a_snapshot_and_then_a_purge() {
     let cluster = Cluster::start_with(3, 256 * 1024).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
@@ -410,7 +411,7 @@ async fn snapshots_follow_the_size_of_the_log_and_the_purge_follows_them() {
         let node = cluster.node(*id);
         until("a snapshot by size", || node.status().snapshot().is_some()).await;
         until("the log is purged by its size", || node.status().purged().is_some()).await;
-        // Looked at in this order, because each goes on meanwhile on a member that is behind.
+        // Read in this order, because each position keeps advancing on a lagging member.
         let purged = node.status().purged();
         let newest = node.0.state.snapshots.newest().unwrap();
         let applied = node.applied().borrow().position;
@@ -424,7 +425,7 @@ async fn snapshots_follow_the_size_of_the_log_and_the_purge_follows_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn log_and_snapshots_become_small_behind_a_state_that_did() {
+async fn the_log_and_snapshots_shrink_after_a_compaction() {
     let cluster = Cluster::start_with(1, 1 << 20).await;
     let node = cluster.node(1);
     let write = |operation| {
@@ -433,7 +434,7 @@ async fn log_and_snapshots_become_small_behind_a_state_that_did() {
         async move { node.propose(command, soon(20_000)).await.unwrap().unwrap() }
     };
     write(Operation::Raise(crate::state::Level::NEWEST)).await;
-    // Large enough for several snapshots, and nothing that could be packed.
+    // Enough incompressible data for several snapshots.
     for _ in 0..600 {
         let value: Vec<u8> = (0..8 << 10).map(|_| rand::random()).collect();
         node.propose(put("k", value), soon(20_000)).await.unwrap().unwrap();
@@ -441,9 +442,11 @@ async fn log_and_snapshots_become_small_behind_a_state_that_did() {
     let large = 1 << 20;
     until("a snapshot of all versions", || node.snapshot_bytes() > large && node.log_bytes() > large).await;
     write(Operation::Compact(node.reader().applied().revision)).await;
-    // Nobody writes any more.
-    until("a small snapshot, and no log of before", || node.snapshot_bytes() < 100_000 && node.log_bytes() < large)
-        .await;
+    // No further write is needed to trigger this.
+    until("a small snapshot, and the old log is purged", || {
+        node.snapshot_bytes() < 100_000 && node.log_bytes() < large
+    })
+    .await;
     assert_eq!(cluster.value(1, "k").unwrap().len(), 8 << 10);
     cluster.stop_all().await;
 }

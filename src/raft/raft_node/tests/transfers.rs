@@ -47,7 +47,7 @@ async fn the_leadership_moves_to_each_member_and_no_write_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_the_chosen_member_can_not_win_the_answer_tells_who_did() {
+async fn a_transfer_whose_target_cannot_win_returns_the_elected_leader() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.isolate(follower);
@@ -68,7 +68,7 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
     let asked = cluster.node(follower).transfer_leadership(NodeId::new(third), soon(20_000)).await;
     assert_eq!(asked, Err(LeaderTransferError::NotLeader(Some(NodeId::new(leader)))));
 
-    // Nobody hears of the first one, so that it lasts.
+    // Hold the notifications of the first transfer, so that it stays in progress.
     cluster.gate(follower).hold(Channel::Control);
     cluster.gate(third).hold(Channel::Control);
     let asked = cluster.gate(follower).calls(Channel::Control);
@@ -77,11 +77,11 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
         let node = node.clone();
         async move { node.transfer_leadership(NodeId::new(follower), soon(20_000)).await }
     });
-    until("it is on its way", || cluster.gate(follower).calls(Channel::Control) > asked).await;
+    until("the first transfer has started", || cluster.gate(follower).calls(Channel::Control) > asked).await;
     assert_eq!(node.transfer_leadership(NodeId::new(third), soon(20_000)).await, Err(LeaderTransferError::Busy));
     cluster.gate(follower).release();
     cluster.gate(third).release();
-    // Whoever was elected: the next one may begin.
+    // Whichever member was elected, another transfer can start now.
     first.await.unwrap().unwrap();
     let leader = cluster.leader().await;
     let to = NodeId::new(if leader == third { follower } else { third });
@@ -90,7 +90,7 @@ async fn only_the_leader_moves_the_leadership_and_one_transfer_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_brings_no_leader_in_time_is_of_unknown_outcome() {
+async fn a_transfer_that_times_out_has_an_unknown_outcome() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.isolate(leader);
@@ -102,19 +102,19 @@ async fn a_transfer_that_brings_no_leader_in_time_is_of_unknown_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_hand_over_failed_sends_entries_again_to_those_who_can_not_win_without_them() {
+async fn after_a_failed_transfer_the_leader_resends_the_entries_that_a_candidate_needs() {
     let cluster = Cluster::start(2).await;
     let leader = cluster.leader().await;
     let follower = *cluster.members.keys().find(|id| **id != leader).unwrap();
     let node = cluster.node(leader);
     cluster.write(leader, "before").await;
-    // Heartbeats go on until it is in the log: without them the leader would take it for no longer than a lease.
+    // Heartbeats continue until the write is appended. Without them, the leader would reject it after one lease.
     cluster.gate(follower).lose(Channel::Append);
     let in_log = tokio::spawn({
         let node = node.clone();
         async move { node.propose(put("in-log", "v"), soon(60_000)).await }
     });
-    until("only the leader has it", || {
+    until("only the leader has the entry", || {
         let status = node.status();
         status.last_log_index() > status.committed().map(|position| position.index.get())
     })
@@ -122,13 +122,13 @@ async fn a_leader_whose_hand_over_failed_sends_entries_again_to_those_who_can_no
     cluster.network.cut(&address(leader), &address(follower));
     let moved = node.transfer_leadership(NodeId::new(follower), soon(300)).await;
     assert_eq!(moved, Err(LeaderTransferError::Unknown));
-    until("it has given its quorum up", || !node.leads()).await;
+    until("the leader has lost its quorum", || !node.leads()).await;
     cluster.network.heal_all();
     cluster.release_all();
-    // It leads no more as openraft has it, and the other one is behind its log.
+    // In openraft, the old leader no longer accepts writes, and the follower's log is too short to win an election.
     cluster.write(follower, "after").await;
     cluster.write(leader, "and-here").await;
-    // What became of it nobody could tell whoever asked; but it was not lost.
+    // The caller may get an unknown outcome, but the write was not lost.
     drop(in_log.await.unwrap());
     assert!(cluster.value(follower, "in-log").is_some());
     cluster.stop_all().await;

@@ -24,10 +24,10 @@ pub(crate) const OLD: ClusterId = ClusterId::new(7);
 pub(crate) const TERM: Term = Term::new(2);
 pub(crate) const VOTED: Term = Term::new(5);
 
-/// What a member has when it stops. Entry 0 sets the membership, entry `i` puts `key-i` and makes revision `i`.
+/// The data of a stopped member. Entry 0 sets the membership; entry `i` puts `key-i` and creates revision `i`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Left {
-    /// How many vote; their ids are 1 and on.
+    /// The number of voters. Their ids start at 1.
     pub(crate) voters: u64,
     /// The entries that snapshots end with.
     pub(crate) snapshots: &'static [u64],
@@ -75,7 +75,7 @@ pub(crate) fn entry(index: u64, voters: u64) -> Entry {
     Entry { log_id: log_id(index), payload }
 }
 
-/// Writes what a member has left.
+/// Writes the log and the snapshots of a stopped member into `dir`.
 pub(crate) async fn leave(dir: &Path, left: Left) {
     let mut log = LogStore::open(&dir.join("log"), LogConfig::default()).unwrap();
     let (flushed, done) = TypeConfig::oneshot();
@@ -93,9 +93,9 @@ pub(crate) async fn leave(dir: &Path, left: Left) {
     }
 }
 
-/// Cuts the log so many bytes behind where the record of an entry begins, as if what comes then had been lost; how many
-/// bytes the mark at its end says to be missing from the record on.
-pub(crate) fn lose_end(dir: &Path, index: u64, behind: usize) -> u64 {
+/// Truncates the log `kept` bytes into the record of entry `index`. Returns the number of bytes from the start of that
+/// record to the end mark.
+pub(crate) fn lose_end(dir: &Path, index: u64, kept: usize) -> u64 {
     let chunks = std::fs::read_dir(dir.join("log")).unwrap().map(|entry| entry.unwrap().path());
     let path = chunks.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
@@ -103,12 +103,12 @@ pub(crate) fn lose_end(dir: &Path, index: u64, behind: usize) -> u64 {
     let at = bytes.windows(24).position(|window| window == id).unwrap() - 4;
     let mark = std::fs::read(dir.join("log/end")).unwrap();
     let lost = u64::from_le_bytes(mark[5..13].try_into().unwrap()) - at as u64;
-    bytes.truncate(at + behind);
+    bytes.truncate(at + kept);
     std::fs::write(path, bytes).unwrap();
     lost
 }
 
-/// Writes a snapshot of the state behind an entry.
+/// Writes a snapshot of the state after entry `last`.
 pub(crate) fn snapshot(dir: &Path, cluster: ClusterId, last: u64, voters: u64) -> SnapshotHandle {
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     for index in 0..=last {

@@ -16,7 +16,7 @@ use crate::types::NodeId;
 /// be retried.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// What all transfers of a node hold of the log. Clones share it.
+/// The log holds of all outgoing transfers of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(in crate::raft) struct LogHolds(Arc<Mutex<Vec<HoldRecord>>>);
 
@@ -25,12 +25,12 @@ struct HoldRecord {
     target: NodeId,
     /// Index of the last entry that the member will not need.
     covered: u64,
-    /// When it ends; `None` while the transfer goes on.
+    /// When the hold expires; `None` while the transfer is in progress.
     until: Option<Instant>,
     lost: Arc<AtomicBool>,
 }
 
-/// Keeps the log for one member. Ends some time after it was dropped.
+/// Retains the log for one member, until [`GRACE`] after this is dropped.
 #[derive(Debug)]
 pub(super) struct Hold {
     holds: LogHolds,
@@ -48,7 +48,7 @@ impl LogHolds {
         Hold { holds: self.clone(), target, lost }
     }
 
-    /// Up to which entry the log may be removed without loss to any transfer; `None` if there is none.
+    /// The index up to which the log can be purged without breaking a transfer; `None` if there are no holds.
     pub(in crate::raft) fn lowest(&self) -> Option<u64> {
         let now = clock::now();
         let mut held = self.0.lock();
@@ -56,7 +56,7 @@ impl LogHolds {
         held.iter().map(|held| held.covered).min()
     }
 
-    /// Takes note that the log was removed up to this entry, all the same.
+    /// Records that the log was purged up to `index`, and marks the holds below it as lost.
     pub(in crate::raft) fn removed(&self, index: u64) {
         self.0.lock().retain(|held| {
             let lost = held.covered < index;
@@ -67,7 +67,7 @@ impl LogHolds {
 }
 
 impl Hold {
-    /// Whether the log no longer continues the snapshot, so that sending the rest of it is in vain.
+    /// Whether the log no longer continues the snapshot, which makes the rest of the transfer useless.
     pub(super) fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Relaxed)
     }
@@ -89,14 +89,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_is_kept_for_every_transfer_and_a_while_behind_it() {
+    async fn the_log_is_retained_during_each_transfer_and_a_grace_period() {
         let holds = LogHolds::default();
         assert_eq!(holds.lowest(), None);
         let first = holds.hold(NodeId::new(2), 100);
         let second = holds.hold(NodeId::new(3), 50);
         assert_eq!(holds.lowest(), Some(50));
         drop(second);
-        assert_eq!(holds.lowest(), Some(50), "it may be tried again");
+        assert_eq!(holds.lowest(), Some(50), "the transfer may be retried");
         tokio::time::advance(GRACE + Duration::from_secs(1)).await;
         assert_eq!(holds.lowest(), Some(100));
         drop(first);
@@ -116,13 +116,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_without_its_log_is_told() {
+    async fn a_hold_is_lost_when_its_entries_are_purged() {
         let holds = LogHolds::default();
         let (low, high) = (holds.hold(NodeId::new(2), 100), holds.hold(NodeId::new(3), 200));
         holds.removed(100);
         assert!(!low.is_lost());
         holds.removed(150);
         assert!(low.is_lost() && !high.is_lost());
-        assert_eq!(holds.lowest(), Some(200), "what is lost holds nothing up");
+        assert_eq!(holds.lowest(), Some(200), "a lost hold retains nothing");
     }
 }

@@ -9,17 +9,17 @@ use prometheus_client::registry::{Registry, Unit};
 /// Metrics of sending and receiving snapshots. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(in crate::raft) struct TransferMetrics {
-    /// Transfers whose beginning a member has answered.
+    /// Transfers that the receiving member has accepted.
     pub(super) begun: Counter,
     /// Transfers that ended with an installed snapshot.
     pub(super) finished: Counter,
-    /// Transfers under way.
+    /// Transfers in progress.
     pub(super) active: Gauge,
     /// Bytes of parts sent.
     pub(super) sent: Counter,
-    /// Those of them that were sent before.
+    /// Bytes of parts that were retransmitted.
     pub(super) sent_again: Counter,
-    /// Time waited for the limit.
+    /// Time spent waiting for the bandwidth limit.
     pub(super) limited: Counter<f64, AtomicU64>,
     /// Bytes of parts received and kept.
     pub(super) received: Counter,

@@ -26,13 +26,13 @@ use throttle::Throttle;
 
 use crate::raft::integrity::Integrity;
 
-/// The smallest part, in bytes: below it the calls cost more than what they carry.
+/// The smallest part, in bytes. Below it, the overhead per call dominates.
 const PART_BYTES_MIN: usize = 64 * 1024;
 
 /// The largest part, in bytes. Each is held in memory a few times over on both sides.
 const PART_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// What all transfers that leave this node share.
+/// The state that all outgoing transfers of this node share.
 #[derive(Debug)]
 pub(in crate::raft) struct OutgoingTransfers {
     throttle: Throttle,
@@ -47,7 +47,7 @@ impl OutgoingTransfers {
         Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity: Integrity::default() }
     }
 
-    /// Sends nothing while this replica is fenced or disputed.
+    /// Sends nothing while this replica is fenced, and logs a warning after sending a disputed one.
     pub(in crate::raft) fn fenced_by(self, integrity: Integrity) -> Self {
         Self { integrity, ..self }
     }
@@ -68,7 +68,7 @@ mod tests {
         LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
     }
 
-    /// A record as many programs keep it: text, much of it the same from one to the next.
+    /// A put of a typical record: JSON text that differs little from the next.
     fn put(number: u64) -> Command {
         let id = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let value = format!(

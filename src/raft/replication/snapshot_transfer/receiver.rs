@@ -17,23 +17,24 @@ use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::store::preload::{Preload, Preloader};
 use crate::types::LogPosition;
 
-/// A transfer without a part for this long releases the threads and memory of its load. Its next part restarts the load.
+/// A transfer without a part for this long releases the threads and memory of its load. Its next part restarts the
+/// load.
 const STALL_MAX: Duration = Duration::from_secs(120);
 
 /// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
 /// that disk.
 const SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Why a part of a snapshot was not taken.
+/// Why a part of a snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum ReceiveError {
-    /// The disk refused.
+    /// Disk I/O failed.
     #[error("can't store the snapshot: {0}")]
     Io(#[from] io::Error),
     /// The part was corrupted in transit.
     #[error("the part at byte {0} was corrupted in transit")]
     Checksum(u64),
-    /// Parts of a file that was not announced, or another one.
+    /// The request does not match the announced transfer, or there is none.
     #[error("no transfer of this snapshot was announced")]
     NotAnnounced,
     /// More bytes than were announced.
@@ -46,8 +47,8 @@ pub(in crate::raft) struct Receiver {
     dir: PathBuf,
     current: Option<Incoming>,
     /// The last entry that this node had when it started.
-    found: Option<LogPosition>,
-    /// Whether nothing lies in the folder that is not of the current one.
+    last_at_startup: Option<LogPosition>,
+    /// Whether the partial files of all other transfers have been removed.
     swept: bool,
     metrics: TransferMetrics,
     preloader: Option<Preloader>,
@@ -81,15 +82,15 @@ fn is_incoming(name: &str) -> bool {
     name.starts_with("incoming-")
 }
 
-/// Runs file operations where they may block.
+/// Runs file operations on a blocking thread.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     host::blocking(work).await.map_err(io::Error::from)?
 }
 
 impl Receiver {
-    /// `found` is the last entry that this node had when it started.
-    pub(in crate::raft) fn new(dir: &Path, found: Option<LogPosition>, metrics: TransferMetrics) -> Self {
-        Self { dir: dir.to_owned(), current: None, found, swept: false, metrics, preloader: None }
+    /// `last_at_startup` is the last entry that this node had when it started.
+    pub(in crate::raft) fn new(dir: &Path, last_at_startup: Option<LogPosition>, metrics: TransferMetrics) -> Self {
+        Self { dir: dir.to_owned(), current: None, last_at_startup, swept: false, metrics, preloader: None }
     }
 
     /// Loads each snapshot while it is received.
@@ -101,7 +102,7 @@ impl Receiver {
     /// before a restart, that position is unknown. They are removed once the node follows the log, which a node that
     /// needs a snapshot does not.
     pub(in crate::raft) async fn remove_outdated(&mut self, applied: Option<LogPosition>) -> io::Result<()> {
-        let follows = applied > self.found;
+        let follows = applied > self.last_at_startup;
         let ends = self.current.as_ref().map(|current| current.offer.meta.last_log_id.map(LogPosition::from));
         let outdated = ends.is_some_and(|ends| ends <= applied);
         if outdated {
@@ -119,7 +120,7 @@ impl Receiver {
         run_blocking(move || remove_others(&dir, "")).await
     }
 
-    /// Begins a transfer, or goes on with one that was cut; returns how many bytes are there.
+    /// Begins a transfer, or resumes an interrupted one. Returns the number of bytes already stored.
     pub(in crate::raft) async fn begin(&mut self, offer: SnapshotOffer) -> Result<u64, ReceiveError> {
         if let Some(current) = &self.current
             && current.offer.sha256 == offer.sha256
@@ -131,7 +132,8 @@ impl Receiver {
         let open = move || {
             remove_others(&dir, &name)?;
             let path = dir.join(name);
-            // What was written of a part that a crash tore is as right as any other byte: it was checked before.
+            // A part that a crash left half written is still usable, because its checksum was verified before the
+            // write.
             let mut file = DataFile::resume(&path)?;
             if file.size()? > file_bytes {
                 file = DataFile::create(&path)?;
@@ -152,7 +154,8 @@ impl Receiver {
         Ok(received)
     }
 
-    /// Takes one part; returns how many bytes are there. A part that is not the next one is passed over.
+    /// Stores one part, and returns the number of bytes stored so far. A part at any other offset than the next is
+    /// ignored.
     pub(in crate::raft) async fn part(&mut self, part: SnapshotPart) -> Result<u64, ReceiveError> {
         let current = self.current.as_mut().ok_or(ReceiveError::NotAnnounced)?;
         if current.offer.sha256 != part.sha256 {
@@ -166,21 +169,21 @@ impl Receiver {
         let (is_next, syncs) = (offset == current.received, end.saturating_sub(current.synced) >= SYNC_EVERY_BYTES);
         // A call that is cancelled during its write leaves the same bytes that the next call writes there.
         let keep = move || {
-            let sound = crc32c::crc32c(&part.bytes) == part.crc;
-            if sound && is_next {
+            let is_intact = crc32c::crc32c(&part.bytes) == part.crc;
+            if is_intact && is_next {
                 file.write_all_at(&part.bytes, offset)?;
                 file.write_back(offset..end);
                 if syncs {
                     file.sync_data()?;
                 }
             }
-            Ok(sound)
+            Ok(is_intact)
         };
         match run_blocking(keep).await {
             Ok(true) => {}
             Ok(false) => return Err(ReceiveError::Checksum(offset)),
             Err(error) => {
-                // The write may have torn an encrypted block: the next offer looks at what is there.
+                // The write may have torn an encrypted block, so the next offer must reopen and check the file.
                 (self.current, self.swept) = (None, false);
                 return Err(error.into());
             }
@@ -197,7 +200,7 @@ impl Receiver {
         Ok(current.received)
     }
 
-    /// Ends the transfer: the file is on disk and handed over, to be verified by the caller.
+    /// Ends the transfer: fsyncs the file and returns it. The caller must verify it.
     pub(in crate::raft) async fn end(&mut self, offer: &SnapshotOffer) -> Result<ReceivedFile, ReceiveError> {
         let complete =
             |current: &Incoming| current.offer.sha256 == offer.sha256 && current.received == current.offer.file_bytes;
@@ -249,12 +252,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_transfer_goes_on_behind_the_last_byte_whichever_that_was() {
+    async fn a_transfer_resumes_after_the_last_stored_byte_at_any_offset() {
         let dir = tempfile::tempdir().unwrap();
         let bytes: Vec<u8> = (0..100_000).map(|i| (i % 251) as u8).collect();
         let mut at = 0;
         for step in [1, 4_095, 1, 30_000, 77] {
-            // Another life of the process each time: what is left is the file.
+            // A new receiver each time, as after a restart: only the file remains.
             let mut receiver = receiver(dir.path());
             assert_eq!(receiver.begin(offer(&bytes, 1)).await.unwrap(), at as u64);
             assert_eq!(receiver.part(part(&bytes, 1, at, at + step)).await.unwrap(), (at + step) as u64);
@@ -272,14 +275,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damaged_repeated_and_foreign_parts_change_nothing() {
+    async fn corrupt_repeated_and_foreign_parts_change_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = vec![7; 300];
         let mut receiver = receiver(dir.path());
         receiver.begin(offer(&bytes, 1)).await.unwrap();
-        let mut damaged = part(&bytes, 1, 0, 100);
-        damaged.crc ^= 1;
-        assert!(matches!(receiver.part(damaged).await, Err(ReceiveError::Checksum(0))));
+        let mut corrupt = part(&bytes, 1, 0, 100);
+        corrupt.crc ^= 1;
+        assert!(matches!(receiver.part(corrupt).await, Err(ReceiveError::Checksum(0))));
         assert!(matches!(receiver.part(part(&bytes, 2, 0, 100)).await, Err(ReceiveError::NotAnnounced)));
         assert_eq!(receiver.part(part(&bytes, 1, 0, 100)).await.unwrap(), 100);
         assert_eq!(receiver.part(part(&bytes, 1, 0, 100)).await.unwrap(), 100, "repeated");
@@ -289,12 +292,12 @@ mod tests {
         assert!(matches!(receiver.part(beyond.clone()).await, Err(ReceiveError::Beyond(100))));
         beyond.offset = u64::MAX;
         assert!(matches!(receiver.part(beyond).await, Err(ReceiveError::Beyond(u64::MAX))));
-        assert_eq!(receiver.begin(offer(&bytes, 1)).await.unwrap(), 100, "and it is still there");
+        assert_eq!(receiver.begin(offer(&bytes, 1)).await.unwrap(), 100, "the received bytes are kept");
         assert_eq!(receiver.metrics.received.get(), 100);
     }
 
     #[tokio::test]
-    async fn a_newer_offer_takes_the_place_of_an_older_one() {
+    async fn a_newer_offer_replaces_an_older_one() {
         let dir = tempfile::tempdir().unwrap();
         let mut receiver = receiver(dir.path());
         receiver.begin(offer(&[1; 10], 1)).await.unwrap();
@@ -308,28 +311,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_goes_on_with_is_removed_and_nothing_else() {
+    async fn only_partial_files_that_will_not_be_resumed_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let at = |index| LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
         let until = |index| {
             let meta = SnapshotMeta { last_log_id: Some(at(index).into()), ..SnapshotMeta::default() };
             SnapshotOffer { meta, ..offer(&[1; 10], 1) }
         };
-        let left = || std::fs::write(dir.path().join("incoming-77.part"), "of an earlier life").unwrap();
-        left();
+        let write_leftover = || std::fs::write(dir.path().join("incoming-77.part"), "from before a restart").unwrap();
+        write_leftover();
         let mut receiver = receiver(dir.path());
-        receiver.found = Some(at(5));
+        receiver.last_at_startup = Some(at(5));
         receiver.remove_outdated(Some(at(5))).await.unwrap();
-        assert_eq!(names(dir.path()), ["incoming-77.part"], "it may be gone on with");
+        assert_eq!(names(dir.path()), ["incoming-77.part"], "the transfer may still resume");
         receiver.remove_outdated(Some(at(6))).await.unwrap();
         assert_eq!(names(dir.path()), [""; 0]);
 
-        left();
+        write_leftover();
         assert_eq!(receiver.begin(until(9)).await.unwrap(), 0);
         let coming = [incoming_name(&until(9))];
-        for (applied, there) in [(None, &coming[..]), (Some(at(8)), &coming[..]), (Some(at(9)), &[])] {
+        for (applied, expected) in [(None, &coming[..]), (Some(at(8)), &coming[..]), (Some(at(9)), &[])] {
             receiver.remove_outdated(applied).await.unwrap();
-            assert_eq!(names(dir.path()), there, "{applied:?}");
+            assert_eq!(names(dir.path()), expected, "{applied:?}");
         }
         assert!(matches!(receiver.part(part(&[1; 10], 1, 0, 10)).await, Err(ReceiveError::NotAnnounced)));
     }

@@ -24,13 +24,13 @@ use crate::raft::store::snapshot_store::SnapshotHandle;
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::transport::Channel;
 
-/// How long one part may take, and the answer to an announcement.
+/// The timeout for one part, and for the announcement.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the other side may take to verify and install the whole file.
+/// How long the member may take to verify and install the whole file.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The pause before a transfer that was cut is gone on with.
+/// The pause before resuming an interrupted transfer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A transfer is abandoned, and its hold on the log released, after this time without progress. The next transfer uses
@@ -41,9 +41,9 @@ const STALLED_MAX: Duration = Duration::from_secs(120);
 enum SendError {
     /// The file can't be read here.
     Source(std::io::Error),
-    /// The other side did not take it.
+    /// A call to the member failed or was rejected.
     Peer(PeerError),
-    /// The other side has all of it and did not install it.
+    /// The member has received the whole file, but did not install it.
     NotInstalled(PeerError),
     /// The log after the snapshot is purged, so installing it would be useless.
     Overtaken,
@@ -91,14 +91,14 @@ pub(in crate::raft) async fn send(
             Ok(response)
         }
         Err(SendError::Source(error)) => {
-            handle.mark_damaged(&error);
+            handle.mark_corrupt(&error);
             Err(unreachable(&error).into())
         }
         Err(SendError::Overtaken) => {
-            let told =
+            let message =
                 "the log was purged beyond this snapshot during its transfer; sending the newest snapshot instead";
-            tracing::warn!(file = %handle.path().display(), "{told}");
-            Err(unreachable(&std::io::Error::other(told)).into())
+            tracing::warn!(file = %handle.path().display(), "{message}");
+            Err(unreachable(&std::io::Error::other(message)).into())
         }
         Err(SendError::NotInstalled(error)) => {
             // The cause may be corruption, possibly at the source.
@@ -112,7 +112,7 @@ pub(in crate::raft) async fn send(
     }
 }
 
-/// Counts a transfer while it is under way.
+/// Counts a transfer as active until it is dropped.
 struct ActiveTransferGuard<'a>(&'a OutgoingTransfers);
 
 impl<'a> ActiveTransferGuard<'a> {
@@ -128,7 +128,7 @@ impl Drop for ActiveTransferGuard<'_> {
     }
 }
 
-/// One file on its way to one member, over as many connections as it takes.
+/// The transfer of one file to one member, across reconnections.
 struct Transfer<'a> {
     peer: &'a PeerClient,
     outgoing: &'a OutgoingTransfers,
@@ -136,13 +136,13 @@ struct Transfer<'a> {
     file: Arc<DataFile>,
     /// Retains the log that the member will need after the snapshot, from its first response on.
     hold: Option<Hold>,
-    /// How far the file was handed to a connection, whether it arrived or not.
+    /// The offset up to which the file was sent, whether or not it arrived.
     sent_to: u64,
-    /// When bytes arrived last.
-    moved_at: Instant,
-    /// The largest part that is sent; less where one has failed twice.
+    /// When the transfer last made progress.
+    progressed_at: Instant,
+    /// The largest part size. It is halved when the same part fails twice.
     part_bytes_max: usize,
-    /// Where the last part began that got no answer.
+    /// The offset of the last part that failed.
     failed_at: Option<u64>,
     /// Whether the member was notified that the file is complete, and may be installing it.
     ended: bool,
@@ -158,7 +158,7 @@ impl<'a> Transfer<'a> {
         let handle = snapshot.snapshot.clone();
         let file_bytes = handle.file_bytes();
         let opened = move || {
-            // The digest of a file from an earlier life of this process takes reading all of it.
+            // For a file from before a restart, this reads the whole file.
             let sha256 = handle.sha256().map_err(std::io::Error::other)?;
             std::io::Result::Ok((sha256, DataFile::open(handle.path())?))
         };
@@ -170,22 +170,22 @@ impl<'a> Transfer<'a> {
             file: Arc::new(file),
             hold: None,
             sent_to: 0,
-            moved_at: clock::now(),
+            progressed_at: clock::now(),
             part_bytes_max: PART_BYTES_MAX,
             failed_at: None,
             ended: false,
         })
     }
 
-    /// Sends the file to its end, over cuts.
+    /// Sends the whole file, and resumes after interruptions.
     async fn run(&mut self) -> Result<SnapshotResponse<TypeConfig>, SendError> {
         loop {
             let error = match self.attempt().await {
                 Err(SendError::Peer(error)) => error,
                 done => return done,
             };
-            // Nothing was started that must be completed, or the member is gone.
-            if self.hold.is_none() || self.moved_at.elapsed() > STALLED_MAX {
+            // Give up if the member never accepted the transfer, or has been unreachable for too long.
+            if self.hold.is_none() || self.progressed_at.elapsed() > STALLED_MAX {
                 return Err(error.into());
             }
             tracing::debug!(%error, file_bytes = self.offer.file_bytes, sent = self.sent_to, "a snapshot transfer was interrupted");
@@ -193,12 +193,12 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Goes on where the other side is.
+    /// Continues the transfer from the offset that the member reports.
     async fn attempt(&mut self) -> Result<SnapshotResponse<TypeConfig>, SendError> {
-        // While it installs the file, it responds only afterwards.
+        // A member that is installing the file responds only afterwards.
         let timeout = if self.ended { INSTALL_TIMEOUT } else { PART_TIMEOUT };
         let mut received = progress(self.call(&Request::SnapshotBegin(self.offer.clone()), timeout).await?)?;
-        self.begun();
+        self.hold_log();
         let part_bytes = self.outgoing.throttle.part_bytes(self.peer.rtt()).min(self.part_bytes_max);
         let mut ahead = None;
         while received < self.offer.file_bytes {
@@ -212,7 +212,7 @@ impl<'a> Transfer<'a> {
             let waited = self.outgoing.throttle.take(part.bytes.len()).await;
             self.outgoing.metrics.limited.inc_by(waited.as_secs_f64());
             self.count(&part);
-            // While this one is under way the next is read, and not sent: a cut costs one part.
+            // The next part is read ahead but not sent, so an interruption loses at most one part.
             let next = self.read(part.offset + part.bytes.len() as u64, part_bytes);
             let request = Request::SnapshotPart(part);
             let (answer, next) = tokio::join!(self.call(&request, PART_TIMEOUT), next);
@@ -223,7 +223,7 @@ impl<'a> Transfer<'a> {
             let before = received;
             received = progress(answer?)?;
             if received > before {
-                self.moved_at = clock::now();
+                self.progressed_at = clock::now();
             }
         }
         self.ended = true;
@@ -237,9 +237,9 @@ impl<'a> Transfer<'a> {
                 Ok(response)
             }
             Ok(other) => Err(unexpected(&other).into()),
-            // It may be installing it, or may have been restarted: ask how far it is.
+            // The member may be installing the file, or may have restarted. The next attempt asks for its progress.
             Err(error @ PeerError::Call(_)) => {
-                self.moved_at = clock::now();
+                self.progressed_at = clock::now();
                 Err(error.into())
             }
             Err(error) => Err(SendError::NotInstalled(error)),
@@ -250,8 +250,8 @@ impl<'a> Transfer<'a> {
         self.peer.call(Channel::Snapshot, request, timeout).await
     }
 
-    /// The member takes the file: from now on what it will need of the log is kept.
-    fn begun(&mut self) {
+    /// Retains the log that the member will need, once it has accepted the transfer.
+    fn hold_log(&mut self) {
         if self.hold.is_none() {
             let covered = self.offer.meta.last_log_id.map_or(0, |id| id.index);
             self.hold = Some(self.outgoing.holds.hold(self.peer.target(), covered));

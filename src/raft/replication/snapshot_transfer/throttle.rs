@@ -9,7 +9,7 @@ use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
 
-/// What may be caught up of time in which nothing was asked for: about what a timer of a busy runtime comes late.
+/// How much idle time may be made up for by a burst: about the delay of a timer on a busy runtime.
 const SLACK: Duration = Duration::from_millis(20);
 
 /// A part takes about this long at the bandwidth limit, unless the smallest part takes longer. That is far less than
@@ -20,7 +20,7 @@ const PART_TIME: Duration = Duration::from_millis(20);
 /// ones would leave a high-latency link idle.
 const PART_ROUND_TRIPS: u32 = 2;
 
-/// Lets bytes through at a rate.
+/// A bandwidth limit.
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: u64,
@@ -36,10 +36,10 @@ impl Throttle {
     /// Waits until `bytes` may be sent, and returns the time waited. A cancelled wait leaves the queue, but the
     /// bandwidth reserved for it is lost.
     pub(super) async fn take(&self, bytes: usize) -> Duration {
-        let Some(turn) = self.limiter.reserve(bytes as u64) else { return Duration::ZERO };
-        let wait = turn.saturating_duration_since(clock::now());
+        let Some(ready_at) = self.limiter.reserve(bytes as u64) else { return Duration::ZERO };
+        let wait = ready_at.saturating_duration_since(clock::now());
         if !wait.is_zero() {
-            tokio::time::sleep_until(turn).await;
+            tokio::time::sleep_until(ready_at).await;
         }
         wait
     }
@@ -61,7 +61,7 @@ mod tests {
     const MIB: usize = 1024 * 1024;
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_is_let_through_than_the_limit_and_no_less() {
+    async fn throughput_matches_the_limit() {
         let throttle = Throttle::new(50 * MIB as u64);
         let started = clock::now();
         let mut waited = Duration::ZERO;
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_in_which_nothing_was_sent_is_not_made_up_for() {
+    async fn idle_time_does_not_allow_a_burst() {
         let throttle = Throttle::new(MIB as u64);
         throttle.take(MIB).await;
         tokio::time::sleep(Duration::from_secs(3_600)).await;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_fit_the_limit_and_the_distance() {
+    fn the_part_size_depends_on_the_limit_and_the_round_trip_time() {
         let bytes = |mib, rtt| Throttle::new(mib * MIB as u64).part_bytes(rtt);
         assert_eq!(bytes(50, None), MIB);
         assert_eq!(bytes(50, Some(Duration::from_millis(1))), MIB);

@@ -14,8 +14,8 @@ use crate::storage::MemoryEngine;
 use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
 /// A node with one generation, and the snapshot that it receives.
-struct Scene {
-    home: Generations,
+struct Fixture {
+    generations: Generations,
     preloader: Preloader,
     snapshot: Vec<u8>,
     records: Vec<VersionedRecord>,
@@ -51,18 +51,24 @@ fn source() -> StateMachine {
     machine
 }
 
-impl Scene {
+impl Fixture {
     fn new(is_encrypted: bool) -> Self {
         let (dir, leader, source) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), source());
         let file = SnapshotStore::open(leader.path(), ClusterId::new(7)).unwrap().write(&source.pin()).unwrap();
         if is_encrypted {
             encryption::unlock(dir.path(), Keyring::ephemeral());
         }
-        let home = Generations::new(&dir.path().join("state"), 1024 * 1024);
-        drop(home.open_newest().unwrap());
-        let preloader = Preloader::new(home.clone(), &TaskTracker::new(), &CancellationToken::new()).unwrap();
+        let generations = Generations::new(&dir.path().join("state"), 1024 * 1024);
+        drop(generations.open_newest().unwrap());
+        let preloader = Preloader::new(generations.clone(), &TaskTracker::new(), &CancellationToken::new()).unwrap();
         preloader.tasks.close();
-        Self { home, preloader, snapshot: std::fs::read(file.path()).unwrap(), records: records_of(&source), dir }
+        Self {
+            generations,
+            preloader,
+            snapshot: std::fs::read(file.path()).unwrap(),
+            records: records_of(&source),
+            dir,
+        }
     }
 
     /// Announces the snapshot, and receives `bytes`.
@@ -95,21 +101,21 @@ impl Scene {
 #[tokio::test]
 async fn a_snapshot_is_loaded_during_its_transfer_and_becomes_the_next_generation() {
     for is_encrypted in [false, true] {
-        let scene = Scene::new(is_encrypted);
-        let preload = scene.receive(&scene.snapshot);
-        scene.until_loading().await;
-        let started = preload.finish().await.unwrap().open(&scene.home, &StateConfig::default()).unwrap();
-        assert_eq!(scene.states().len(), 2);
+        let fixture = Fixture::new(is_encrypted);
+        let preload = fixture.receive(&fixture.snapshot);
+        fixture.until_loading().await;
+        let started = preload.finish().await.unwrap().open(&fixture.generations, &StateConfig::default()).unwrap();
+        assert_eq!(fixture.states().len(), 2);
         assert_eq!(started.generation.number(), 2);
-        assert!(records_of(&started.machine) == scene.records);
-        assert!(scene.dir.path().join("state/2/values/1").exists(), "long values are in a file");
+        assert!(records_of(&started.machine) == fixture.records);
+        assert!(fixture.dir.path().join("state/2/values/1").exists(), "long values are in a file");
     }
 }
 
 #[tokio::test]
 async fn corruption_that_is_found_late_leaves_no_state() {
-    let (scene, other) = (Scene::new(false), Scene::new(false));
-    let (whole, end) = (&scene.snapshot, scene.snapshot.len());
+    let (fixture, other) = (Fixture::new(false), Fixture::new(false));
+    let (whole, end) = (&fixture.snapshot, fixture.snapshot.len());
     let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();
     let cases = [
         ("a block", flipped(end / 2)),
@@ -119,55 +125,55 @@ async fn corruption_that_is_found_late_leaves_no_state() {
         ("a valid snapshot that was not announced", other.snapshot.clone()),
     ];
     for (what, bytes) in cases {
-        assert!(scene.receive(&bytes).finish().await.is_none(), "{what}");
-        assert_eq!(scene.states(), ["1"], "{what}");
+        assert!(fixture.receive(&bytes).finish().await.is_none(), "{what}");
+        assert_eq!(fixture.states(), ["1"], "{what}");
     }
     // The next transfer is still preloaded, and a state that is not installed is removed.
-    drop(scene.receive(whole).finish().await.unwrap());
-    assert_eq!(scene.states(), ["1"]);
+    drop(fixture.receive(whole).finish().await.unwrap());
+    assert_eq!(fixture.states(), ["1"]);
 }
 
 #[tokio::test]
 async fn an_abandoned_transfer_and_a_shutdown_end_the_load_and_remove_its_state() {
-    let scene = Scene::new(false);
-    let preload = scene.receive(&scene.snapshot[..scene.snapshot.len() / 2]);
-    scene.until_loading().await;
+    let fixture = Fixture::new(false);
+    let preload = fixture.receive(&fixture.snapshot[..fixture.snapshot.len() / 2]);
+    fixture.until_loading().await;
     drop(preload);
-    scene.preloader.tasks.wait().await;
-    assert_eq!(scene.states(), ["1"]);
+    fixture.preloader.tasks.wait().await;
+    assert_eq!(fixture.states(), ["1"]);
 
-    let preload = scene.receive(&scene.snapshot);
-    scene.until_loading().await;
-    scene.preloader.shutdown.cancel();
-    scene.preloader.tasks.wait().await;
-    assert_eq!(scene.states(), ["1"]);
+    let preload = fixture.receive(&fixture.snapshot);
+    fixture.until_loading().await;
+    fixture.preloader.shutdown.cancel();
+    fixture.preloader.tasks.wait().await;
+    assert_eq!(fixture.states(), ["1"]);
     assert!(preload.finish().await.is_none());
 }
 
 #[tokio::test]
 async fn after_a_crash_a_preloaded_state_is_ignored_and_removed() {
-    let scene = Scene::new(false);
-    let _left_behind = scene.receive(&scene.snapshot).finish().await.unwrap();
-    std::fs::create_dir(scene.dir.path().join("state/notes.tmp")).unwrap();
-    let current = scene.home.open_newest().unwrap();
+    let fixture = Fixture::new(false);
+    let _left_behind = fixture.receive(&fixture.snapshot).finish().await.unwrap();
+    std::fs::create_dir(fixture.dir.path().join("state/notes.tmp")).unwrap();
+    let current = fixture.generations.open_newest().unwrap();
     assert_eq!(current.number(), 1);
-    scene.home.remove_temporary();
-    scene.home.remove_others(&current);
-    assert_eq!(scene.states(), ["1", "notes.tmp"]);
+    fixture.generations.remove_temporary();
+    fixture.generations.remove_others(&current);
+    assert_eq!(fixture.states(), ["1", "notes.tmp"]);
 }
 
 #[tokio::test]
 async fn a_preloaded_state_that_was_lost_is_not_installed() {
-    let scene = Scene::new(false);
-    let state = scene.receive(&scene.snapshot).finish().await.unwrap();
-    let directory = scene.dir.path().join("state").join(&scene.states()[1]);
+    let fixture = Fixture::new(false);
+    let state = fixture.receive(&fixture.snapshot).finish().await.unwrap();
+    let directory = fixture.dir.path().join("state").join(&fixture.states()[1]);
     std::fs::remove_dir_all(&directory).unwrap();
     std::fs::create_dir(&directory).unwrap();
-    assert!(state.open(&scene.home, &StateConfig::default()).is_none());
+    assert!(state.open(&fixture.generations, &StateConfig::default()).is_none());
     // The retired generation is removed on a thread of its own.
     let deadline = crate::clock::now() + std::time::Duration::from_secs(60);
-    while scene.states() != ["1"] {
-        assert!(crate::clock::now() < deadline, "{:?}", scene.states());
+    while fixture.states() != ["1"] {
+        assert!(crate::clock::now() < deadline, "{:?}", fixture.states());
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
 }

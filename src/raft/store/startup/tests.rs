@@ -33,15 +33,15 @@ use crate::types::{ClusterId, Key, LeaseId, NodeId, Revision, Term, WallTime};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 
-/// An open pair.
-struct Pair {
+/// An open log store and state store.
+struct Stores {
     log: LogStore,
     state: StateStore,
     access: StateAccess,
     generation: u64,
 }
 
-impl Pair {
+impl Stores {
     async fn open(dir: &Path) -> Result<Self, StartupError> {
         Self::open_with(dir, LogConfig::default()).await
     }
@@ -50,12 +50,13 @@ impl Pair {
         let config = RaftConfig::small(dir);
         let mut log = LogStore::open(&dir.join("log"), log).unwrap();
         let snapshots = Arc::new(SnapshotStore::open(&dir.join("snapshots"), CLUSTER).unwrap());
-        let home = Generations::new(&dir.join("state"), config.engine_cache_bytes);
-        let started = open_machine(home.clone(), &snapshots, &mut log, config.state.clone()).await?;
+        let generations = Generations::new(&dir.join("state"), config.engine_cache_bytes);
+        let started = open_machine(generations.clone(), &snapshots, &mut log, config.state.clone()).await?;
         let generation = started.generation.number();
         let metrics = Metrics::new().register(StateMetrics::register);
         let (state, access) =
-            StateStore::new(started, home, log.origins(), config.state, snapshots, metrics, Fatal::default()).unwrap();
+            StateStore::new(started, generations, log.origins(), config.state, snapshots, metrics, Fatal::default())
+                .unwrap();
         Ok(Self { log, state, access, generation })
     }
 
@@ -98,7 +99,7 @@ fn id(term: u64, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term: Term::new(term), node_id: NodeId::new(1) }, index }
 }
 
-/// Puts a key of its own; the entry at index `i` makes revision `i + 1`.
+/// An entry that puts a unique key. The entry at index `i` creates revision `i + 1`.
 fn entry(term: u64, index: u64) -> Entry {
     entry_to(term, index, &format!("key-{index}"))
 }
@@ -143,7 +144,7 @@ fn put_back(dir: &Path, part: &str, kept: &TempDir) {
     copy(kept.path(), &dir.join(part));
 }
 
-fn damage(file: &Path) {
+fn corrupt(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() * 2 / 3;
     bytes[middle] ^= 0x40;
@@ -166,111 +167,111 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), openraft::StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let Pair { log, state, .. } = Pair::open(dir.path()).await.unwrap();
+        let Stores { log, state, .. } = Stores::open(dir.path()).await.unwrap();
         Ok((dir, log, state))
     }
 }
 
 #[tokio::test]
-async fn openrafts_suite_passes_over_the_real_pair() {
+async fn openrafts_suite_passes_with_the_real_stores() {
     Suite::test_all(Builder).await.unwrap();
 }
 
-/// The first try finds `/dev/full` where its temporary file would be.
+/// The temporary file of the first attempt is a symbolic link to `/dev/full`.
 #[tokio::test]
-async fn a_snapshot_that_found_no_room_is_tried_again_until_there_is() {
+async fn a_snapshot_that_failed_on_a_full_disk_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 19).await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 19).await;
     let temporary = dir.path().join("snapshots/1-19.snapshot.tmp");
     std::os::unix::fs::symlink("/dev/full", &temporary).unwrap();
-    let written = pair.snapshot().await;
+    let written = stores.snapshot().await;
     assert!(written.ends_with("1-19.snapshot"), "{}", written.display());
-    assert!(!temporary.exists(), "the first try was elsewhere");
-    pair.close().await;
+    assert!(!temporary.exists(), "the first attempt did not use the link");
+    stores.close().await;
 }
 
 #[tokio::test]
 async fn a_state_that_the_log_agrees_with_is_used_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 9).await;
-    pair.state.checkpoint_now().await;
-    let generation = pair.generation;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 9).await;
+    stores.state.checkpoint_now().await;
+    let generation = stores.generation;
+    stores.close().await;
 
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision(), pair.generation), (Some(9), Revision::new(10), generation));
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision(), stores.generation), (Some(9), Revision::new(10), generation));
+    stores.close().await;
 }
 
 #[tokio::test]
-async fn what_was_applied_but_not_checkpointed_is_replayed() {
+async fn entries_after_the_checkpoint_are_replayed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 9).await;
-    pair.state.checkpoint_now().await;
-    pair.apply(entries(1, 10..15)).await;
-    pair.log.save_committed(Some(id(1, 14))).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 9).await;
+    stores.state.checkpoint_now().await;
+    stores.apply(entries(1, 10..15)).await;
+    stores.log.save_committed(Some(id(1, 14))).await.unwrap();
+    stores.close().await;
     assert_eq!(open_node(dir.path()).await, (Some(14), Revision::new(15), Some(19)));
 }
 
 #[tokio::test]
 async fn a_state_from_before_the_purge_is_rebuilt_from_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..10), 9).await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..10), 9).await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
     let old_state = keep(dir.path(), "state");
 
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 10..30), 24).await;
-    pair.snapshot().await;
-    pair.log.purge(id(1, 20)).await.unwrap();
-    pair.log.save_committed(Some(id(1, 27))).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 10..30), 24).await;
+    stores.snapshot().await;
+    stores.log.purge(id(1, 20)).await.unwrap();
+    stores.log.save_committed(Some(id(1, 27))).await.unwrap();
+    stores.close().await;
     put_back(dir.path(), "state", &old_state);
 
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (Some(24), Revision::new(25)));
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (Some(24), Revision::new(25)));
+    stores.close().await;
     assert_eq!(open_node(dir.path()).await, (Some(27), Revision::new(28), Some(29)));
 }
 
 #[tokio::test]
-async fn a_state_ahead_of_the_log_is_rebuilt_from_what_is_vouched_for() {
+async fn a_state_ahead_of_the_log_is_rebuilt_from_the_snapshot_and_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..100), 50).await;
-    pair.snapshot().await;
-    pair.log.purge(id(1, 50)).await.unwrap();
-    pair.log.save_committed(Some(id(1, 80))).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..100), 50).await;
+    stores.snapshot().await;
+    stores.log.purge(id(1, 50)).await.unwrap();
+    stores.log.save_committed(Some(id(1, 80))).await.unwrap();
+    stores.close().await;
     let cut_log = keep(dir.path(), "log");
 
-    // A follower applies what is committed before it has flushed it itself; then the power goes.
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.apply(entries(1, 51..100)).await;
-    pair.write(entries(1, 100..106), 105).await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
+    // A follower applies committed entries before it has flushed them. Then the power fails.
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.apply(entries(1, 51..100)).await;
+    stores.write(entries(1, 100..106), 105).await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
     put_back(dir.path(), "log", &cut_log);
 
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (Some(50), Revision::new(51)));
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (Some(50), Revision::new(51)));
+    stores.close().await;
     assert_eq!(open_node(dir.path()).await, (Some(80), Revision::new(81), Some(99)));
 }
 
 #[tokio::test]
-async fn a_state_at_another_entry_than_the_logs_is_rebuilt() {
+async fn a_state_whose_last_entry_conflicts_with_the_log_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 9).await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 9).await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     {
         let mut log = LogStore::open(&dir.path().join("log"), LogConfig::default()).unwrap();
@@ -280,84 +281,84 @@ async fn a_state_at_another_entry_than_the_logs_is_rebuilt() {
         log.save_committed(Some(id(2, 4))).await.unwrap();
         log.sync().await.unwrap();
     }
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (None, Revision::ZERO));
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (None, Revision::ZERO));
+    stores.close().await;
     assert_eq!(open_node(dir.path()).await, (Some(4), Revision::new(5), Some(19)));
 }
 
 #[tokio::test]
-async fn a_snapshot_ahead_of_the_log_is_what_the_log_begins_behind() {
+async fn the_log_is_reset_to_a_snapshot_that_is_ahead_of_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..100), 99).await;
-    pair.log.save_committed(Some(id(1, 98))).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..100), 99).await;
+    stores.log.save_committed(Some(id(1, 98))).await.unwrap();
+    stores.close().await;
     let cut_log = keep(dir.path(), "log");
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.apply(entries(1, 0..100)).await;
-    pair.write(entries(1, 100..106), 105).await;
-    pair.snapshot().await;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.apply(entries(1, 0..100)).await;
+    stores.write(entries(1, 100..106), 105).await;
+    stores.snapshot().await;
+    stores.close().await;
     put_back(dir.path(), "log", &cut_log);
     assert_eq!(open_node(dir.path()).await, (Some(105), Revision::new(106), Some(105)));
     assert_eq!(open_node(dir.path()).await, (Some(105), Revision::new(106), Some(105)), "and again");
 }
 
-/// The tail of an old leader was overwritten by a new one's entries, which were committed, applied and put into a
-/// snapshot; the power cut took the removal and the new entries, but not the snapshot. The same is left by a crash between
-/// the installation of a leader's snapshot and the cleaning of the log.
+/// A new leader's entries replaced an old leader's tail, and were committed, applied and included in a snapshot. A
+/// power cut lost the truncation and the new entries, but not the snapshot. A crash between installing a leader's
+/// snapshot and truncating the log has the same result.
 #[tokio::test]
-async fn a_log_with_an_old_leaders_tail_gives_way_to_the_snapshot() {
+async fn an_old_leaders_tail_that_conflicts_with_the_snapshot_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..104), 99).await;
-    pair.log.save_committed(Some(id(1, 99))).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..104), 99).await;
+    stores.log.save_committed(Some(id(1, 99))).await.unwrap();
+    stores.close().await;
     let old_tail = keep(dir.path(), "log");
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.apply(entries(1, 0..100)).await;
-    pair.log.truncate_after(Some(id(1, 99))).await.unwrap();
-    pair.write(entries(2, 100..103), 102).await;
-    pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.apply(entries(1, 0..100)).await;
+    stores.log.truncate_after(Some(id(1, 99))).await.unwrap();
+    stores.write(entries(2, 100..103), 102).await;
+    stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
     put_back(dir.path(), "log", &old_tail);
     assert_eq!(open_node(dir.path()).await, (Some(102), Revision::new(103), Some(102)));
 
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(2, 103..110), 109).await;
-    assert_eq!(pair.revision(), Revision::new(110), "the log goes on behind the snapshot");
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(2, 103..110), 109).await;
+    assert_eq!(stores.revision(), Revision::new(110), "the log continues after the snapshot");
+    stores.close().await;
 }
 
 #[tokio::test]
 async fn an_engine_that_does_not_open_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 19).await;
-    pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    let generation = pair.generation;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 19).await;
+    stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    let generation = stores.generation;
+    stores.close().await;
     let engine = dir.path().join("state").join(generation.to_string());
     fs::remove_dir_all(&engine).unwrap();
     fs::write(&engine, "no engine").unwrap();
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (Some(19), Revision::new(20)));
-    assert!(pair.generation > generation);
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (Some(19), Revision::new(20)));
+    assert!(stores.generation > generation);
+    stores.close().await;
 }
 
 #[tokio::test]
 async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 19).await;
-    pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    let generation = pair.generation;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 19).await;
+    stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    let generation = stores.generation;
+    stores.close().await;
     {
         let engine = Generations::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
         let key = Bytes::from_static(b"\0applied");
@@ -367,42 +368,42 @@ async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
         engine.commit(vec![Write::Put(key, older.into())]).unwrap();
         engine.flush().unwrap();
     }
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (Some(19), Revision::new(20)));
-    assert!(pair.generation > generation);
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (Some(19), Revision::new(20)));
+    assert!(stores.generation > generation);
+    stores.close().await;
 }
 
 #[tokio::test]
 async fn a_state_without_a_marker_is_rebuilt_if_there_is_anything_in_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 19).await;
-    pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    let generation = pair.generation;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 19).await;
+    stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    let generation = stores.generation;
+    stores.close().await;
     {
-        let home = Generations::new(&dir.path().join("state"), 1024 * 1024);
-        let engine = home.open_newest().unwrap();
+        let generations = Generations::new(&dir.path().join("state"), 1024 * 1024);
+        let engine = generations.open_newest().unwrap();
         engine.commit(vec![Write::Delete(Bytes::from_static(b"\0applied"))]).unwrap();
         engine.flush().unwrap();
         assert!(!engine.is_empty().unwrap());
     }
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert_eq!((pair.applied(), pair.revision()), (Some(19), Revision::new(20)));
-    assert!(pair.generation > generation);
-    pair.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert_eq!((stores.applied(), stores.revision()), (Some(19), Revision::new(20)));
+    assert!(stores.generation > generation);
+    stores.close().await;
 }
 
 #[tokio::test]
-async fn damage_that_is_met_while_the_state_is_used_has_it_rebuilt_at_the_next_start() {
+async fn corruption_found_at_runtime_causes_a_rebuild_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..20), 19).await;
-    pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..20), 19).await;
+    stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
     {
         let engine = Generations::new(&dir.path().join("state"), 1024 * 1024).open_newest().unwrap();
         let range = (Bound::Included(&[1_u8][..]), Bound::Excluded(&[2_u8][..]));
@@ -412,64 +413,64 @@ async fn damage_that_is_met_while_the_state_is_used_has_it_rebuilt_at_the_next_s
         engine.commit(pointers.into_iter().map(|(key, _)| Write::Put(key, Bytes::from("rot"))).collect()).unwrap();
         engine.flush().unwrap();
     }
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    let generation = pair.generation;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    let generation = stores.generation;
     let again = entry_to(1, 20, "key-3");
-    pair.write([again.clone()], 19).await;
-    let applied = pair.state.apply(futures::stream::iter([Ok((again, None))])).await;
+    stores.write([again.clone()], 19).await;
+    let applied = stores.state.apply(futures::stream::iter([Ok((again, None))])).await;
     assert!(applied.unwrap_err().to_string().contains("pointer can't be decoded"));
-    pair.close().await;
-    let pair = Pair::open(dir.path()).await.unwrap();
-    assert!(pair.generation > generation);
-    assert_eq!((pair.applied(), pair.revision()), (Some(19), Revision::new(20)));
-    pair.close().await;
+    stores.close().await;
+    let stores = Stores::open(dir.path()).await.unwrap();
+    assert!(stores.generation > generation);
+    assert_eq!((stores.applied(), stores.revision()), (Some(19), Revision::new(20)));
+    stores.close().await;
 }
 
 #[tokio::test]
-async fn an_older_snapshot_serves_where_the_newest_is_damaged() {
+async fn an_older_snapshot_is_used_if_the_newest_is_corrupt() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..50), 9).await;
-    pair.snapshot().await;
-    pair.apply(entries(1, 10..30)).await;
-    let newest = pair.snapshot().await;
-    pair.log.purge(id(1, 9)).await.unwrap();
-    pair.log.save_committed(Some(id(1, 39))).await.unwrap();
-    pair.close().await;
-    damage(&newest);
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..50), 9).await;
+    stores.snapshot().await;
+    stores.apply(entries(1, 10..30)).await;
+    let newest = stores.snapshot().await;
+    stores.log.purge(id(1, 9)).await.unwrap();
+    stores.log.save_committed(Some(id(1, 39))).await.unwrap();
+    stores.close().await;
+    corrupt(&newest);
     fs::remove_dir_all(dir.path().join("state")).unwrap();
     assert_eq!(open_node(dir.path()).await, (Some(39), Revision::new(40), Some(49)));
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_ahead_of_a_sound_state_is_passed_over() {
+async fn a_corrupt_snapshot_ahead_of_an_intact_state_is_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..50), 19).await;
-    pair.state.checkpoint_now().await;
-    pair.close().await;
-    let sound = keep(dir.path(), "state");
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.apply(entries(1, 20..30)).await;
-    let newest = pair.snapshot().await;
-    pair.log.save_committed(Some(id(1, 39))).await.unwrap();
-    pair.close().await;
-    put_back(dir.path(), "state", &sound);
-    damage(&newest);
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..50), 19).await;
+    stores.state.checkpoint_now().await;
+    stores.close().await;
+    let intact = keep(dir.path(), "state");
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.apply(entries(1, 20..30)).await;
+    let newest = stores.snapshot().await;
+    stores.log.save_committed(Some(id(1, 39))).await.unwrap();
+    stores.close().await;
+    put_back(dir.path(), "state", &intact);
+    corrupt(&newest);
     assert_eq!(open_node(dir.path()).await, (Some(39), Revision::new(40), Some(49)));
 }
 
 #[tokio::test]
-async fn a_purged_log_without_a_whole_snapshot_is_told_as_beyond_repair() {
+async fn a_purged_log_without_an_intact_snapshot_is_unrecoverable() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..50), 29).await;
-    let only = pair.snapshot().await;
-    pair.log.purge(id(1, 29)).await.unwrap();
-    pair.close().await;
-    damage(&only);
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..50), 29).await;
+    let only = stores.snapshot().await;
+    stores.log.purge(id(1, 29)).await.unwrap();
+    stores.close().await;
+    corrupt(&only);
     fs::remove_dir_all(dir.path().join("state")).unwrap();
-    let error = Pair::open(dir.path()).await.map(drop).unwrap_err();
+    let error = Stores::open(dir.path()).await.map(drop).unwrap_err();
     assert!(matches!(error, StartupError::Unrecoverable { purged: 29 }));
     assert_eq!(
         error.to_string(),
@@ -478,58 +479,58 @@ async fn a_purged_log_without_a_whole_snapshot_is_told_as_beyond_repair() {
 }
 
 #[tokio::test]
-async fn a_sound_state_gets_a_new_snapshot_where_the_only_one_is_unreadable() {
+async fn an_intact_state_gets_a_new_snapshot_if_the_only_one_is_unreadable() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..50), 29).await;
-    let only = pair.snapshot().await;
-    pair.state.checkpoint_now().await;
-    pair.log.purge(id(1, 29)).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..50), 29).await;
+    let only = stores.snapshot().await;
+    stores.state.checkpoint_now().await;
+    stores.log.purge(id(1, 29)).await.unwrap();
+    stores.close().await;
     fs::write(&only, "no snapshot").unwrap();
     assert_eq!(open_node(dir.path()).await, (Some(29), Revision::new(30), Some(49)));
-    assert!(crate::state::snapshot::verify(&only).is_ok(), "written anew at the start");
+    assert!(crate::state::snapshot::verify(&only).is_ok(), "rewritten at startup");
 }
 
 #[tokio::test]
-async fn a_damaged_newest_snapshot_is_not_left_for_openraft_to_install() {
+async fn a_corrupt_newest_snapshot_is_quarantined_before_openraft_can_install_it() {
     for engine_is_lost in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let mut pair = Pair::open(dir.path()).await.unwrap();
-        pair.write(entries(1, 0..3), 2).await;
-        pair.snapshot().await;
-        pair.write(entries(1, 3..5), 4).await;
-        let newest = pair.snapshot().await;
-        pair.close().await;
-        damage(&newest);
+        let mut stores = Stores::open(dir.path()).await.unwrap();
+        stores.write(entries(1, 0..3), 2).await;
+        stores.snapshot().await;
+        stores.write(entries(1, 3..5), 4).await;
+        let newest = stores.snapshot().await;
+        stores.close().await;
+        corrupt(&newest);
         fs::remove_dir_all(dir.path().join("state")).unwrap();
         if engine_is_lost {
             fs::create_dir_all(dir.path().join("state")).unwrap();
             fs::write(dir.path().join("state/1"), "not a directory").unwrap();
         }
-        let aside = newest.with_extension("snapshot.damaged");
+        let quarantined = newest.with_extension("snapshot.damaged");
         for _ in 0..2 {
-            let pair = Pair::open(dir.path()).await.unwrap();
-            assert_eq!(pair.applied(), Some(2), "from the older one");
-            pair.close().await;
-            assert!(!newest.exists() && aside.exists(), "kept to be looked at");
+            let stores = Stores::open(dir.path()).await.unwrap();
+            assert_eq!(stores.applied(), Some(2), "from the older one");
+            stores.close().await;
+            assert!(!newest.exists() && quarantined.exists(), "quarantined for inspection");
         }
     }
 }
 
-/// It may be whole, and only not to be read by this program or user: no reason to give the member up.
+/// The file may be intact, and unreadable only for this version or user. That is not a loss of data.
 #[tokio::test]
-async fn a_snapshot_that_can_not_be_read_here_is_not_called_lost() {
+async fn an_unreadable_snapshot_is_not_reported_as_data_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let mut pair = Pair::open(dir.path()).await.unwrap();
-    pair.write(entries(1, 0..50), 29).await;
-    let only = pair.snapshot().await;
-    pair.log.purge(id(1, 29)).await.unwrap();
-    pair.close().await;
+    let mut stores = Stores::open(dir.path()).await.unwrap();
+    stores.write(entries(1, 0..50), 29).await;
+    let only = stores.snapshot().await;
+    stores.log.purge(id(1, 29)).await.unwrap();
+    stores.close().await;
     fs::remove_file(&only).unwrap();
     fs::create_dir(&only).unwrap();
     fs::remove_dir_all(dir.path().join("state")).unwrap();
-    let error = Pair::open(dir.path()).await.map(drop).unwrap_err();
+    let error = Stores::open(dir.path()).await.map(drop).unwrap_err();
     assert!(matches!(error, StartupError::Unread { purged: 29, .. }), "{error}");
     assert!(!crate::raft::OpenError::from(error).is_loss());
 }

@@ -11,18 +11,18 @@ fn a_range_is_applied_off_the_serving_thread_and_a_put_on_it() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut pair = Pair::open(dir.path()).await.unwrap();
+        let mut stores = Stores::open(dir.path()).await.unwrap();
         let (release, released) = std::sync::mpsc::channel::<()>();
         let busy = host::blocking(move || released.recv());
-        assert_eq!(pair.apply(entries(1, 0..3)).now_or_never(), Some(()));
+        assert_eq!(stores.apply(entries(1, 0..3)).now_or_never(), Some(()));
 
         let success = vec![TxnOp::Delete { selector: Selector::Range(KeyRange::all()) }];
         let operation = Operation::Txn(Txn { success, ..Txn::default() });
         let command =
             Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation };
         let delete = Entry { log_id: id(1, 3), payload: Payload::Normal(Batch::encode(&[command])) };
-        let reader = pair.access.reader();
-        let mut applying = Box::pin(pair.apply([delete].into_iter()));
+        let reader = stores.access.reader();
+        let mut applying = Box::pin(stores.apply([delete].into_iter()));
         assert_eq!(applying.as_mut().now_or_never(), None);
         assert_eq!(reader.view().count(&KeyRange::all()).unwrap(), 3);
         release.send(()).unwrap();
@@ -30,11 +30,11 @@ fn a_range_is_applied_off_the_serving_thread_and_a_put_on_it() {
         assert_eq!(reader.view().count(&KeyRange::all()).unwrap(), 0);
 
         // Many cheap entries let other tasks run in between.
-        let mut applying = Box::pin(pair.apply(entries(1, 4..6 + state::INLINE_COST_MAX as u64)));
+        let mut applying = Box::pin(stores.apply(entries(1, 4..6 + state::INLINE_COST_MAX as u64)));
         assert_eq!(applying.as_mut().now_or_never(), None);
         applying.await;
         busy.await.unwrap().unwrap();
         drop(reader);
-        pair.close().await;
+        stores.close().await;
     });
 }

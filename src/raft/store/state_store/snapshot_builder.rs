@@ -1,0 +1,138 @@
+//! Writes a snapshot of a pinned state while writes continue.
+//!
+//! openraft treats a failed snapshot as fatal. So the builder retries with a newly pinned state if the disk is full. A
+//! background snapshot also retries if its state is fenced, replaced or corrupt.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use openraft::RaftSnapshotBuilder;
+
+use super::AppliedTo;
+use crate::clock;
+use crate::latest_value;
+use crate::raft::background;
+use crate::raft::integrity::Integrity;
+use crate::raft::metrics::StateMetrics;
+use crate::raft::store::checkpoint::SPACE_POLL;
+use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use crate::raft::store::space::{data_dir_of, has_ample_space};
+use crate::raft::types::{Snapshot, TypeConfig};
+use crate::state::snapshot::WriteError;
+use crate::state::{PinnedState, StateReader};
+
+/// The pause before retrying a snapshot that failed on a full disk. Tests use a shorter one.
+const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(10) };
+
+/// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
+const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
+
+pub(super) fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
+    Snapshot { meta: snapshot.raft_meta().clone(), snapshot }
+}
+
+/// Writes one snapshot of a state that was pinned between two applies.
+pub(in crate::raft) struct SnapshotBuilder {
+    pub(super) pinned: Option<PinnedState>,
+    /// `None` if the state machine waits for this snapshot, which therefore must not wait for a refill.
+    pub(super) guard: Option<SnapshotGuard>,
+    pub(super) reader: Arc<ArcSwap<StateReader>>,
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) metrics: StateMetrics,
+}
+
+/// Keeps a background snapshot from copying a state that is fenced, replaced or corrupt.
+pub(super) struct SnapshotGuard {
+    pub(super) integrity: Integrity,
+    /// The number of replacements when the state was pinned.
+    pub(super) replacements: u64,
+    /// Closed when the state machine has stopped.
+    pub(super) applied: latest_value::Receiver<AppliedTo>,
+}
+
+impl SnapshotGuard {
+    /// Writes the snapshot. Returns `None` once another attempt, with a newly pinned state, may succeed.
+    async fn write(
+        &mut self,
+        snapshots: Arc<SnapshotStore>,
+        pinned: PinnedState,
+    ) -> io::Result<Option<Result<SnapshotHandle, SnapshotStoreError>>> {
+        let (integrity, replacements) = (&self.integrity, self.replacements);
+        // Startup loads a snapshot that is ahead of the state store into a new store, which needs even more space.
+        while let Some(overlay) = pinned.request_checkpoint()
+            && !has_ample_space(&data_dir_of(snapshots.dir()), overlay)
+            && integrity.status().replacements == replacements
+        {
+            if tokio::time::timeout(SPACE_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
+                return Err(io::Error::other("the node is stopping"));
+            }
+        }
+        let (lock, status) = (integrity.lock_snapshots().await, integrity.status());
+        let mut pause = Duration::ZERO;
+        if status.has_fenced_state() || status.replacements != replacements {
+            drop(pinned);
+        } else {
+            match background::run("snapshot", move || snapshots.write(&pinned)).await? {
+                // An error would stop Raft, and every restart would find the same records.
+                Err(error @ SnapshotStoreError::Write(WriteError::Mismatch(_))) => {
+                    tracing::error!(%error, "the stored state is corrupt; the log grows until it is repaired");
+                    integrity.note_snapshot_mismatch(replacements);
+                    pause = MISMATCH_PAUSE;
+                }
+                written => return Ok(Some(written)),
+            }
+        }
+        drop(lock);
+        let is_worth_retrying = async {
+            let _ = tokio::time::timeout(pause, integrity.wait_for(|now| now.replacements != replacements)).await;
+            integrity.wait_for(|now| !now.has_fenced_state()).await;
+        };
+        tokio::select! {
+            biased;
+            () = is_worth_retrying => {}
+            _ = self.applied.wait_for(|_| false) => return Err(io::Error::other("the node is stopping")),
+        }
+        self.replacements = integrity.status().replacements;
+        Ok(None)
+    }
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = SnapshotHandle;
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
+        let mut pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot builder was already used"))?;
+        let started = clock::now();
+        let handle = loop {
+            let snapshots = self.snapshots.clone();
+            let written = match &mut self.guard {
+                Some(guard) => guard.write(snapshots, pinned).await?,
+                None => Some(background::run("snapshot", move || snapshots.write(&pinned)).await?),
+            };
+            match written {
+                None => {}
+                Some(Ok(handle)) => break handle,
+                // openraft treats any error as fatal, and all nodes reach the snapshot threshold together, so a full
+                // disk must not stop them all. A pinned state can't be compacted, and compaction may be what frees
+                // space. So the next attempt uses a later state.
+                Some(Err(error)) if error.is_full() => {
+                    tracing::error!(%error, "no disk space for a snapshot; the log grows until there is: free disk space");
+                    tokio::time::sleep(FULL_DISK_PAUSE).await;
+                }
+                Some(Err(error)) => return Err(error.into()),
+            }
+            pinned = self.reader.load().pin();
+        };
+        self.metrics.snapshot_seconds.observe(started.elapsed().as_secs_f64());
+        tracing::info!(
+            file = %handle.path().display(),
+            bytes = handle.file_bytes(),
+            revision = handle.meta().revision.get(),
+            seconds = started.elapsed().as_secs_f64(),
+            "snapshot written and verified"
+        );
+        Ok(as_openraft(handle))
+    }
+}

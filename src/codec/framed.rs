@@ -7,7 +7,7 @@
 //! A flipped bit, a truncation, a wrong file type and a newer format each give a distinct error. The caller encodes the
 //! body, usually with postcard. Streams frame their own blocks.
 
-/// What a frame adds to its body, in bytes.
+/// The size of a frame without its body, in bytes.
 pub const OVERHEAD_BYTES: usize = 9;
 
 /// Why a frame can't be opened.
@@ -16,7 +16,7 @@ pub enum FrameError {
     /// Shorter than any frame.
     #[error("truncated: only {0} bytes")]
     Short(usize),
-    /// Another kind of data.
+    /// The magic number belongs to another kind of data.
     #[error("wrong magic number: found \"{}\", expected \"{}\"", .found.escape_ascii(), .expected.escape_ascii())]
     Magic {
         /// The expected bytes.
@@ -35,7 +35,7 @@ pub enum FrameError {
         /// The newest that can be read.
         newest: u8,
     },
-    /// The body is not what the version says.
+    /// The body can't be decoded in the format of its version.
     #[error("corrupt: the contents can't be decoded")]
     Body,
 }
@@ -79,18 +79,18 @@ mod tests {
     const MAGIC: [u8; 4] = *b"TEST";
 
     #[test]
-    fn a_frame_comes_back() {
+    fn a_frame_round_trips() {
         assert_eq!(open(MAGIC, 3, &seal(MAGIC, 3, b"body")), Ok((3, &b"body"[..])));
         assert_eq!(open(MAGIC, 3, &seal(MAGIC, 1, b"")), Ok((1, &b""[..])));
     }
 
     #[test]
-    fn the_bytes_of_a_frame_stay_as_they_are() {
+    fn the_encoding_of_a_frame_is_stable() {
         assert_eq!(seal(*b"TEST", 1, b"some body"), b"TEST\x01some body\x90\xF9\xA4\xC1");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let frame = seal(MAGIC, 1, b"some body");
         for bit in 0..frame.len() * 8 {
             let mut bad = frame.clone();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_and_another_kind_are_named() {
+    fn a_newer_version_and_a_wrong_magic_number_have_distinct_errors() {
         let newer = open(MAGIC, 1, &seal(MAGIC, 2, b"x")).unwrap_err();
         assert_eq!(newer, FrameError::Newer { found: 2, newest: 1 });
         let other = open(MAGIC, 1, &seal(*b"OTHR", 1, b"x")).unwrap_err();

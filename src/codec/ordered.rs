@@ -4,7 +4,7 @@
 //! prefix of another, and `encode(a) < encode(b)` if and only if `a < b`, whatever follows. The encoding has no type
 //! tags.
 
-/// Why bytes are no encoded key.
+/// The bytes are not a valid encoded key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed ordered key")]
 pub struct Malformed;
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_keeps_the_order_and_comes_back(
+        fn encoding_preserves_order_and_round_trips(
             a in prop::collection::vec(prop_oneof![Just(0u8), Just(0xFF), any::<u8>()], 0..6),
             b in prop::collection::vec(prop_oneof![Just(0u8), Just(0xFF), any::<u8>()], 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..4),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encoding_stays_as_it_is() {
+    fn the_encoding_is_stable() {
         for (plain, stored) in [(&b""[..], &b"\0\0"[..]), (b"ab", b"ab\0\0"), (b"a\0\xFFb", b"a\0\xFF\xFFb\0\0")] {
             assert_eq!(encoded(plain, b""), stored);
         }

@@ -6,7 +6,7 @@ use std::io;
 
 use ring::digest::{Context, SHA256};
 
-/// A digest in the making.
+/// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub(crate) struct Sha256(Context);
 

@@ -13,9 +13,9 @@ use serde::{Deserialize, Deserializer};
 const SOURCE_BYTES_MIN: usize = 128 * 1024;
 
 /// A slice is shared only if the rest of the source is at most the slice's length divided by this.
-const AROUND_PART: usize = 16;
+const WASTE_DIVISOR: usize = 16;
 
-/// A run of bytes that was decoded, and its offset in the source.
+/// A decoded byte string, and its offset in the source.
 pub(crate) type LocatedBytes = (Bytes, usize);
 
 struct Source {
@@ -40,37 +40,37 @@ impl Drop for SourceGuard {
 
 /// Runs `decode`, which reads postcard from `source`.
 pub(crate) fn from<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
-    finding(source, usize::MAX, decode).0
+    with_offsets(source, usize::MAX, decode).0
 }
 
 /// Like [`from`], and returns the decoded slices of at least `min_len` bytes.
-pub(crate) fn finding<T>(source: &Bytes, min_len: usize, decode: impl FnOnce() -> T) -> (T, Vec<LocatedBytes>) {
+pub(crate) fn with_offsets<T>(source: &Bytes, min_len: usize, decode: impl FnOnce() -> T) -> (T, Vec<LocatedBytes>) {
     let is_long = source.len() >= SOURCE_BYTES_MIN.min(min_len);
     SOURCE.set(is_long.then(|| Source { bytes: source.clone(), min_len, found: Vec::new() }));
-    let _lent = SourceGuard;
+    let _guard = SourceGuard;
     (decode(), SOURCE.take().map(|source| source.found).unwrap_or_default())
 }
 
-/// For `deserialize_with`, of a field that may be long.
+/// A `deserialize_with` function for a `Bytes` field that may be long.
 pub(crate) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     SOURCE.with_borrow_mut(|source| {
         let Some(Source { bytes: source, min_len, found }) = source else { return Bytes::deserialize(deserializer) };
-        let run = <&[u8]>::deserialize(deserializer)?;
-        if !source.as_ptr_range().contains(&run.as_ptr()) {
-            return Ok(Bytes::copy_from_slice(run));
+        let slice = <&[u8]>::deserialize(deserializer)?;
+        if !source.as_ptr_range().contains(&slice.as_ptr()) {
+            return Ok(Bytes::copy_from_slice(slice));
         }
-        let is_most = source.len() >= SOURCE_BYTES_MIN && run.len() + run.len() / AROUND_PART >= source.len();
-        let bytes = if is_most { source.slice_ref(run) } else { Bytes::copy_from_slice(run) };
-        if run.len() >= *min_len {
-            found.push((bytes.clone(), run.as_ptr().addr() - source.as_ptr().addr()));
+        let is_shared = source.len() >= SOURCE_BYTES_MIN && slice.len() + slice.len() / WASTE_DIVISOR >= source.len();
+        let bytes = if is_shared { source.slice_ref(slice) } else { Bytes::copy_from_slice(slice) };
+        if slice.len() >= *min_len {
+            found.push((bytes.clone(), slice.as_ptr().addr() - source.as_ptr().addr()));
         }
         Ok(bytes)
     })
 }
 
-/// As [`bytes()`], of one that may be absent.
+/// Like [`bytes()`], for an optional field.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
-    Ok(Option::<BytesVisitor>::deserialize(deserializer)?.map(|run| run.0))
+    Ok(Option::<BytesVisitor>::deserialize(deserializer)?.map(|slice| slice.0))
 }
 
 #[derive(Deserialize)]
@@ -82,15 +82,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_run_that_is_nearly_all_of_a_long_source_holds_on_to_it() {
+    fn only_a_slice_that_is_nearly_all_of_a_long_source_shares_its_memory() {
         const LONG: usize = SOURCE_BYTES_MIN;
         for (lengths, shared) in [([LONG, 9], [true, false]), ([LONG, LONG], [false; 2]), ([LONG / 2, 1], [false; 2])] {
-            let runs = lengths.map(|length| (0..length).map(|at| at as u8).collect::<Bytes>());
-            let source = Bytes::from(postcard::to_stdvec(&runs).unwrap());
+            let slices = lengths.map(|length| (0..length).map(|at| at as u8).collect::<Bytes>());
+            let source = Bytes::from(postcard::to_stdvec(&slices).unwrap());
             let decoded =
-                from(&source, || postcard::from_bytes::<[BytesVisitor; 2]>(&source)).unwrap().map(|run| run.0);
-            assert_eq!(decoded, runs);
-            assert_eq!(decoded.map(|run| source.as_ptr_range().contains(&run.as_ptr())), shared);
+                from(&source, || postcard::from_bytes::<[BytesVisitor; 2]>(&source)).unwrap().map(|slice| slice.0);
+            assert_eq!(decoded, slices);
+            assert_eq!(decoded.map(|slice| source.as_ptr_range().contains(&slice.as_ptr())), shared);
             assert!(source.is_unique());
         }
     }

@@ -5,16 +5,16 @@
 
 use std::borrow::Cow;
 
-/// The mark in front of UTF-8.
+/// The byte order mark of UTF-8.
 const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// Why bytes are not valid text. The message is meant to follow a file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// It begins as UTF-16, and then there is something else.
+    /// The text starts as UTF-16, but is not valid UTF-16.
     #[error("the text starts as UTF-16 but is not valid UTF-16; save it as UTF-8")]
     Utf16Broken,
-    /// A byte that no character in UTF-8 has there.
+    /// The text has an invalid UTF-8 sequence.
     #[error("line {line} has a character that is not in UTF-8; save it as UTF-8")]
     NotUtf8 {
         /// The line, from 1.
@@ -22,7 +22,7 @@ pub enum TextError {
     },
 }
 
-/// The form that bytes are in, without a byte order mark.
+/// The input in its detected encoding, without a byte order mark.
 enum Encoding<'a> {
     Utf8(&'a [u8]),
     Utf16(Vec<u16>, bool),
@@ -49,7 +49,7 @@ impl<'a> Encoding<'a> {
 /// The text, without a byte order mark.
 ///
 /// # Errors
-/// [`TextError`], with what to do about it.
+/// [`TextError`] if the bytes are neither valid UTF-8 nor valid UTF-16.
 pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     match Encoding::of(bytes) {
         Encoding::Utf8(text) => str::from_utf8(text).map(Cow::Borrowed).map_err(|error| {
@@ -83,7 +83,7 @@ mod tests {
     const TEXT: &str = "{\"a\": \"grüße 🙂\"}\n";
 
     #[test]
-    fn text_is_read_in_whichever_form_its_mark_names() {
+    fn utf8_and_utf16_are_read_with_and_without_a_byte_order_mark() {
         let utf16 =
             |bytes: fn(u16) -> [u8; 2]| "\u{feff}".encode_utf16().chain(TEXT.encode_utf16()).flat_map(bytes).collect();
         let marked: [Vec<u8>; 3] = [format!("\u{feff}{TEXT}").into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told_with_what_it_looks_like() {
+    fn invalid_text_is_reported_with_its_encoding_and_line() {
         assert_eq!(read(b"\xFF\xFEa"), Err(TextError::Utf16Broken));
         assert_eq!(read(b"\xFF\xFE\x00\xD8"), Err(TextError::Utf16Broken));
         assert_eq!(read(b"one\ntwo \xFC\n"), Err(TextError::NotUtf8 { line: 2 }));

@@ -17,10 +17,10 @@ pub(super) const KEY_BYTES: usize = 32;
 
 const SALT_BYTES: usize = 16;
 
-/// What a message takes beside its bytes.
+/// The bytes that encryption adds to a message: salt and tag.
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = SALT_BYTES + ring::aead::MAX_TAG_LEN;
 
-/// Bytes that were changed, belong elsewhere, or were never encrypted with these keys.
+/// Decryption failed: the data was modified, belongs to another location, or was not encrypted with these keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: the data is corrupt or was encrypted for another location")]
 pub struct NotAuthentic;
@@ -31,7 +31,7 @@ impl From<NotAuthentic> for std::io::Error {
     }
 }
 
-/// A secret. It has no `Debug`, so that it gets into no log.
+/// A secret key. It does not implement `Debug`, so that it can't be logged.
 #[derive(Clone)]
 pub(super) struct Key {
     pub(super) bytes: [u8; KEY_BYTES],
@@ -47,13 +47,13 @@ impl Key {
         Self::new(rand::rng().random())
     }
 
-    /// What names it without giving it away: the beginning of its SHA-256.
+    /// Identifies the key without revealing it: the first bytes of its SHA-256.
     pub(super) fn fingerprint(&self) -> [u8; 8] {
         let digest = ring::digest::digest(&ring::digest::SHA256, &self.bytes);
         std::array::from_fn(|at| digest.as_ref()[at])
     }
 
-    /// Adds a message to `out`. `location` says where it stands, and is not stored.
+    /// Appends the encrypted message to `out`. `location` is the associated data: authenticated, but not stored.
     pub(super) fn encrypt(&self, location: &[u8], plain: &[u8], out: &mut Vec<u8>) {
         let salt: [u8; SALT_BYTES] = rand::rng().random();
         out.extend_from_slice(&salt);
@@ -61,7 +61,7 @@ impl Key {
         out.extend_from_slice(plain);
         let (key, nonce) = self.derived(&salt);
         let tag = key.seal_in_place_separate_tag(nonce, Aad::from(location), &mut out[begin..]);
-        out.extend_from_slice(tag.expect("nothing here has the 64 GiB that GCM refuses").as_ref());
+        out.extend_from_slice(tag.expect("messages are below GCM's limit of 64 GiB").as_ref());
     }
 
     pub(super) fn decrypt(&self, location: &[u8], message: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
@@ -74,7 +74,7 @@ impl Key {
 
     fn derived(&self, salt: &[u8; SALT_BYTES]) -> (LessSafeKey, Nonce) {
         let info = [&salt[..]];
-        let key = self.prepared.expand(&info, &AES_256_GCM).expect("HKDF gives far more than one key");
+        let key = self.prepared.expand(&info, &AES_256_GCM).expect("one key is within HKDF's output limit");
         (LessSafeKey::new(key.into()), Nonce::assume_unique_for_key([0; NONCE_LEN]))
     }
 }

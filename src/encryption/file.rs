@@ -19,19 +19,19 @@ use parking_lot::Mutex;
 use super::{Keyring, NotAuthentic, OVERHEAD_BYTES, keyring_of};
 use crate::host::page_cache;
 
-/// What an encrypted file begins with.
+/// The magic number of an encrypted file.
 pub const FILE_MAGIC: [u8; 8] = *b"QENC\x01\0\0\0";
 
 const HEAD_BYTES: usize = FILE_MAGIC.len() + 16;
 pub(super) const BLOCK_BYTES: u64 = 64 * 1024;
 const STORED_BYTES: u64 = BLOCK_BYTES + OVERHEAD_BYTES as u64;
 
-/// See the module.
+/// A file that is transparently encrypted if it is in an unlocked directory. Offsets refer to the plaintext.
 #[derive(Debug)]
 pub struct DataFile {
     file: File,
     blocks: Option<Blocks>,
-    /// Where `Read` and `Write` go on, if it is encrypted.
+    /// The position of `Read` and `Write` in an encrypted file.
     at: u64,
 }
 
@@ -39,49 +39,51 @@ pub struct DataFile {
 struct Blocks {
     keyring: Arc<Keyring>,
     head: [u8; HEAD_BYTES],
-    /// The length of the file on disk. Held while a block is read or written: a write of a part of one writes it all anew.
+    /// The length of the file on disk. Locked while a block is read or written, because a partial write rewrites the
+    /// whole block.
     stored: Mutex<u64>,
 }
 
 impl DataFile {
-    /// Opens one to read.
+    /// Opens a file for reading.
     ///
     /// # Errors
-    /// What the system says; `InvalidData` if it should be encrypted and is not.
+    /// An I/O error; `InvalidData` if it should be encrypted and is not.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let blocks = keyring_of(path).map(|keyring| Blocks::open(&file, keyring)).transpose()?;
         Ok(Self { file, blocks, at: 0 })
     }
 
-    /// Makes an empty one, in place of what stands there.
+    /// Creates an empty file, or truncates an existing one.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn create(path: &Path) -> io::Result<Self> {
         let file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
         let blocks = keyring_of(path).map(|keyring| Blocks::begin(&file, keyring)).transpose()?;
         Ok(Self { file, blocks, at: 0 })
     }
 
-    /// Opens one whose writing was interrupted, or makes it. Of an encrypted one the whole blocks stay: the last may be torn.
+    /// Opens a file whose writing was interrupted, or creates it. An encrypted file is truncated to whole blocks,
+    /// because its last block may be torn.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn resume(path: &Path) -> io::Result<Self> {
         let file = File::options().create(true).truncate(false).read(true).write(true).open(path)?;
         let Some(keyring) = keyring_of(path) else { return Ok(Self { file, blocks: None, at: 0 }) };
-        file.set_len(begin_of(file.metadata()?.len().saturating_sub(HEAD_BYTES as u64) / STORED_BYTES))?;
+        file.set_len(block_offset(file.metadata()?.len().saturating_sub(HEAD_BYTES as u64) / STORED_BYTES))?;
         match Blocks::open(&file, keyring) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Self::create(path),
             blocks => Ok(Self { file, blocks: Some(blocks?), at: 0 }),
         }
     }
 
-    /// How many bytes can be read from it.
+    /// The length of the plaintext, in bytes.
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn size(&self) -> io::Result<u64> {
         match &self.blocks {
             Some(blocks) => Ok(plain_bytes(*blocks.stored.lock())),
@@ -92,7 +94,7 @@ impl DataFile {
     /// As [`File::sync_data`].
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()
     }
@@ -100,26 +102,26 @@ impl DataFile {
     /// As [`File::sync_all`].
     ///
     /// # Errors
-    /// What the system says.
+    /// An I/O error.
     pub fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 
-    /// Has the disk begin with bytes that were just written.
+    /// Starts the writeback of a range that was just written.
     pub(crate) fn write_back(&self, bytes: Range<u64>) {
-        let on_disk = |at| if self.blocks.is_some() { begin_of(at / BLOCK_BYTES) } else { at };
+        let on_disk = |at| if self.blocks.is_some() { block_offset(at / BLOCK_BYTES) } else { at };
         page_cache::write_back(&self.file, on_disk(bytes.start)..on_disk(bytes.end));
     }
 }
 
-/// Whether a file can be read and begins as an encrypted one.
+/// Whether a file is readable and starts with [`FILE_MAGIC`].
 pub(crate) fn is_encrypted_file(path: &Path) -> bool {
     let mut magic = [0; FILE_MAGIC.len()];
     File::open(path).and_then(|file| file.read_exact_at(&mut magic, 0)).is_ok() && magic == FILE_MAGIC
 }
 
-/// Where a block begins on disk.
-fn begin_of(block: u64) -> u64 {
+/// The offset of a block on disk.
+fn block_offset(block: u64) -> u64 {
     block.saturating_mul(STORED_BYTES).saturating_add(HEAD_BYTES as u64)
 }
 
@@ -133,12 +135,12 @@ impl Blocks {
         let mut head: [u8; HEAD_BYTES] = rand::random();
         head[..FILE_MAGIC.len()].copy_from_slice(&FILE_MAGIC);
         file.write_all_at(&head, 0)?;
-        Ok(Self { keyring, head, stored: Mutex::new(begin_of(0)) })
+        Ok(Self { keyring, head, stored: Mutex::new(block_offset(0)) })
     }
 
     fn open(file: &File, keyring: Arc<Keyring>) -> io::Result<Self> {
         let (mut head, stored) = ([0; HEAD_BYTES], file.metadata()?.len());
-        if stored >= begin_of(0) {
+        if stored >= block_offset(0) {
             file.read_exact_at(&mut head, 0)?;
         }
         if !head.starts_with(&FILE_MAGIC) {
@@ -151,18 +153,18 @@ impl Blocks {
         [&self.head[..], &block.to_be_bytes()].concat()
     }
 
-    /// Empty behind the end.
+    /// Reads and decrypts a block. The result is empty past the end of the file.
     fn read(&self, file: &File, stored: u64, block: u64) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; stored.saturating_sub(begin_of(block)).min(STORED_BYTES) as usize];
+        let mut bytes = vec![0; stored.saturating_sub(block_offset(block)).min(STORED_BYTES) as usize];
         if bytes.is_empty() {
             return Ok(bytes);
         }
-        file.read_exact_at(&mut bytes, begin_of(block))?;
+        file.read_exact_at(&mut bytes, block_offset(block))?;
         Ok(self.keyring.decrypt(&self.location(block), &bytes)?)
     }
 }
 
-/// Each call goes up to the end of a block at most. An encrypted file has no holes.
+/// In an encrypted file, each call stops at the end of a block, and a write can't leave a hole.
 impl FileExt for DataFile {
     fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         let Some(blocks) = &self.blocks else { return self.file.read_at(out, offset) };
@@ -182,19 +184,19 @@ impl FileExt for DataFile {
         let (block, begin) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
         let taken = bytes.len().min(BLOCK_BYTES as usize - begin);
         let mut plain = blocks.read(&self.file, *stored, block)?;
-        let (over, behind) = bytes[..taken].split_at(taken.min(plain.len() - begin));
-        plain[begin..begin + over.len()].copy_from_slice(over);
-        plain.extend_from_slice(behind);
+        let (overwritten, appended) = bytes[..taken].split_at(taken.min(plain.len() - begin));
+        plain[begin..begin + overwritten.len()].copy_from_slice(overwritten);
+        plain.extend_from_slice(appended);
         let encrypted = blocks.keyring.encrypt(&blocks.location(block), &plain);
-        self.file.write_all_at(&encrypted, begin_of(block))?;
-        *stored = (*stored).max(begin_of(block) + encrypted.len() as u64);
+        self.file.write_all_at(&encrypted, block_offset(block))?;
+        *stored = (*stored).max(block_offset(block) + encrypted.len() as u64);
         Ok(taken)
     }
 }
 
 impl Read for DataFile {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        // A plain one may be a pipe, which has no offsets.
+        // A plaintext file may be a pipe, which has no offsets.
         if self.blocks.is_none() {
             return self.file.read(out);
         }

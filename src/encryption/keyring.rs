@@ -19,10 +19,10 @@ use super::source::MasterKeys;
 use crate::codec::framed::{self, FrameError};
 use crate::host;
 
-/// The name of the file.
+/// The name of the keyring file.
 pub const KEYRING: &str = "keyring";
 
-/// What encrypting adds, in bytes.
+/// The bytes that encryption adds to each message.
 pub const OVERHEAD_BYTES: usize = size_of::<u32>() + MESSAGE_OVERHEAD_BYTES;
 
 const MAGIC: [u8; 4] = *b"QKEY";
@@ -31,25 +31,25 @@ const VERSION: u8 = 1;
 /// Why a keyring can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringError {
-    /// The operating system refused.
+    /// An I/O error.
     #[error("can't {0} {1}: {2}")]
     Io(&'static str, PathBuf, #[source] io::Error),
-    /// It is damaged, or of a newer program.
+    /// The file is corrupt, or was written by a newer program.
     #[error("{0}: {1}")]
     Frame(PathBuf, #[source] FrameError),
-    /// None of the master keys is its own.
+    /// The keyring was encrypted with none of the given master keys.
     #[error("{path} needs the key with the fingerprint {needed}; --encryption-key-from gives {given}")]
     WrongKey {
         /// The file.
         path: PathBuf,
-        /// The fingerprint of its key.
+        /// The fingerprint of the master key that it needs.
         needed: String,
-        /// Those of the keys at hand.
+        /// The fingerprints of the given keys.
         given: String,
     },
 }
 
-/// See the module.
+/// The data keys of one directory. On disk they are encrypted with the master key.
 pub struct Keyring(ArcSwap<Keys>);
 
 struct Keys {
@@ -66,13 +66,13 @@ impl fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// One that is kept nowhere: for a folder that is worth nothing once this process has ended.
+    /// A keyring that is never stored, for a temporary directory that is not read after this process exits.
     #[must_use]
     pub fn ephemeral() -> Self {
         Self(ArcSwap::from_pointee(Keys { master: [0; 8], data: vec![Key::random()] }))
     }
 
-    /// Makes that of a directory which has none; on return it is on disk.
+    /// Creates the keyring of a directory that has none. It is durable on return.
     ///
     /// # Errors
     /// [`KeyringError::Io`].
@@ -80,7 +80,7 @@ impl Keyring {
         write(dir, masters.first(), vec![Key::random()]).map(|keys| Self(ArcSwap::from_pointee(keys)))
     }
 
-    /// Reads that of a directory, and changes nothing.
+    /// Reads the keyring of a directory, without modifying it.
     ///
     /// # Errors
     /// [`KeyringError`].
@@ -95,8 +95,9 @@ impl Keyring {
         Ok(Self(ArcSwap::from_pointee(Keys { master, data: data.iter().copied().map(Key::new).collect() })))
     }
 
-    /// Puts it under the first of the master keys, unless it is; tells whether that was done. Its own must be among them: a file
-    /// that was overwritten by accident must not become the only way to the data.
+    /// Re-encrypts the keyring with the first master key, unless it already uses that key. Returns whether it did. The
+    /// current master key must be among `masters`: a key file that was overwritten by accident must not become the only
+    /// way to decrypt the data.
     pub(super) fn rotate(&self, dir: &Path, masters: &MasterKeys) -> Result<bool, KeyringError> {
         let keys = self.0.load_full();
         if masters.first().fingerprint() == keys.master {
@@ -108,13 +109,13 @@ impl Keyring {
         Ok(true)
     }
 
-    /// That of the master key, in hexadecimal.
+    /// The fingerprint of the master key, in hexadecimal.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         hex::encode(self.0.load().master)
     }
 
-    /// Encrypts bytes for a place; they open for no other.
+    /// Encrypts data. It can be decrypted only with the same `location`.
     #[must_use]
     pub fn encrypt(&self, location: &[u8], plain: &[u8]) -> Vec<u8> {
         let keys = self.0.load();
@@ -125,7 +126,7 @@ impl Keyring {
         out
     }
 
-    /// The bytes that were encrypted for this place.
+    /// Decrypts data that was encrypted for this `location`.
     ///
     /// # Errors
     /// [`NotAuthentic`].

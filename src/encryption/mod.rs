@@ -27,14 +27,14 @@ pub use source::{KeyError, KeySource, MasterKeys};
 
 static UNLOCKED: RwLock<BTreeMap<PathBuf, Arc<Keyring>>> = RwLock::new(BTreeMap::new());
 
-/// Has all below a directory encrypted with these keys from now on.
+/// Registers the keyring of a directory. From now on, all data under it is encrypted with these keys.
 pub fn unlock(dir: &Path, keyring: Keyring) -> Arc<Keyring> {
     let keyring = Arc::new(keyring);
     UNLOCKED.write().insert(absolute(dir), Arc::clone(&keyring));
     keyring
 }
 
-/// The keys of the nearest unlocked directory that a path lies in; `None` where nothing is encrypted.
+/// The keyring of the nearest unlocked directory that contains `path`; `None` if the path is not encrypted.
 #[must_use]
 pub fn keyring_of(path: &Path) -> Option<Arc<Keyring>> {
     let unlocked = UNLOCKED.read();
@@ -44,13 +44,14 @@ pub fn keyring_of(path: &Path) -> Option<Arc<Keyring>> {
     absolute(path).ancestors().find_map(|dir| unlocked.get(dir)).cloned()
 }
 
-/// The nearest directory with a keyring that a path lies in, unlocked or not.
+/// The nearest directory that contains `path` and has a keyring file, unlocked or not.
 #[must_use]
 pub fn directory_of(path: &Path) -> Option<PathBuf> {
     absolute(path).ancestors().find(|dir| dir.join(KEYRING).is_file()).map(Path::to_owned)
 }
 
-/// By its words alone: a folder that is a link to another disk belongs to the directory that has the link.
+/// Normalizes a path without following symlinks, so that a link to another disk belongs to the directory that contains
+/// the link.
 fn absolute(path: &Path) -> PathBuf {
     let mut whole = PathBuf::new();
     for part in std::path::absolute(path).as_deref().unwrap_or(path).components() {

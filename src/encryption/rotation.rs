@@ -17,26 +17,26 @@ use super::{KeySource, Keyring, MasterKeys};
 use crate::host;
 use crate::host::reload::ReloadTimer;
 
-/// How often a file is read, and a command run. SIGHUP does either at once.
+/// How often a key file is reread, and a key command rerun. SIGHUP triggers a reload at once.
 const FILE_INTERVAL: Duration = Duration::from_secs(2);
 const COMMAND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The task that reloads the master keys, and rotates the keyring when the first key changes.
 #[derive(Debug)]
 pub struct Rotation {
     dir: PathBuf,
     keyring: Arc<Keyring>,
     source: KeySource,
-    /// What the source gave when the directory was unlocked.
-    first: Option<MasterKeys>,
+    /// The keys that unlocked the directory. The first reload uses them instead of reading the source.
+    initial_keys: Option<MasterKeys>,
     available: Family<[(&'static str, String); 1], Gauge>,
 }
 
 impl Rotation {
-    /// For a directory that was unlocked with these keys of this source.
+    /// Creates the task for a directory that was unlocked with `masters`, which were read from `source`.
     #[must_use]
     pub fn new(dir: PathBuf, keyring: Arc<Keyring>, source: KeySource, masters: MasterKeys) -> Self {
-        Self { dir, keyring, source, first: Some(masters), available: Family::default() }
+        Self { dir, keyring, source, initial_keys: Some(masters), available: Family::default() }
     }
 
     /// Registers its metric.
@@ -45,15 +45,15 @@ impl Rotation {
         registry.register("encryption_key_available", help, self.available.clone());
     }
 
-    /// Runs until it is stopped. The caller holds the lock of the directory for as long.
+    /// Runs until `stop` is cancelled. The caller must hold the directory lock until this returns.
     pub async fn run(mut self, stop: CancellationToken) {
-        let every = match &self.source {
-            // A pipe gives its key once.
+        let interval = match &self.source {
+            // A pipe can be read only once.
             KeySource::File(path) => path.is_file().then_some(FILE_INTERVAL),
             KeySource::Command(_) => Some(COMMAND_INTERVAL),
             KeySource::Variable(_) => None,
         };
-        let (mut last_error, mut timer) = (None, every.map(ReloadTimer::new));
+        let (mut last_error, mut timer) = (None, interval.map(ReloadTimer::new));
         loop {
             let reloaded = self.reload(&stop).await.map_err(|error| error.to_string());
             let fingerprint = self.keyring.fingerprint();
@@ -88,10 +88,11 @@ impl Rotation {
         self.run(stop).await;
     }
 
-    /// Returns whether a new key was activated. A stop waits for no command, but for the keyring to be written.
+    /// Returns whether a new key was activated. Cancellation does not wait for a key command, but does wait for a write
+    /// of the keyring.
     async fn reload(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {
-        let (first, source) = (self.first.take(), self.source.clone());
-        let reading = host::blocking(move || first.map_or_else(|| source.read(), Ok));
+        let (initial_keys, source) = (self.initial_keys.take(), self.source.clone());
+        let reading = host::blocking(move || initial_keys.map_or_else(|| source.read(), Ok));
         let Some(read) = stop.run_until_cancelled(reading).await else { return Ok(false) };
         let (masters, keyring, dir) = (read??, Arc::clone(&self.keyring), self.dir.clone());
         Ok(host::blocking(move || keyring.rotate(&dir, &masters)).await??)

@@ -18,26 +18,25 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::cipher::Key;
 use crate::codec::text;
 
-/// The most that is read, in bytes.
+/// The most bytes that are read from a file or a command.
 const TEXT_BYTES_MAX: u64 = 64 * 1024;
 
-/// How long a command may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 const KEY_FORMAT: &str = "a key is 32 random bytes in hexadecimal or base64, as 'openssl rand -hex 32' prints them";
 
-/// See the module.
+/// Where the master keys are read from.
 #[derive(Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// What stands in this file.
+    /// The contents of a file.
     File(PathBuf),
-    /// The value of this variable.
+    /// The value of an environment variable.
     Variable(String),
-    /// What this line of the shell prints.
+    /// The standard output of a shell command.
     Command(String),
 }
 
-/// Without the command, which may hold a token.
+/// Omits the command, which may contain a token.
 impl fmt::Debug for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -48,26 +47,27 @@ impl fmt::Debug for KeySource {
     }
 }
 
-/// Why there are no keys.
+/// Why the master keys can't be read.
 #[derive(Debug, thiserror::Error)]
 #[error("--encryption-key-from: {0}")]
 pub struct KeyError(String);
 
-/// At least one key: the first is to be in force, the others are earlier ones.
+/// One or more master keys. The first is the one to encrypt with, and the others are earlier keys.
 pub struct MasterKeys(Vec<Key>);
 
 impl KeySource {
-    /// Reads the keys; blocks for as long as that takes.
+    /// Reads the keys. Blocks on the file or the command.
     ///
     /// # Errors
-    /// [`KeyError`], with the line.
+    /// [`KeyError`], with the line number if a key is invalid.
     pub fn read(&self) -> Result<MasterKeys, KeyError> {
         let is_key = |name: &str| MasterKeys::parse(name.as_bytes()).is_ok();
-        let in_place = || KeyError("the value is a key, not a key source; use FILE, env:NAME or command:LINE".into());
+        let key_as_source =
+            || KeyError("the value is a key, not a key source; use FILE, env:NAME or command:LINE".into());
         let (what, read) = match self {
-            Self::File(path) if !path.exists() && is_key(&path.to_string_lossy()) => return Err(in_place()),
-            Self::Variable(name) if is_key(name) && variable(name).is_err() => return Err(in_place()),
-            Self::File(path) => (path.display().to_string(), fs::File::open(path).and_then(bounded)),
+            Self::File(path) if !path.exists() && is_key(&path.to_string_lossy()) => return Err(key_as_source()),
+            Self::Variable(name) if is_key(name) && variable(name).is_err() => return Err(key_as_source()),
+            Self::File(path) => (path.display().to_string(), fs::File::open(path).and_then(read_limited)),
             Self::Variable(name) => (format!("the variable {name}"), variable(name)),
             Self::Command(line) => ("the command".to_owned(), output(line, COMMAND_TIMEOUT)),
         };
@@ -75,7 +75,7 @@ impl KeySource {
         keys.map_err(|why| KeyError(format!("{what}: {why}")))
     }
 
-    /// As [`Self::read`], for a directory: a key that lies in it protects nothing.
+    /// Like [`Self::read`], but rejects a key file inside `dir`, where it would protect nothing.
     ///
     /// # Errors
     /// [`KeyError`].
@@ -91,16 +91,16 @@ impl KeySource {
 }
 
 impl MasterKeys {
-    /// Keys with line ends, spaces or commas between them; `#` begins a comment.
+    /// Parses keys that are separated by newlines, spaces or commas. `#` begins a comment.
     ///
     /// # Errors
-    /// What is wrong, and in which line.
+    /// A message with the number of the invalid line, or that there is no key.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = text::read_in_part(bytes).replace("\r\n", "\n");
-        let is_between = |sign: char| sign.is_whitespace() || ",\"'\u{feff}".contains(sign);
+        let is_separator = |character: char| character.is_whitespace() || ",\"'\u{feff}".contains(character);
         let mut keys = Vec::new();
         for (at, line) in text.split(['\n', '\r']).enumerate() {
-            let words = line.split('#').next().unwrap_or_default().split(is_between);
+            let words = line.split('#').next().unwrap_or_default().split(is_separator);
             for word in words.filter(|word| !word.is_empty()) {
                 keys.push(key(word).ok_or_else(|| format!("line {} is not a valid key; {KEY_FORMAT}", at + 1))?);
             }
@@ -120,7 +120,7 @@ impl MasterKeys {
     }
 }
 
-/// Their fingerprints.
+/// Shows only the fingerprints.
 impl fmt::Debug for MasterKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.iter().map(|key| hex::encode(key.fingerprint())).collect::<Vec<_>>().join(", "))
@@ -128,7 +128,7 @@ impl fmt::Debug for MasterKeys {
 }
 
 fn key(word: &str) -> Option<Key> {
-    // A key in hexadecimal that was cut off is base64, too.
+    // Hex digits are never decoded as base64, because a truncated hexadecimal key can be valid base64.
     let bytes = if word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         hex::decode(word).ok()
     } else {
@@ -142,7 +142,7 @@ fn variable(name: &str) -> io::Result<Vec<u8>> {
     std::env::var_os(name).map(|value| value.into_encoded_bytes()).ok_or_else(|| io::Error::other("it is not set"))
 }
 
-fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
+fn read_limited(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > TEXT_BYTES_MAX {
         return Err(io::Error::other(format!("it returned more than {TEXT_BYTES_MAX} bytes; {KEY_FORMAT}")));
@@ -150,16 +150,16 @@ fn bounded(from: impl Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// What a command prints. One that takes too long is killed, with all that it has started.
+/// Runs a shell command, and returns its standard output. After the timeout, its process group is killed.
 pub(super) fn output(line: &str, timeout: Duration) -> io::Result<Vec<u8>> {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
     let mut child = shell.env_remove(crate::host::NOTIFY_SOCKET).spawn()?;
-    let (group, (tell, told)) = (Pid::from_child(&child), mpsc::sync_channel(1));
-    let wait = move || tell.send((child.stdout.take().map_or(Ok(Vec::new()), bounded), child.wait())).ok();
+    let (group, (sender, receiver)) = (Pid::from_child(&child), mpsc::sync_channel(1));
+    let wait = move || sender.send((child.stdout.take().map_or(Ok(Vec::new()), read_limited), child.wait())).ok();
     thread::Builder::new().name("key-command".into()).spawn(wait)?;
-    let Ok((printed, status)) = told.recv_timeout(timeout) else {
-        // Fails only where it has ended by now.
+    let Ok((printed, status)) = receiver.recv_timeout(timeout) else {
+        // Fails only if the processes have exited meanwhile.
         let _ = kill_process_group(group, Signal::KILL);
         return Err(io::Error::other(format!("it did not exit within {timeout:?}")));
     };

@@ -15,7 +15,7 @@ use crate::test_support::{fuzz, golden};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Keys of which each is one byte, 32 times.
+/// One master key for each byte, which is repeated 32 times.
 fn masters(bytes: &[u8]) -> MasterKeys {
     let lines: Vec<_> = bytes.iter().map(|byte| hex::encode([*byte; 32])).collect();
     MasterKeys::parse(lines.join("\n").as_bytes()).unwrap()
@@ -35,7 +35,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 #[test]
-fn a_message_opens_only_unchanged_at_its_place_and_with_its_keys() {
+fn a_message_decrypts_only_if_unmodified_and_with_its_location_and_keyring() {
     let keyring = Keyring::ephemeral();
     let stored = keyring.encrypt(b"here", b"secret");
     assert_eq!((stored.len(), keyring.decrypt(b"here", &stored)), (6 + OVERHEAD_BYTES, Ok(b"secret".to_vec())));
@@ -51,7 +51,7 @@ fn a_message_opens_only_unchanged_at_its_place_and_with_its_keys() {
 }
 
 #[test]
-fn behind_a_rotation_the_new_key_opens_everything_and_the_old_one_nothing_new() {
+fn after_a_rotation_the_new_key_decrypts_everything_and_the_old_key_nothing_new() {
     let home = TempDir::new().unwrap();
     let dir = home.path();
     let (keyring, stolen) =
@@ -85,12 +85,12 @@ fn keyrings_and_files_of_the_first_format_stay_readable() {
 #[test]
 fn fuzzed_keyrings_are_refused_whatever_their_checksum() {
     let (dir, stored) = (TempDir::new().unwrap(), golden::read("encryption-v1"));
-    let (_, sound) = framed::open(*b"QKEY", 1, &stored[KEYRING]).unwrap();
-    fuzz::run([sound], |body| {
+    let (_, valid) = framed::open(*b"QKEY", 1, &stored[KEYRING]).unwrap();
+    fuzz::run([valid], |body| {
         fs::write(dir.path().join(KEYRING), framed::seal(*b"QKEY", 1, body)).unwrap();
-        assert_eq!(Keyring::open(dir.path(), &masters(&[1])).is_ok(), body == sound);
+        assert_eq!(Keyring::open(dir.path(), &masters(&[1])).is_ok(), body == valid);
         fs::remove_file(dir.path().join(KEYRING)).unwrap();
-        body == sound
+        body == valid
     });
 }
 
@@ -120,14 +120,14 @@ fn a_key_is_the_same_however_it_was_saved_and_no_error_shows_one() {
 }
 
 #[test]
-fn only_what_lies_below_an_unlocked_directory_is_encrypted() {
+fn only_paths_under_an_unlocked_directory_are_encrypted() {
     let (dir, _) = unlocked();
     let is_encrypted = |more| keyring_of(Path::new(&format!("{}{more}", dir.path().display()))).is_some();
     assert_eq!(["", "/./a/b", "/a/../b", "/../b", "2/a"].map(is_encrypted), [true, true, true, false, false]);
 }
 
 #[test]
-fn blocks_that_changed_places_or_files_and_plain_files_are_refused() {
+fn swapped_foreign_and_truncated_blocks_and_plaintext_files_are_rejected() {
     let (_dir, path) = unlocked();
     let written = || DataFile::create(&path).unwrap().write_all(&vec![7; 2 * BLOCK]).map(|()| fs::read(&path).unwrap());
     let (one, other) = (written().unwrap(), written().unwrap());
@@ -145,7 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn a_file_is_its_bytes_wherever_they_are_written(writes in prop::collection::vec((0..3 * BLOCK, 0..2 * BLOCK), 0..8)) {
+    fn writes_at_any_offset_read_back(writes in prop::collection::vec((0..3 * BLOCK, 0..2 * BLOCK), 0..8)) {
         let ((_dir, path), mut model) = (unlocked(), Vec::new());
         let file = DataFile::create(&path).unwrap();
         for (byte, (at, len)) in (1..).zip(writes) {
@@ -158,7 +158,7 @@ proptest! {
     }
 
     #[test]
-    fn a_file_that_was_cut_anywhere_is_written_on(cut in prop_oneof![0..60_usize, 0..3 * BLOCK]) {
+    fn writing_resumes_after_a_truncation_at_any_offset(cut in prop_oneof![0..60_usize, 0..3 * BLOCK]) {
         let ((_dir, path), whole) = (unlocked(), b"1234567".repeat(BLOCK / 2));
         DataFile::create(&path).unwrap().write_all(&whole).unwrap();
         fs::write(&path, &fs::read(&path).unwrap()[..cut]).unwrap();

@@ -1,8 +1,8 @@
 //! Authorization of a whole command: its credential, its operation, and what its rejection may disclose.
 //!
-//! From [`Command::authorized_at`] on, `apply` runs these checks on the state at the command's log position. Below that level
-//! a node runs them before it proposes ([`StateView::authorize`]), because old entries must replay with their old outcomes.
-//! Permissions on keys are in `users` and `permissions`.
+//! From [`Command::authorized_at`] on, `apply` runs these checks on the state at the command's log position. Below that
+//! level a node runs them before it proposes ([`StateView::authorize`]), because old entries must replay with their old
+//! outcomes. Permissions on keys are in `users` and `permissions`.
 
 use bytes::Bytes;
 
@@ -48,7 +48,7 @@ impl Command {
 }
 
 impl Users {
-    /// Checks that the caller's credential is valid at `now`. Everybody passes while authentication is disabled.
+    /// Checks that the caller's credential is valid at `now`. Always succeeds while authentication is disabled.
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`].
@@ -58,8 +58,8 @@ impl Users {
 
     /// Checks that the caller is authorized to make admin requests at `now`.
     ///
-    /// A caller that was admitted as a user is checked even if authentication has been disabled since: that caller has not
-    /// shown the setup secret.
+    /// A caller that was admitted as a user is checked even if authentication has been disabled since: that caller has
+    /// not presented the setup secret.
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`] and [`Denial::NotAllowed`].
@@ -92,9 +92,9 @@ impl Users {
             Some(Credential::Token { id }) => {
                 self.token(id).is_some_and(|token| token.user == name && token.is_valid_at(now))
             }
-            Some(shown @ Credential::Password { .. }) => {
+            Some(presented @ Credential::Password { .. }) => {
                 let hash = self.user(name).and_then(|user| user.password.as_deref());
-                hash.is_some_and(|hash| Credential::password(hash) == *shown)
+                hash.is_some_and(|hash| Credential::password(hash) == *presented)
             }
             Some(Credential::Jwt { expires } | Credential::MappedJwt { expires, .. }) => now < *expires,
             Some(Credential::SetupSecret) => false,
@@ -171,8 +171,8 @@ impl Users {
         }
     }
 
-    /// Limits the reads that only the `lock` permission allows; see [`ClaimRead`]. The key itself is not looked at, so a
-    /// denial does not reveal whether it exists.
+    /// Limits the reads that only the `lock` permission allows; see [`ClaimRead`]. The key itself is not looked at, so
+    /// a denial does not reveal whether it exists.
     fn check_claim_reads(&self, principal: &Principal, txn: &Txn, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
         for ClaimRead { key, lease, is_guard } in txn.claim_reads() {
             let Err(denial) = self.check(principal, Permission::Read, KeySpan::one(key)) else { continue };
@@ -260,7 +260,8 @@ impl Users {
         Err(foreign_keys(principal, lease).into())
     }
 
-    /// Removes from the rejection of a transaction what the caller is not authorized to read. Its error code stays the same.
+    /// Removes from the rejection of a transaction what the caller is not authorized to read. Its error code stays the
+    /// same.
     pub(crate) fn redact(&self, principal: &Principal, rejection: Rejection) -> Rejection {
         let may_read = |keys: KeySpan<'_>| self.check(principal, Permission::Read, keys).is_ok();
         let may_read_prefix =

@@ -29,7 +29,7 @@ pub const TARGET_BYTES_MAX: usize = 16 * 1024;
 /// The longest name, in bytes.
 const TARGET_NAME_BYTES_MAX: usize = 256;
 
-/// The longest form of a length, in bytes.
+/// The maximum size of a varint length prefix, in bytes.
 const LENGTH_BYTES_MAX: usize = 5;
 
 /// The most bytes that all backup targets take in a header.
@@ -149,8 +149,8 @@ impl Targets {
     /// The part that is stored in markers and headers. It omits what internal records hold: always users and mirrors,
     /// and the targets from level 3 on.
     pub(super) fn written(&self) -> Self {
-        let is_elsewhere = self.extended.level >= Level::INTERNAL_RECORDS;
-        let declared = if is_elsewhere { Arc::default() } else { Arc::clone(&self.declared) };
+        let is_in_records = self.extended.level >= Level::INTERNAL_RECORDS;
+        let declared = if is_in_records { Arc::default() } else { Arc::clone(&self.declared) };
         let extended = ExtendedState { users: Users::default(), mirrors: Mirrors::default(), ..self.extended.clone() };
         Self { declared, extended }
     }
@@ -242,24 +242,24 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_declared_once_changed_as_it_was_seen_and_forgotten() {
+    fn a_target_is_added_once_replaced_only_if_unchanged_and_removed() {
         let mut targets = Targets::default();
         assert_eq!(targets.apply(&replace("1", "2")), Err(Rejection::NoSuchTarget { name: "a".into() }));
         targets.apply(&add("a", "1")).unwrap();
-        targets.apply(&add("a", "1")).expect("an order whose outcome was not known may be given again");
+        targets.apply(&add("a", "1")).expect("a request with an unknown outcome can be retried");
         assert_eq!(targets.apply(&add("a", "2")), Err(Rejection::TargetExists { name: "a".into() }));
         assert_eq!(targets.apply(&replace("0", "2")), Err(Rejection::TargetChanged { name: "a".into() }));
         targets.apply(&replace("1", "2")).unwrap();
-        targets.apply(&replace("1", "2")).expect("the same again");
+        targets.apply(&replace("1", "2")).expect("a retry succeeds");
         assert_eq!(targets.get("a").map(|found| &found[..]), Some(&b"2"[..]));
         let before = targets.clone();
         targets.apply(&remove("a")).unwrap();
-        assert!(targets.is_empty() && !before.is_empty(), "who holds the old list keeps it");
+        assert!(targets.is_empty() && !before.is_empty(), "an earlier clone is unchanged");
         assert_eq!(targets.apply(&remove("a")), Err(Rejection::NoSuchTarget { name: "a".into() }));
     }
 
     #[test]
-    fn what_is_declared_is_in_checkpoints_and_copies_and_changes_neither_revision_nor_hash() {
+    fn targets_survive_checkpoints_and_copies_and_change_neither_revision_nor_hash() {
         let command = |operation| Command {
             proposed_at: WallTime::ZERO,
             principal: Principal::Anonymous,
@@ -273,8 +273,8 @@ mod tests {
         let mut machine = StateMachine::open(engine.clone(), StateConfig::default()).unwrap();
         machine.apply(position(1), &[command(txn)]).unwrap();
         let before = machine.applied().clone();
-        let orders = [add("a", "1"), add("a", "2"), remove("b"), add("b", "3")];
-        let outcomes = machine.apply(position(2), &orders.map(|order| command(Operation::Target(order)))).unwrap();
+        let changes = [add("a", "1"), add("a", "2"), remove("b"), add("b", "3")];
+        let outcomes = machine.apply(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
         let done = outcomes.iter().map(Result::is_ok).collect::<Vec<_>>();
         assert_eq!((done, &outcomes[0]), (vec![true, false, false, true], &Ok(Reply::Target)));
         let after = machine.applied().clone();

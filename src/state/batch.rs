@@ -92,7 +92,7 @@ pub enum BatchError {
     /// It raises the format level beyond what this program knows.
     #[error("the cluster was raised to format level {0}, but this binary supports at most level {newest}; upgrade it", newest = Level::NEWEST)]
     NewerLevel(Level),
-    /// Not a batch.
+    /// The bytes are not a valid batch.
     #[error("the commands can't be decoded: {0}")]
     Malformed(String),
 }
@@ -121,14 +121,14 @@ impl Batch {
         out.push(format);
         let encoded =
             if format < BATCH_OF_KINDS { postcard::to_io(commands, out) } else { encode_kinds(commands, out) };
-        // An empty batch in its place would end every replica that applies it.
+        // No fallback to an empty batch: it would stop every replica that applies it.
         Self(Bytes::from(encoded.expect("plain data into a growing vector can't fail")))
     }
 
     /// Decodes the commands.
     ///
     /// # Errors
-    /// [`BatchError`] if the bytes are no batch or from a newer format.
+    /// [`BatchError`] if the bytes are not a valid batch, or have a newer format.
     pub fn decode(&self) -> Result<Vec<Command>, BatchError> {
         shared::from(&self.0, || self.commands())
     }
@@ -136,7 +136,7 @@ impl Batch {
     /// Like [`Self::decode`], and returns the locations of long values in the log if the batch's `origin` is known.
     pub(crate) fn decode_logged(&self, origin: Option<LogOrigin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
         let Some(origin) = origin else { return Ok((self.decode()?, ValueOrigins::default())) };
-        let (commands, found) = shared::finding(&self.0, LINKED_BYTES_MIN, || self.commands());
+        let (commands, found) = shared::with_offsets(&self.0, LINKED_BYTES_MIN, || self.commands());
         Ok((commands?, ValueOrigins::new(&origin, found)))
     }
 
@@ -226,8 +226,8 @@ fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
     let (count, mut rest) = postcard::take_from_bytes::<usize>(body)?;
     let mut commands = Vec::new();
     for _ in 0..count {
-        let ((kind, len), behind) = postcard::take_from_bytes::<(u32, usize)>(rest)?;
-        let (bytes, behind) = behind.split_at_checked(len).ok_or_else(|| malformed("a command is truncated"))?;
+        let ((kind, len), remaining) = postcard::take_from_bytes::<(u32, usize)>(rest)?;
+        let (bytes, remaining) = remaining.split_at_checked(len).ok_or_else(|| malformed("a command is truncated"))?;
         if kind >= KINDS {
             return Err(BatchError::NewerKind(kind));
         }
@@ -236,7 +236,7 @@ fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
             return Err(malformed("a command does not match its declared kind or length"));
         }
         commands.push(command);
-        rest = behind;
+        rest = remaining;
     }
     if rest.is_empty() { Ok(commands) } else { Err(malformed("trailing bytes after the last command")) }
 }
@@ -247,7 +247,7 @@ impl From<postcard::Error> for BatchError {
     }
 }
 
-/// Logs name a batch by its size, never by its contents.
+/// Shows only the size, so that keys and values never reach a log line.
 impl fmt::Display for Batch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
@@ -278,7 +278,7 @@ mod tests {
         Compare { key: key("k"), target, operator }
     }
 
-    /// Every variant and every field of what is logged, none of them zero.
+    /// Commands that use every variant and field of batch format 1, with non-zero values.
     fn commands() -> Vec<Command> {
         let range = KeyRange::new("a", Some(Bytes::from("b"))).unwrap();
         let open = KeyRange::new("a", None).unwrap();
@@ -381,7 +381,7 @@ mod tests {
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(target_outcomes()));
     }
 
-    fn upkeep_commands() -> Vec<Command> {
+    fn maintenance_commands() -> Vec<Command> {
         let command = |operation| Command {
             proposed_at: WallTime::new(1_700_000_000_000),
             principal: Principal::System,
@@ -391,7 +391,7 @@ mod tests {
         vec![command(Operation::Raise(Level::COMPACTION)), command(Operation::Compact(Revision::new(300)))]
     }
 
-    fn upkeep_outcomes() -> Vec<Outcome> {
+    fn maintenance_outcomes() -> Vec<Outcome> {
         vec![
             Err(Rejection::LevelTooLow { level: Level::FIRST, needed: Level::COMPACTION }),
             Err(Rejection::NotWritten { requested: Revision::new(12), newest: Revision::new(11) }),
@@ -400,12 +400,12 @@ mod tests {
 
     #[test]
     fn the_bytes_of_batch_format_three_stay_readable() {
-        let commands: Vec<Command> = target_commands().into_iter().chain(upkeep_commands()).collect();
-        let outcome_bytes = postcard::to_stdvec(&upkeep_outcomes()).unwrap();
+        let commands: Vec<Command> = target_commands().into_iter().chain(maintenance_commands()).collect();
+        let outcome_bytes = postcard::to_stdvec(&maintenance_outcomes()).unwrap();
         let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v3", examples);
         assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
-        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(upkeep_outcomes()));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(maintenance_outcomes()));
     }
 
     fn quota_commands() -> Vec<Command> {
@@ -434,8 +434,8 @@ mod tests {
         ]
     }
 
-    /// Every variant and field that came with format 5, none of them zero.
-    fn wide_commands() -> Vec<Command> {
+    /// Commands that use every variant and field added in batch format 5, with non-zero values.
+    fn extended_commands() -> Vec<Command> {
         let range = Selector::Range(KeyRange::new("a", Some(Bytes::from("b"))).unwrap());
         let every = |end, target| CompareTarget::Every { end, target: Box::new(target) };
         let span = |min| Span { min: Revision::new(min), max: Revision::new(min + 1) };
@@ -475,10 +475,10 @@ mod tests {
     fn expiry() -> Command {
         let leases = vec![LeaseId::new(1), LeaseId::new(300)];
         let operation = Operation::Expire { leases, term: Term::new(2), turn: InternalRevision::new(3) };
-        Command { principal: Principal::System, operation, ..wide_commands().remove(0) }
+        Command { principal: Principal::System, operation, ..extended_commands().remove(0) }
     }
 
-    fn wide_outcomes() -> Vec<Outcome> {
+    fn extended_outcomes() -> Vec<Outcome> {
         let meta = RecordMeta { mod_revision: Revision::new(2), version: 3, ..RecordMeta::default() };
         let record = || Record { key: key("k"), value: "v".into(), meta };
         let inner = vec![
@@ -505,7 +505,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_batch_format_four_stay_readable() {
-        let commands: Vec<Command> = upkeep_commands().into_iter().chain(quota_commands()).collect();
+        let commands: Vec<Command> = maintenance_commands().into_iter().chain(quota_commands()).collect();
         let outcome_bytes = postcard::to_stdvec(&quota_outcomes()).unwrap();
         let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v4", examples);
@@ -515,20 +515,21 @@ mod tests {
 
     #[test]
     fn the_bytes_of_batch_format_five_stay_readable() {
-        let older = commands().into_iter().chain(target_commands()).chain(upkeep_commands()).chain(quota_commands());
-        let commands: Vec<Command> = older.chain(wide_commands()).chain([expiry()]).collect();
-        let outcome_bytes = postcard::to_stdvec(&wide_outcomes()).unwrap();
+        let older =
+            commands().into_iter().chain(target_commands()).chain(maintenance_commands()).chain(quota_commands());
+        let commands: Vec<Command> = older.chain(extended_commands()).chain([expiry()]).collect();
+        let outcome_bytes = postcard::to_stdvec(&extended_outcomes()).unwrap();
         let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v5", examples);
         let batch = Batch::from(Bytes::from(stored["batch"].clone()));
         assert_eq!(batch.proposed_at(), Some(commands[0].proposed_at));
         assert_eq!(batch.decode(), Ok(commands));
-        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(wide_outcomes()));
+        assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(extended_outcomes()));
     }
 
     #[test]
-    fn a_command_of_a_newer_program_is_told_from_a_damaged_one() {
-        let whole = Batch::encode(&wide_commands()).as_bytes().to_vec();
+    fn a_command_of_a_newer_program_is_distinguished_from_a_corrupt_one() {
+        let whole = Batch::encode(&extended_commands()).as_bytes().to_vec();
         let decode = |bytes: Vec<u8>| Batch::from(Bytes::from(bytes)).decode();
         // Version, number of commands, kind, length.
         assert_eq!(whole[..3], [5, 1, 5]);
@@ -542,14 +543,14 @@ mod tests {
         assert!(newer.to_string().contains("upgrade it"), "{newer}");
         let cut = whole[..whole.len() - 1].to_vec();
         let longer = [&whole[..], b"x"].concat();
-        for damaged in [with(1, 2), with(2, 0), with(3, 1), decode(cut), decode(longer)] {
-            assert!(matches!(damaged, Err(BatchError::Malformed(_))), "{damaged:?}");
+        for corrupt in [with(1, 2), with(2, 0), with(3, 1), decode(cut), decode(longer)] {
+            assert!(matches!(corrupt, Err(BatchError::Malformed(_))), "{corrupt:?}");
         }
     }
 
     #[test]
     fn a_level_that_this_program_does_not_know_is_refused_before_anything_is_applied() {
-        let mut commands = upkeep_commands();
+        let mut commands = maintenance_commands();
         let level = Level::new(Level::NEWEST.get() + 1);
         commands[0].operation = Operation::Raise(level);
         let refused = Batch::encode(&commands).decode().unwrap_err();
@@ -558,17 +559,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_older_programs_can_not_apply_is_in_the_newer_format() {
+    fn a_batch_uses_the_oldest_format_that_can_hold_it() {
         assert_eq!(Batch::encode(&commands()).as_bytes()[0], 1);
         assert_eq!(Batch::encode(&[]).as_bytes()[0], 1);
         assert_eq!(Batch::encode(&target_commands()[..1]).as_bytes()[0], 2);
-        assert_eq!(Batch::encode(&upkeep_commands()[1..]).as_bytes()[0], 3);
+        assert_eq!(Batch::encode(&maintenance_commands()[1..]).as_bytes()[0], 3);
         assert_eq!(Batch::encode(&quota_commands()[..1]).as_bytes()[0], 4);
-        assert_eq!(Batch::encode(&wide_commands()).as_bytes()[0], 5);
+        assert_eq!(Batch::encode(&extended_commands()).as_bytes()[0], 5);
     }
 
     #[test]
-    fn a_newer_batch_and_bytes_that_are_none_are_told_apart() {
+    fn a_newer_batch_format_is_distinguished_from_invalid_bytes() {
         let decode = |bytes: &'static [u8]| Batch::from(Bytes::from_static(bytes)).decode();
         assert_eq!(decode(b"\x06whatever"), Err(BatchError::Newer(6)));
         for bad in [&b""[..], b"\0", b"\x01", b"\x01\x05", b"\x02\x01", b"\x05\x01"] {

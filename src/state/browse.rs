@@ -20,7 +20,7 @@ const EXAMINED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The size that a key and its value count towards [`RangeRead::bytes_max`].
 pub(crate) type EntrySize = fn(&[u8], &[u8]) -> usize;
 
-/// One page. It holds at least one entry if it has found one, and ends before the entry that would exceed a limit.
+/// One page of a listing. It ends before the entry that would exceed a limit, unless that is its first entry.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct BrowsePage {
     pub(crate) records: Vec<Record>,
@@ -84,8 +84,8 @@ impl PageBuilder<'_> {
 }
 
 impl StateView {
-    /// The keys of a range that have no delimiter after their first `depth` bytes, and the subtrees of the others. Blocks on
-    /// the disk.
+    /// The keys of a range that have no delimiter after their first `depth` bytes, and the subtrees of the others.
+    /// Blocks on the disk.
     pub(crate) fn tree_level(
         &self,
         read: &RangeRead,

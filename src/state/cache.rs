@@ -30,10 +30,10 @@ use crate::storage::Spill;
 /// The size limit of the file, as a multiple of the memory limit.
 const SPILL_FACTOR: u64 = 4;
 
-/// The most that the four numbers of a [`RecordMeta`] take in the file, in bytes.
+/// The maximum encoded size of the four numbers of a [`RecordMeta`], in bytes.
 const META_BYTES_MAX: usize = 40;
 
-/// What an entry costs beside key and value, in bytes: the table's slot, the entry, reference counts.
+/// The memory overhead of an entry, in bytes: the table's slot, the entry, and reference counts.
 const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// The entry size for which the table is first allocated, in bytes.
@@ -69,9 +69,9 @@ impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
 
     fn before_evict(&self, _: &mut Self::RequestState, key: &Bytes, record: &mut CachedRecord) {
         let RecordMeta { create_revision, mod_revision, version, lease } = record.meta;
-        let mut room = [0; META_BYTES_MAX];
+        let mut buffer = [0; META_BYTES_MAX];
         if let Some(spill) = &self.0
-            && let Ok(meta) = postcard::to_slice(&(create_revision, mod_revision, version, lease), &mut room)
+            && let Ok(meta) = postcard::to_slice(&(create_revision, mod_revision, version, lease), &mut buffer)
         {
             spill.put(key, &[meta, &record.value]);
         }
@@ -121,7 +121,6 @@ impl LatestCache {
         self.with_spill(|spill| spill.remove(&key));
     }
 
-    /// Forgets a key.
     pub(super) fn remove(&self, key: &[u8]) {
         self.cache.remove(key);
         self.with_spill(|spill| spill.remove(key));
@@ -149,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_memory_has_no_room_for_is_still_known_and_never_outdated_while_others_evict() {
+    fn spilled_entries_stay_readable_and_current_during_concurrent_evictions() {
         let folder = tempfile::tempdir().unwrap();
         let cache = LatestCache::new(64 * 1024, |_| Spill::new(folder.path(), 8 << 20).map(Spill::without_reserve));
         let work = |owner: u8| {
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_of_no_bytes_keeps_nothing() {
+    fn a_cache_of_size_zero_keeps_nothing() {
         let cache = LatestCache::new(0, |_| None);
         cache.set(Bytes::from_static(b"k"), CachedRecord { meta: RecordMeta::default(), value: Bytes::new() });
         assert!(cache.get(b"k").is_none());

@@ -13,7 +13,7 @@ use crate::types::WallTime;
 /// The most claim mappings that one JWT may match. Bounds the size of a command and the cost of authorizing it.
 pub(crate) const CLAIM_MAPPINGS_MAX: usize = 32;
 
-/// A caller with the credential that it showed. Written to the log from [`Level::CHECKED_APPLY`] on.
+/// A caller with the credential that it presented. Written to the log from [`Level::CHECKED_APPLY`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// `None` for the setup secret, which belongs to no user.
@@ -67,13 +67,13 @@ impl Credential {
 }
 
 impl Principal {
-    /// A user who showed `credential`.
+    /// A user who presented `credential`.
     #[must_use]
     pub fn authenticated(user: impl Into<String>, credential: Credential) -> Self {
         Self::Caller(Box::new(Identity { user: Some(user.into()), credential }))
     }
 
-    /// A client that showed the setup secret.
+    /// A client that presented the setup secret.
     #[must_use]
     pub fn setup() -> Self {
         Self::Caller(Box::new(Identity { user: None, credential: Credential::SetupSecret }))

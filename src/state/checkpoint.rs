@@ -162,7 +162,7 @@ impl Checkpointer {
         wait_for_space: WaitForSpace<'_>,
     ) -> Result<CheckpointReport, Error> {
         let mut durable = self.store.durable.lock();
-        // Before freezing: a request that comes later may be for something that is applied later.
+        // Cleared before the freeze, because a later request may be for entries that are applied after it.
         self.store.signal.lock().requested = false;
         let frozen = self.store.freeze();
         let applied = &frozen[0].applied;
@@ -172,11 +172,11 @@ impl Checkpointer {
             let [users, internal] = self.store.spaces();
             let (written, added) = write_layer(&*users.engine, &frozen[0], durable.revision, budget)?;
             // Long values of internal records are stored in rows, not in files.
-            let (beside, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
-            let uses = self.store.compaction.lock().files.with(&added)?;
-            let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, uses.rows())?;
-            bytes = written + beside + marker;
-            self.store.compaction.lock().files.note(uses);
+            let (internal_bytes, _) = write_layer(&*internal.engine, &frozen[1], durable.internal.revision(), budget)?;
+            let usage = self.store.compaction.lock().files.with(&added)?;
+            let marker = BatchWriter::new(|batch| self.store.engine.commit(batch)).put_marker(applied, usage.rows())?;
+            bytes = written + internal_bytes + marker;
+            self.store.compaction.lock().files.note(usage);
             self.store.flush()?;
             *durable = Arc::clone(applied);
             self.store.checkpointed.store(Arc::clone(applied));
@@ -205,9 +205,9 @@ fn write_layer(
     let mut value_writer = ValueWriter::new(engine, level);
     // Versions above the engine's marker were left by an interrupted checkpoint.
     let chain = |key: &Bytes| history::chain_at(engine, key, newest);
-    let filed = value_writer.file(frozen.layer.long_values(), budget)?;
+    let file_refs = value_writer.file(frozen.layer.long_values(), budget)?;
     let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Appended));
-    let pointers = write_records(&mut writer, &frozen.layer, level, chain, &filed)?;
+    let pointers = write_records(&mut writer, &frozen.layer, level, chain, &file_refs)?;
     let bytes = writer.bytes + value_writer.changes.added() as usize;
     let mut writer = BatchWriter::new(|batch| budget.commit(engine, batch, Placement::Scattered));
     write_pointers(&mut writer, pointers)?;
@@ -234,22 +234,22 @@ impl From<LayerError> for Error {
     }
 }
 
-/// Writes the records of a layer whose long values are in `filed`. `chain` returns the existing version chain of a key,
-/// and is called once per key. Returns the new pointers by key. Write them after the records, so that a visible pointer
-/// never refers to a missing record.
+/// Writes the records of a layer whose long values are in `file_refs`. `chain` returns the existing version chain of a
+/// key, and is called once per key. Returns the new pointers by key. Write them after the records, so that a visible
+/// pointer never refers to a missing record.
 fn write_records<'a>(
     writer: &mut BatchWriter<impl FnMut(Batch) -> Result<(), Error>>,
     layer: &'a Layer,
     level: Level,
     mut chain: impl FnMut(&Bytes) -> Result<VersionChain, Error>,
-    filed: &BTreeMap<RecordId, FileRef>,
+    file_refs: &BTreeMap<RecordId, FileRef>,
 ) -> Result<Vec<(&'a Bytes, Vec<u8>)>, LayerError> {
     let (mut rows, mut pointers) = (Vec::with_capacity(layer.len()), Vec::new());
     for (key, versions) in layer.iter() {
         let mut chain = chain(key)?;
         for version in versions.as_slice() {
             let record_id = version.record_id();
-            rows.push(RecordRow::append_to(&mut chain, record_id, key, &version.change, filed.get(&record_id))?);
+            rows.push(RecordRow::append_to(&mut chain, record_id, key, &version.change, file_refs.get(&record_id))?);
         }
         pointers.push((key, encode_pointer(&versions.newest().change, chain, level)));
     }
@@ -264,7 +264,7 @@ pub(super) struct RecordRow<'a> {
     change: &'a Change,
     links: VersionLinks,
     /// The location of its value, if that is in a file.
-    filed: Option<&'a FileRef>,
+    file_ref: Option<&'a FileRef>,
 }
 
 impl<'a> RecordRow<'a> {
@@ -274,12 +274,12 @@ impl<'a> RecordRow<'a> {
         record_id: RecordId,
         key: &'a Bytes,
         change: &'a Change,
-        filed: Option<&'a FileRef>,
+        file_ref: Option<&'a FileRef>,
     ) -> Result<Self, LayerError> {
         if chain.newest().is_some_and(|newest| newest.revision >= record_id.revision) {
             return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
         }
-        Ok(Self { record_id, key, change, links: chain.append(record_id), filed })
+        Ok(Self { record_id, key, change, links: chain.append(record_id), file_ref })
     }
 }
 
@@ -289,18 +289,18 @@ pub(super) fn write_rows(
     mut rows: Vec<RecordRow<'_>>,
 ) -> Result<(), LayerError> {
     rows.sort_unstable_by_key(|row| row.record_id);
-    if let Some(twice) = rows.windows(2).find(|pair| pair[0].record_id == pair[1].record_id) {
-        let RecordRow { record_id, key, .. } = twice[1];
+    if let Some(duplicates) = rows.windows(2).find(|pair| pair[0].record_id == pair[1].record_id) {
+        let RecordRow { record_id, key, .. } = duplicates[1];
         return Err(LayerError::NotNewer { key: key.clone(), revision: record_id.revision });
     }
-    for row in rows.iter().filter(|row| row.filed.is_none()) {
+    for row in rows.iter().filter(|row| row.file_ref.is_none()) {
         for (part, bytes) in (0..).zip(parts(row.key, row.change)) {
             writer.put(StorageKey::Part { record_id: row.record_id, part }, bytes)?;
         }
     }
-    for RecordRow { record_id, key, change, links, filed } in rows {
-        let record = match filed {
-            Some(filed) => encode_with_file_ref(key, change, links, *filed),
+    for RecordRow { record_id, key, change, links, file_ref } in rows {
+        let record = match file_ref {
+            Some(file_ref) => encode_with_file_ref(key, change, links, *file_ref),
             None => encode_record(key, change, links),
         };
         writer.put(StorageKey::Record(record_id), Bytes::from(record))?;
@@ -350,17 +350,21 @@ impl<C: FnMut(Batch) -> Result<(), Error>> BatchWriter<C> {
     /// Commits the remaining writes.
     pub(super) fn commit(&mut self) -> Result<(), Error> {
         self.bytes += std::mem::take(&mut self.batch_bytes);
-        let room = self.batch.len();
-        match std::mem::replace(&mut self.batch, Batch::with_capacity(room)) {
+        let capacity = self.batch.len();
+        match std::mem::replace(&mut self.batch, Batch::with_capacity(capacity)) {
             batch if batch.is_empty() => Ok(()),
             batch => (self.commit)(batch),
         }
     }
 
-    /// Commits the remaining writes, then the marker in one batch with `beside`. Returns the total bytes written.
-    pub(super) fn put_marker(mut self, applied: &Applied, beside: impl Iterator<Item = Write>) -> Result<usize, Error> {
+    /// Commits the remaining writes, then the marker in one batch with `extra_writes`. Returns the total bytes written.
+    pub(super) fn put_marker(
+        mut self,
+        applied: &Applied,
+        extra_writes: impl Iterator<Item = Write>,
+    ) -> Result<usize, Error> {
         self.commit()?;
-        self.batch.extend(beside);
+        self.batch.extend(extra_writes);
         self.put(StorageKey::Applied, Bytes::from(applied.encode()))?;
         self.commit()?;
         Ok(self.bytes)

@@ -58,7 +58,7 @@ pub struct RequestId {
 /// What a command does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Reads and writes of keys, all or nothing; a put or delete is a transaction of one.
+    /// Atomic reads and writes of keys. A single put or delete is a transaction with one operation.
     Txn(Txn),
     /// Changes the declared backup targets. Needs batch format 2.
     Target(TargetChange),
@@ -150,7 +150,7 @@ pub enum CompareOperator {
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOp {
-    /// Set a value.
+    /// Sets the value of a key.
     Put {
         /// The key.
         key: Key,
@@ -160,16 +160,16 @@ pub enum TxnOp {
         /// The lease it is attached to; zero for none.
         lease: LeaseId,
     },
-    /// Read; sees what earlier operations of the transaction did.
+    /// Reads keys. Sees the effects of the transaction's earlier operations.
     Get {
         /// One key or a range.
         selector: Selector,
         /// The most records returned, 1 to [`PAGE_RECORDS_MAX`](crate::types::limits::PAGE_RECORDS_MAX).
         limit: u32,
-        /// Whether values are left out: they come back empty.
+        /// Whether to omit the values. The records then have empty values.
         keys_only: bool,
     },
-    /// Remove; a key that is absent is no error.
+    /// Deletes keys. An absent key is not an error.
     Delete {
         /// One key or a range.
         selector: Selector,
@@ -228,10 +228,10 @@ pub enum TxnOp {
 pub struct Query {
     /// One key or a range.
     pub selector: Selector,
-    /// The most records returned, 0 to [`PAGE_RECORDS_MAX`](crate::types::limits::PAGE_RECORDS_MAX); with 0 keys are only counted.
-    /// From [`Level::CHECKED_APPLY`] on it may be any number.
+    /// The most records returned, 0 to [`PAGE_RECORDS_MAX`](crate::types::limits::PAGE_RECORDS_MAX); with 0 keys are
+    /// only counted. From [`Level::CHECKED_APPLY`] on it may be any number.
     pub limit: u32,
-    /// Whether values are left out: they come back empty.
+    /// Whether to omit the values. The records then have empty values.
     pub keys_only: bool,
     /// The revision to read, without this transaction's changes. Zero reads the current state, with them.
     pub revision: Revision,
@@ -241,16 +241,16 @@ pub struct Query {
     pub created: Span,
     /// The sort field. Ties are ordered by key.
     pub sort: SortBy,
-    /// Whether the greatest comes first.
+    /// Whether to sort in descending order.
     pub descending: bool,
 }
 
 /// An inclusive range of revisions. Zero means no bound.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// The first.
+    /// The lowest revision.
     pub min: Revision,
-    /// The last.
+    /// The highest revision.
     pub max: Revision,
 }
 
@@ -337,11 +337,11 @@ pub enum OpReply {
     },
     /// The response to a get.
     Get {
-        /// The records in key order, at most as many as asked for.
+        /// The records in key order, up to the requested limit.
         records: Vec<Record>,
-        /// How many keys match, also beyond the limit.
+        /// How many keys match, including those beyond the limit.
         count: u64,
-        /// Whether values were left out, as asked for.
+        /// Whether the request omitted the values.
         keys_only: bool,
     },
     /// The response to a delete.
@@ -360,13 +360,13 @@ pub enum OpReply {
     },
     /// The response to a query.
     Found {
-        /// The records in the order asked for, at most as many as asked for.
+        /// The records in the requested order, up to the requested limit.
         records: Vec<Record>,
         /// How many keys the selector matches, before filters.
         count: u64,
         /// Whether there are more than the limit.
         more: bool,
-        /// Whether values were left out, as asked for.
+        /// Whether the request omitted the values.
         keys_only: bool,
     },
     /// The response to [`TxnOp::Take`].

@@ -6,8 +6,9 @@
 //! it is its key's newest version. Older jump links may then dangle, but no search follows a jump to or below the
 //! revision that it looks for (`version_chain`).
 //!
-//! From format level 9 on, the deletes of the compaction revision itself stay until the next compaction, so that a watch can
-//! start at that revision. The walk therefore rests inside that revision, and looks at it again before it goes on.
+//! From format level 9 on, the deletes of the compaction revision itself stay until the next compaction, so that a
+//! watch can start at that revision. The walk therefore stops inside that revision, and the next walk examines it
+//! again.
 //!
 //! Only the newest version of an internal record can be read, so internal records are compacted up to the last
 //! checkpoint.
@@ -38,7 +39,7 @@ use super::version_chain::RecordId;
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Values, Write};
 use crate::types::Revision;
 
-/// The format byte of the progress.
+/// The format byte of the progress row.
 const PROGRESS_FORMAT: u8 = 1;
 
 /// The most writes in a batch, and the most records examined for one. Tests use tiny limits, so that they can interrupt
@@ -72,11 +73,11 @@ const LARGE_REMOVAL_DIVISOR: u64 = 16;
 
 /// While there is something to remove, each record that a checkpoint writes adds this many to the backlog of records to
 /// examine. This keeps a store from growing under maximum write load.
-const RECORDS_OWED: usize = 2;
+const BACKLOG_PER_RECORD: usize = 2;
 
 /// The larger the backlog, the less compaction pauses. From this size on it runs before checkpoints, and writes wait
 /// for both.
-const RECORDS_LATE: usize = if cfg!(test) { 8 } else { 250_000 };
+const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
 
 /// Summarizes the records that compaction has removed from one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,6 @@ pub struct RemovedRecords {
 }
 
 impl RemovedRecords {
-    /// Whether nothing was removed.
     pub(super) fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -105,10 +105,10 @@ struct RemovalProgress {
     removed: RemovedRecords,
     /// A removed version whose value still has parts in the engine.
     rest: Option<RecordId>,
-    /// No record up to this revision is left to examine. Found again after a restart.
+    /// No record up to this revision is left to examine. Recomputed after a restart.
     #[serde(skip)]
     examined: Revision,
-    /// No delete before this record was kept for watches. Found again after a restart.
+    /// No delete before this record was kept for watches. Recomputed after a restart.
     #[serde(skip)]
     kept_from: RecordId,
 }
@@ -150,15 +150,15 @@ struct SpaceCompaction {
 }
 
 impl SpaceCompaction {
-    fn open(space: &RecordSpace, begins: Revision) -> Result<Self, Error> {
+    fn open(space: &RecordSpace, compacted_to: Revision) -> Result<Self, Error> {
         let row = space.engine.get(&StorageKey::Removed.encode())?;
         let mut progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
-        // A finished walk rests inside the compaction revision. It must not count as pending work after a restart.
+        // A finished walk stops inside the compaction revision. It must not count as pending work after a restart.
         let next = progress.removed.next;
-        if next.revision == begins && !has_record_from(&*space.engine, next)? {
-            progress.examined = begins;
+        if next.revision == compacted_to && !has_record_from(&*space.engine, next)? {
+            progress.examined = compacted_to;
         }
-        Ok(Self { progress, published: begins, durable: begins })
+        Ok(Self { progress, published: compacted_to, durable: compacted_to })
     }
 
     /// The revision up to which records can be removed, given that everything from `held` on must stay.
@@ -170,7 +170,7 @@ impl SpaceCompaction {
     }
 }
 
-/// Whether the revision of `first` has a record from there on.
+/// Whether the engine has a record at or after `first` in the same revision.
 fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> {
     use std::ops::Bound::{Excluded, Included};
     let [start, end] = [first, RecordId::first_of(first.revision.next())].map(|id| StorageKey::Record(id).encode());
@@ -195,7 +195,7 @@ pub(super) struct CompactionState {
     removed_bytes: u64,
     disk_bytes: u64,
     /// The backlog of records to examine, which checkpoints add to.
-    owed: usize,
+    backlog: usize,
     /// The usage of value files.
     pub(super) files: FileTable,
 }
@@ -214,7 +214,7 @@ impl CompactionState {
             flushes: 0,
             removed_bytes: 0,
             disk_bytes: 0,
-            owed: 0,
+            backlog: 0,
             files: FileTable::open(&*users.engine)?,
         })
     }
@@ -225,26 +225,25 @@ impl CompactionState {
         self.ended.push(Arc::downgrade(ended));
     }
 
-    /// Whether there is something to do now.
     pub(super) fn has_work(&mut self) -> bool {
         self.due().is_some() || self.flushes > 0 || self.files.has_work()
     }
 
     /// Adds to the backlog for the records that a checkpoint wrote.
     pub(super) fn note_written(&mut self, records: usize) {
-        let owed = self.owed.saturating_add(records.saturating_mul(RECORDS_OWED));
-        self.owed = if self.is_behind() { owed } else { 0 };
+        let backlog = self.backlog.saturating_add(records.saturating_mul(BACKLOG_PER_RECORD));
+        self.backlog = if self.is_behind() { backlog } else { 0 };
     }
 
     /// The backlog in percent of its limit. From 100 on, compaction must not wait.
     pub(super) fn compaction_lag_percent(&mut self) -> u32 {
-        let percent = if self.due().is_some() { self.owed.saturating_mul(100) / RECORDS_LATE } else { 0 };
+        let percent = if self.due().is_some() { self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX } else { 0 };
         u32::try_from(percent).unwrap_or(u32::MAX)
     }
 
     /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
     pub(super) fn backlog_percent(&self) -> usize {
-        self.owed.saturating_mul(100) / RECORDS_LATE
+        self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX
     }
 
     /// Whether compacted versions of user keys are still to be removed.
@@ -264,19 +263,19 @@ impl CompactionState {
             return None;
         }
         let removals = self.removals.iter().enumerate();
-        removals.filter_map(|(space, removal)| Some((space, removal.due(self.lease_state(space))?))).next()
+        removals.filter_map(|(space, removal)| Some((space, removal.due(self.oldest_held_revision(space))?))).next()
     }
 
     /// The oldest revision of a space that a copy in progress may still need.
-    fn lease_state(&self, space: usize) -> Revision {
+    fn oldest_held_revision(&self, space: usize) -> Revision {
         let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
         Revision::new(copied.min().unwrap_or(u64::MAX))
     }
 }
 
 impl Store {
-    /// Whether `records`, read before this call, are all the changes of the compaction revision. They are not if the walk
-    /// passed that revision below format level 9.
+    /// Whether `records`, read before this call, are all the changes of the compaction revision. They are not if the
+    /// walk passed that revision below format level 9.
     pub(super) fn has_kept_changes(&self, compacted: Revision, records: &[VersionedRecord]) -> bool {
         let next = self.compaction.lock().removals[0].progress.removed.next;
         let examined = records.iter().filter(|record| record.revision == compacted && record.sub < next.sub);
@@ -298,14 +297,14 @@ impl Store {
         // A reader that starts after this sees no older internal revision.
         let published = self.published.load().internal.revision();
         let compaction = self.compaction.lock();
-        let turn = compaction.removals[1].durable.min(published);
-        if turn <= compaction.removals[1].published {
+        let removable = compaction.removals[1].durable.min(published);
+        if removable <= compaction.removals[1].published {
             return;
         }
         drop(compaction);
         let ended = self.next_read_epoch();
         let mut compaction = self.compaction.lock();
-        compaction.removals[1].published = turn.max(compaction.removals[1].published);
+        compaction.removals[1].published = removable.max(compaction.removals[1].published);
         compaction.ended.push(Arc::downgrade(&ended));
     }
 }
@@ -317,8 +316,8 @@ impl StateReader {
         Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
     }
 
-    /// Whether compaction has removed versions of user keys that a copy with this marker holds, and has no more to remove.
-    /// Does not wait for the checkpointer.
+    /// Whether compaction has removed versions of user keys that a copy with this marker holds, and has no more to
+    /// remove. Does not wait for the checkpointer.
     pub(crate) fn has_compacted_since(&self, copy: &Applied) -> bool {
         self.store.compaction.try_lock().is_some_and(|compaction| {
             !compaction.has_user_versions_to_remove()
@@ -349,7 +348,7 @@ impl CompactionHold {
     }
 
     /// Records that the copy has read all records of a space below `revision`, and will not read them again.
-    pub(super) fn pass(&self, space: usize, revision: Revision) {
+    pub(super) fn release_before(&self, space: usize, revision: Revision) {
         self.copied.0[space].store(revision.get(), Ordering::Release);
         self.store.wake();
     }
@@ -372,8 +371,8 @@ pub struct CompactionReport {
 }
 
 impl Checkpointer {
-    /// Removes a bounded number of versions that can't be read any more; none if there is nothing to do now. Waits for a
-    /// checkpoint that is running.
+    /// Removes a bounded number of versions that can't be read any more; none if there is nothing to do now. Waits for
+    /// a checkpoint that is running.
     ///
     /// # Errors
     /// The local disk failed, or holds corrupt data.
@@ -389,7 +388,7 @@ impl Checkpointer {
         value_bytes_max: u64,
     ) -> Result<Option<(CompactionReport, usize)>, Error> {
         let records_max = records_max.clamp(1, RECORDS_MAX);
-        // A checkpoint relies on the pointers that it finds.
+        // Excludes checkpoints, which rely on the pointers that they have read.
         let durable = self.store.durable.lock();
         let (space, to, progress) = {
             let mut compaction = self.store.compaction.lock();
@@ -415,34 +414,34 @@ impl Checkpointer {
             }
         };
         let engine = &*self.store.spaces()[space].engine;
-        // Without the lock: the writer takes it too, and this reads a lot.
+        // The batch is built without the `compaction` lock, because this reads many rows and the writer needs the lock.
         let (batch, report) = (Batch::new(), CompactionReport::default());
         let (pages, files) = (Vec::new(), UsageDeltas::default());
-        let keeps = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
-        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, keeps, records_max };
-        let is_second_look = step.kept_deletes().is_some();
-        step.take(to)?;
+        let kept = (space == 0 && self.store.published.load().level >= Level::CHECKED_APPLY).then_some(to);
+        let mut step = CompactionStep { engine, progress, batch, report, records: 0, pages, files, kept, records_max };
+        let removes_kept_deletes = step.kept_deletes().is_some();
+        step.advance(to)?;
         let CompactionStep { progress, mut batch, report, records, pages, files, .. } = step;
-        let uses = self.store.compaction.lock().files.with(&files)?;
-        batch.extend(uses.rows());
+        let usage = self.store.compaction.lock().files.with(&files)?;
+        batch.extend(usage.rows());
         batch.push(progress.row());
         let mut compaction = self.store.compaction.lock();
-        if compaction.lease_state(space) < progress.removed.next.revision {
-            // A copy has begun meanwhile, and is to find all of it.
+        if compaction.oldest_held_revision(space) < progress.removed.next.revision {
+            // A copy of the state has started meanwhile, and needs the records that this batch would remove.
             return Ok(Some(Default::default()));
         }
-        if is_second_look && compaction.lease_state(space) == progress.removed.next.revision {
+        if removes_kept_deletes && compaction.oldest_held_revision(space) == progress.removed.next.revision {
             return Ok(Some(Default::default()));
         }
         engine.commit(batch)?;
         compaction.removals[space].progress = progress;
-        compaction.files.note(uses);
-        // Once all is removed nothing is owed, however much was written meanwhile.
-        compaction.owed = if compaction.is_behind() { compaction.owed.saturating_sub(records) } else { 0 };
+        compaction.files.note(usage);
+        // The backlog is zero once everything is removed, however much was written meanwhile.
+        compaction.backlog = if compaction.is_behind() { compaction.backlog.saturating_sub(records) } else { 0 };
         if report.versions > 0 {
             compaction.removed_bytes += report.bytes as u64;
-            let is_much = compaction.removed_bytes >= compaction.disk_bytes / LARGE_REMOVAL_DIVISOR;
-            compaction.flushes = if is_much { FLUSHES_TO_SHRINK } else { FLUSHES_AFTER_REMOVAL };
+            let is_large = compaction.removed_bytes >= compaction.disk_bytes / LARGE_REMOVAL_DIVISOR;
+            compaction.flushes = if is_large { FLUSHES_TO_SHRINK } else { FLUSHES_AFTER_REMOVAL };
         }
         compaction.unflushed.extend(pages);
         compaction.unflushed_bytes += report.bytes;
@@ -484,19 +483,21 @@ struct CompactionStep<'a> {
     pages: Vec<u64>,
     /// The bytes that the removals free in value files.
     files: UsageDeltas,
-    /// The revision whose deletes stay.
-    keeps: Option<Revision>,
+    /// The revision whose deletes are kept for watches.
+    kept: Option<Revision>,
 }
 
 impl CompactionStep<'_> {
-    /// Where deletes may begin that an earlier compaction kept and this one removes. They end where the walk rests.
+    /// The first record that may be a delete which an earlier compaction kept and this one removes. Such deletes end
+    /// where the last walk stopped.
     fn kept_deletes(&self) -> Option<RecordId> {
         let RemovalProgress { removed: RemovedRecords { next, .. }, rest, kept_from, .. } = self.progress;
         let first = kept_from.max(RecordId::first_of(next.revision));
-        (rest.is_none() && next.revision < self.keeps? && first < next).then_some(first)
+        (rest.is_none() && next.revision < self.kept? && first < next).then_some(first)
     }
 
-    /// Removes kept deletes from `first` on. One that has a newer version goes when the walk reaches that.
+    /// Removes kept deletes from `first` on. A delete with a newer version is removed when the walk reaches that
+    /// version.
     fn remove_kept_deletes(&mut self, first: RecordId) -> Result<(), Error> {
         let next = self.progress.removed.next;
         let limit = self.records_max.min((BATCH_WRITES_MAX - 1) / 2);
@@ -520,27 +521,27 @@ impl CompactionStep<'_> {
     }
 
     /// Continues from where the last step ended, at most to the end of revision `to`.
-    fn take(&mut self, to: Revision) -> Result<(), Error> {
+    fn advance(&mut self, to: Revision) -> Result<(), Error> {
         if let Some(record_id) = self.progress.rest {
             return self.remove_rest(record_id);
         }
         if let Some(first) = self.kept_deletes() {
             return self.remove_kept_deletes(first);
         }
-        let behind = RecordId::first_of(to.next());
+        let scan_end = RecordId::first_of(to.next());
         let records = self.scan(
             StorageKey::Record(self.progress.removed.next),
-            StorageKey::Record(behind),
+            StorageKey::Record(scan_end),
             self.records_max,
             RECORD_BYTES_MAX,
         )?;
         if records.is_empty() {
-            let rests_at = if self.keeps.is_some() { RecordId::first_of(to) } else { behind };
-            self.progress.removed.next = self.progress.removed.next.max(rests_at);
+            let stops_at = if self.kept.is_some() { RecordId::first_of(to) } else { scan_end };
+            self.progress.removed.next = self.progress.removed.next.max(stops_at);
             self.progress.examined = to;
         }
         for (key, body) in records {
-            if !self.pass(decode_record_key(&key)?, &body)? {
+            if !self.remove_obsolete(decode_record_key(&key)?, &body)? {
                 break;
             }
         }
@@ -548,18 +549,18 @@ impl CompactionStep<'_> {
     }
 
     /// Removes the versions that a record makes obsolete. Returns whether the batch can take more.
-    fn pass(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
+    fn remove_obsolete(&mut self, record_id: RecordId, body: &[u8]) -> Result<bool, Error> {
         let (key, links) = decode_links(body)?;
         let is_delete = decode_meta(record_id, body)?.1.is_none();
-        let is_kept = self.keeps == Some(record_id.revision);
-        let itself = (is_delete && !is_kept && self.is_newest(key, record_id)?).then_some(record_id);
+        let is_kept = self.kept == Some(record_id.revision);
+        let final_delete = (is_delete && !is_kept && self.is_newest(key, record_id)?).then_some(record_id);
         let (mut rows, mut external, mut hash, mut bytes) = (Vec::new(), Vec::new(), 0_u128, 0);
         let mut freed = None;
-        for gone in links.previous.into_iter().chain(itself) {
-            rows.push(StorageKey::Record(gone).encode());
-            match history::version_to_remove(self.engine, key, gone)? {
-                VersionToRemove::FileRef(FileRef { location, hash: own }) => {
-                    hash = hash.wrapping_add(own);
+        for obsolete in links.previous.into_iter().chain(final_delete) {
+            rows.push(StorageKey::Record(obsolete).encode());
+            match history::version_to_remove(self.engine, key, obsolete)? {
+                VersionToRemove::FileRef(FileRef { location, hash: record_hash }) => {
+                    hash = hash.wrapping_add(record_hash);
                     bytes += key.len() + location.len as usize;
                     freed = Some(location);
                 }
@@ -567,21 +568,22 @@ impl CompactionStep<'_> {
                     hash = hash.wrapping_add(record.hash());
                     bytes += record.payload_len();
                     let parts = (0..).zip(parts(key, &record.change));
-                    external.extend(parts.map(|(part, _)| StorageKey::Part { record_id: gone, part }.encode()));
+                    external.extend(parts.map(|(part, _)| StorageKey::Part { record_id: obsolete, part }.encode()));
                 }
             }
         }
         let versions = rows.len();
-        let pages = links.previous.into_iter().chain(itself).map(|gone| gone.revision.get() / PAGE_REVISIONS);
-        if itself.is_some() {
+        let pages =
+            links.previous.into_iter().chain(final_delete).map(|obsolete| obsolete.revision.get() / PAGE_REVISIONS);
+        if final_delete.is_some() {
             rows.push(StorageKey::Latest { key }.encode());
         }
-        // One write is for the progress, and one for each file from which a value goes.
-        let others = self.files.len() + usize::from(freed.is_some());
-        if self.batch.len() + rows.len() + external.len() + others < BATCH_WRITES_MAX {
+        // Reserve one write for the progress row, and one for each value file whose usage changes.
+        let usage_writes = self.files.len() + usize::from(freed.is_some());
+        if self.batch.len() + rows.len() + external.len() + usage_writes < BATCH_WRITES_MAX {
             rows.append(&mut external);
         } else if self.batch.is_empty() {
-            // A delete has no value, so that it is that of the version before.
+            // A delete has no value, so the remaining parts belong to the previous version.
             self.progress.rest = links.previous;
         } else {
             return Ok(false);
@@ -600,12 +602,12 @@ impl CompactionStep<'_> {
         Ok(self.progress.rest.is_none())
     }
 
-    /// Removes parts of a value whose version is gone.
+    /// Removes the remaining parts of a removed version's value.
     fn remove_rest(&mut self, record_id: RecordId) -> Result<(), Error> {
-        let room = BATCH_WRITES_MAX - 1;
-        let behind = StorageKey::Part { record_id: record_id.next(), part: 0 };
-        let parts = self.scan(StorageKey::Part { record_id, part: 0 }, behind, room, usize::MAX)?;
-        if parts.len() < room {
+        let parts_max = BATCH_WRITES_MAX - 1;
+        let scan_end = StorageKey::Part { record_id: record_id.next(), part: 0 };
+        let parts = self.scan(StorageKey::Part { record_id, part: 0 }, scan_end, parts_max, usize::MAX)?;
+        if parts.len() < parts_max {
             self.progress.rest = None;
         }
         self.batch.extend(parts.into_iter().map(|(key, _)| Write::Delete(key)));

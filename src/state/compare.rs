@@ -13,7 +13,6 @@ use crate::storage::Order;
 use crate::types::KeyRange;
 
 impl TxnContext<'_> {
-    /// Whether a comparison holds.
     pub(super) fn holds(&mut self, compare: &Compare) -> Result<bool, TxnAbort> {
         let Compare { key, target, operator } = compare;
         let key = key.as_bytes();
@@ -28,7 +27,7 @@ impl TxnContext<'_> {
             };
         };
         let range = KeyRange::new(key.clone(), end.clone()).map_err(|error| Rejection::Malformed(error.to_string()))?;
-        // The first key may decide it.
+        // Start with a small chunk, because the first key may decide the comparison.
         let mut scan = LiveScan::new(self.store, &range, self.current, Order::Ascending, 1);
         let mut is_empty = true;
         while let Some((key, live)) = scan.next()? {

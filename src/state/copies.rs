@@ -17,14 +17,14 @@ use crate::types::limits::VALUE_BYTES_MAX;
 /// The bytes that a command is expected to copy.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CopyEstimate {
-    /// With the values that are applied now.
+    /// The estimate for the current values.
     pub(crate) current: u64,
-    /// With the largest values, because writes in flight may enlarge them first.
+    /// The estimate for values of the maximum size, because writes in flight may enlarge them first.
     pub(crate) max: u64,
 }
 
 impl Txn {
-    /// The keys whose values it writes again, in any branch.
+    /// The keys whose current values the transaction writes again, in any branch.
     fn kept_keys(&self) -> Vec<&Key> {
         let mut keys = Vec::new();
         for operation in self.success.iter().chain(&self.failure) {
@@ -69,7 +69,7 @@ impl StateReader {
         self.store.copied_bytes.swap(0, Ordering::Relaxed)
     }
 
-    /// What a command would copy. Blocks on the disk.
+    /// Estimates the bytes that a command would copy. Blocks on the disk.
     pub(crate) fn bytes_to_copy(&self, command: &Command) -> Result<CopyEstimate, Error> {
         let kept = self.kept_bytes(command)?;
         let stored = if command.stores_records() { RESPONSE_BYTES_MAX as u64 } else { 0 };

@@ -1,6 +1,7 @@
 //! An upper estimate of the work of a command, from the command alone.
 //!
-//! The estimate decides on which thread an entry is applied, never what the outcome is. The unit is about one look-up of a key.
+//! The estimate decides on which thread an entry is applied, never what the outcome is. The unit is about one look-up
+//! of a key.
 
 use super::command::{Command, CompareTarget, Operation, Txn, TxnOp};
 use crate::types::Selector;
@@ -8,20 +9,20 @@ use crate::types::Selector;
 /// The work that the serving thread may do without a break: a few milliseconds, and tens with the largest values.
 pub(crate) const INLINE_COST_MAX: usize = 1_024;
 
-/// A command whose work depends on how many keys there are.
+/// The cost of a command whose work depends on the number of keys.
 const UNBOUNDED: usize = INLINE_COST_MAX + 1;
 
-/// To read a value, which may have several megabytes.
+/// The cost of reading a value, which may have several megabytes.
 const VALUE_READ: usize = 128;
 
-/// To change a setting of the cluster, of which there are at most a thousand.
+/// The cost of changing a setting of the cluster, of which there are at most a thousand.
 const SETTING: usize = 128;
 
 /// The bytes of a command that are hashed and copied for one unit.
 const BYTES_PER_UNIT: usize = 4_096;
 
 impl Command {
-    /// See the module.
+    /// An upper estimate of the work to apply this command, in key lookups.
     pub(crate) fn cost(&self) -> usize {
         match &self.operation {
             Operation::Txn(txn) => txn.cost(),
@@ -33,7 +34,7 @@ impl Command {
 }
 
 impl Txn {
-    /// See the module.
+    /// An upper estimate of the work to run this transaction, in key lookups.
     pub(crate) fn cost(&self) -> usize {
         txn_cost(self) + self.size().bytes / BYTES_PER_UNIT
     }

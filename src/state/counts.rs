@@ -1,9 +1,9 @@
 //! Counts the keys of a range without reading all of them.
 //!
-//! The [`CountIndex`] holds the number of keys in *buckets*, which are intervals of a few hundred keys. A count that reads
-//! keys adds them as buckets, and from then on the writer keeps those exact. A later count adds up buckets, and reads only the
-//! keys that no whole bucket covers. [`PagedCounts`] remembers the count of the rest of each paged list, which never changes
-//! at the list's revision.
+//! The [`CountIndex`] holds the number of keys in *buckets*, which are intervals of a few hundred keys. A count that
+//! reads keys adds them as buckets, and from then on the writer keeps those exact. A later count adds up buckets, and
+//! reads only the keys that no whole bucket covers. [`PagedCounts`] remembers the count of the rest of each paged list,
+//! which never changes at the list's revision.
 //!
 //! Both are caches in memory, so no result depends on them, and `apply` never reads them. Locking is in `store`.
 
@@ -31,7 +31,7 @@ const HISTORY_MAX: usize = if cfg!(test) { 3 } else { 16 };
 /// The most memory for buckets, in bytes by estimate. It is enough for about 30 million keys.
 const BYTES_MAX: usize = if cfg!(test) { 8_000 } else { 32 * 1024 * 1024 };
 
-/// What a bucket takes beside the bytes of its bounds, with a full history.
+/// The memory of a bucket with a full history, excluding the bytes of its bounds.
 const BUCKET_OVERHEAD_BYTES: usize = 448;
 
 /// The most buckets or overlay keys that are visited while the writer waits for the lock.
@@ -95,14 +95,14 @@ struct IndexStep {
 /// The buckets of the user keys.
 #[derive(Debug, Default)]
 pub(super) struct CountIndex {
-    /// No two overlap.
+    /// The buckets, which never overlap.
     by_start: BTreeMap<Bytes, Bucket>,
     bytes: usize,
 }
 
 impl CountIndex {
-    /// Records a change. The writer calls it for every record, in order. `existed` says whether the key had a value before;
-    /// if that is not known, the key's bucket is dropped.
+    /// Records a change. The writer calls it for every record, in order. `existed` says whether the key had a value
+    /// before; if that is not known, the key's bucket is dropped.
     pub(super) fn note(&mut self, key: &[u8], revision: Revision, change: &Change, existed: Option<bool>) {
         let exists = matches!(change, Change::Put { .. });
         if existed == Some(exists) {
@@ -137,7 +137,7 @@ impl CountIndex {
             self.remove(&start);
         }
         if self.bytes > BYTES_MAX {
-            // The ranges that are still counted get their buckets again.
+            // Later counts rebuild the buckets of the ranges that are still in use.
             *self = Self::default();
         }
         self.bytes += bucket.bytes(&interval.start);
@@ -164,7 +164,8 @@ impl CountIndex {
             let Some(keys) = bucket.keys_at(at).filter(|_| bucket.ends_within(rest)) else {
                 return IndexStep { unknown: part(start, bucket), ..step };
             };
-            // Neighbours that deletes have nearly emptied are read as one, so that the buckets of a queue do not pile up.
+            // Neighbours that deletes have nearly emptied are read as one, so that the buckets of a queue do not pile
+            // up.
             let (mut last, mut together) = (None, bucket.keys());
             while let Some((_, next)) = buckets.next_if(|(start, next)| {
                 last.unwrap_or(bucket).end.as_ref() == Some(*start)
@@ -186,8 +187,8 @@ impl CountIndex {
 }
 
 impl Overlay {
-    /// Adds a bucket for an interval that holds exactly the sorted `keys` at the revision `at`. Does nothing if the changes
-    /// since then are too many, or are no longer all in the overlay.
+    /// Adds a bucket for an interval that holds exactly the sorted `keys` at the revision `at`. Does nothing if the
+    /// changes since then are too many, or are no longer all in the overlay.
     fn add_bucket(&mut self, interval: &Interval, at: Revision, keys: &[Bytes]) {
         if !self.has_all_after(at) {
             return;
@@ -205,7 +206,7 @@ impl Overlay {
             }
         }
         versions.sort_unstable();
-        // Copied: a slice would keep the log entry or page that it is a part of.
+        // Copied, because a slice would keep its whole log entry or page in memory.
         let end = interval.end.as_deref().map(Bytes::copy_from_slice);
         let mut bucket = Bucket { end, history: VecDeque::from([(at, keys.len())]) };
         let mut changed = BTreeMap::new();
@@ -226,7 +227,7 @@ struct ListCount {
     keys: u64,
 }
 
-/// The counts of what is left of recent paged lists, oldest first.
+/// The number of remaining keys of recent paged lists, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct PagedCounts(VecDeque<ListCount>);
 
@@ -264,7 +265,8 @@ impl RecordSpace {
         })
     }
 
-    /// Remembers that `keys` keys are left of a paged list, from `next` on. `page` is the range of the page that was read.
+    /// Remembers that `keys` keys are left of a paged list, from `next` on. `page` is the range of the page that was
+    /// read.
     pub(super) fn remember_count(&self, page: &Interval, next: Bytes, revision: Revision, keys: u64) {
         let interval = Interval { start: next, end: page.end.as_deref().map(Bytes::copy_from_slice) };
         let lists = &mut self.paged_counts.lock().0;

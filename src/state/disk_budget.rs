@@ -1,15 +1,15 @@
 //! Keeps a checkpoint within the free disk space, because a failed write is fatal.
 //!
 //! What a row takes on disk is known only after a flush. So each row is charged a high estimate, and once those add up
-//! to the free space, the engine is flushed and the space is measured again. A checkpoint thus waits only if the disk is
-//! really full. That matters for deletes, which are what frees it.
+//! to the free space, the engine is flushed and the space is measured again. A checkpoint thus waits only if the disk
+//! is really full. That matters for deletes, which are what frees it.
 
 use std::io;
 
 use crate::storage::{Batch, Engine, Error, Write};
 
 /// A row takes up to this multiple of its size, because pages are padded.
-const ROW_TIMES: u64 = 3;
+const ROW_SIZE_FACTOR: u64 = 3;
 
 /// Returns the free bytes once at least the given number is free, or `None` to give up.
 pub(super) type WaitForSpace<'a> = &'a dyn Fn(u64) -> Option<u64>;
@@ -29,8 +29,8 @@ impl Placement {
             Write::Delete(key) => key.len(),
         };
         match self {
-            Self::Appended => bytes as u64 * ROW_TIMES,
-            Self::Scattered => bytes as u64 * ROW_TIMES + page_bytes,
+            Self::Appended => bytes as u64 * ROW_SIZE_FACTOR,
+            Self::Scattered => bytes as u64 * ROW_SIZE_FACTOR + page_bytes,
         }
     }
 }

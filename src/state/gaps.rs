@@ -1,9 +1,10 @@
 //! The gap index: intervals of deleted keys that a scan skips without reading them.
 //!
-//! A deleted key keeps its row in the overlay or the engine until compaction removes it. A scan that passes a long run of such rows
-//! records the run as a *gap* (`run`). From then on the writer keeps the gap exact: a key that is put inside it is listed as live,
-//! and a key that is deleted leaves that list. A later scan looks up the listed keys and reads nothing else in the gap. A view from
-//! before a delete also looks up the keys that were deleted since (`recent`).
+//! A deleted key keeps its row in the overlay or the engine until compaction removes it. A scan that passes a long run
+//! of such rows records the run as a *gap* (`run`). From then on the writer keeps the gap exact: a key that is put
+//! inside it is listed as live, and a key that is deleted leaves that list. A later scan looks up the listed keys and
+//! reads nothing else in the gap. A view from before a delete also looks up the keys that were deleted since
+//! (`recent`).
 //!
 //! The index only lets a scan skip keys, so no result depends on it. It is in memory only, and takes
 //! at most [`BYTES_MAX`]. `sweep` finds gaps before a request needs them. Locking is in `store`.
@@ -25,19 +26,19 @@ use super::sweep::SweepPlan;
 use crate::storage::Order;
 use crate::types::Revision;
 
-/// The fewest deleted keys that are worth a gap: to seek in the engine costs as much as to read so many rows. Tests use tiny
-/// limits here and below, so that short histories reach them.
+/// The fewest deleted keys that are worth a gap: a seek in the engine costs as much as reading this many rows. Tests
+/// use tiny limits here and below, so that short histories reach them.
 pub(super) const DELETED_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
 /// The most memory for the gaps of one space, in bytes by estimate.
 const BYTES_MAX: usize = if cfg!(test) { 2_000 } else { 16 * 1024 * 1024 };
 
-/// What a gap and a key take beside the bytes of their keys.
+/// The memory overhead of a gap and of a listed key, excluding the key bytes.
 const GAP_OVERHEAD_BYTES: usize = 192;
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// A gap lists up to this many live keys, or one for every [`DELETED_PER_LIVE`] deleted keys. Beyond that, to read its rows is
-/// about as fast as to look the live keys up.
+/// A gap lists up to this many live keys, or one for every [`DELETED_PER_LIVE`] deleted keys. Beyond that, to read its
+/// rows is about as fast as to look the live keys up.
 const LIVE_MIN: usize = if cfg!(test) { 2 } else { 64 };
 const DELETED_PER_LIVE: usize = 8;
 
@@ -57,7 +58,7 @@ pub(super) struct Gap {
 impl Gap {
     /// A gap that has no live key at the revision `since`.
     pub(super) fn new(end: &[u8], since: Revision, deleted: usize) -> Self {
-        // Keys are copied here and below: a slice would keep the log entry or page that it is a part of.
+        // Keys are copied here and below, because a slice would keep its whole log entry or page in memory.
         Self { end: Bytes::copy_from_slice(end), since, live: BTreeSet::new(), live_bytes: 0, deleted }
     }
 
@@ -113,7 +114,7 @@ impl Gap {
 /// The gaps of one space.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// No two overlap or touch.
+    /// The gaps, which never overlap or touch.
     by_start: BTreeMap<Bytes, Gap>,
     bytes: usize,
     recent: RecentDeletes,

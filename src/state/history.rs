@@ -1,7 +1,7 @@
 //! Finds older versions of a key in the engine, starting at the key's pointer.
 //!
-//! A search reads a number of records that is logarithmic in the length of the history (`version_chain`). A missing record, a
-//! record of another key, or a cycle of links is [`Error::Damaged`].
+//! A search reads a number of records that is logarithmic in the length of the history (`version_chain`). A missing
+//! record, a record of another key, or a cycle of links is [`Error::Damaged`].
 
 use bytes::Bytes;
 
@@ -41,11 +41,11 @@ pub(super) fn version_to_remove(
     record_id: RecordId,
 ) -> Result<VersionToRemove, Error> {
     let body = body(engine, key, record_id)?;
-    let Some(filed) = decode_file_ref(&body)? else {
+    let Some(file_ref) = decode_file_ref(&body)? else {
         return record_of(engine, key, record_id, &body).map(VersionToRemove::Record);
     };
     check_key(key, decode_links(&body)?.0, record_id)?;
-    Ok(VersionToRemove::FileRef(filed))
+    Ok(VersionToRemove::FileRef(file_ref))
 }
 
 /// The metadata of a version that must exist in the engine; `None` for a delete. The value is not read.
@@ -101,16 +101,16 @@ pub(super) fn external_value(
 }
 
 fn value_in_file(engine: &dyn Engine, record_id: RecordId, mut location: Location) -> Result<Bytes, Error> {
-    let gone = || Error::Damaged(format!("the long value of revision {} is missing", record_id.revision));
-    let values = engine.values().ok_or_else(gone)?;
+    let missing_value = || Error::Damaged(format!("the long value of revision {} is missing", record_id.revision));
+    let values = engine.values().ok_or_else(missing_value)?;
     loop {
         if let Some(value) = values.read(&owner(record_id), location)? {
             return Ok(value);
         }
-        // It was moved since its record was read, and the file removed.
-        let body = engine.get(&StorageKey::Record(record_id).encode())?.ok_or_else(gone)?;
-        let now = decode_file_ref(&body)?.map(|filed| filed.location).filter(|now| *now != location);
-        location = now.ok_or_else(gone)?;
+        // Garbage collection moved the value and removed the file after the record was read.
+        let body = engine.get(&StorageKey::Record(record_id).encode())?.ok_or_else(missing_value)?;
+        let now = decode_file_ref(&body)?.map(|file_ref| file_ref.location).filter(|now| *now != location);
+        location = now.ok_or_else(missing_value)?;
     }
 }
 
@@ -193,10 +193,10 @@ mod tests {
         (engine, chain)
     }
 
-    fn damage<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
+    fn corruption_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
         match result {
             Err(Error::Damaged(text)) => text,
-            other => panic!("expected damage, got {other:?}"),
+            other => panic!("expected corruption, got {other:?}"),
         }
     }
 
@@ -216,37 +216,40 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_record_and_one_of_another_key_are_damage() {
+    fn a_missing_record_and_a_record_of_another_key_are_corruption() {
         let (engine, chain) = history(5);
-        assert_eq!(damage(record(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
-        assert_eq!(damage(meta(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
+        assert_eq!(corruption_message(record(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
+        assert_eq!(corruption_message(meta(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
         engine.commit(vec![Write::Delete(StorageKey::Record(record_id(4)).encode().into())]).unwrap();
-        assert_eq!(damage(record(&engine, b"k", record_id(4))), "revision 4 of k is missing");
+        assert_eq!(corruption_message(record(&engine, b"k", record_id(4))), "revision 4 of k is missing");
         let lost = (1..5).any(|at| search(&engine, b"k", &chain, Revision::new(at)).is_err());
         assert!(lost, "no search passes the missing version");
     }
 
     #[test]
-    fn a_link_to_a_later_version_is_damage_and_no_circle() {
+    fn a_link_to_a_later_version_is_corruption_and_does_not_loop() {
         let (engine, chain) = history(3);
         let links = super::super::version_chain::VersionLinks { previous: Some(record_id(3)), jump: None };
         engine.commit(vec![row(StorageKey::Record(record_id(3)), encode_record(b"k", &put(1), links))]).unwrap();
-        assert_eq!(damage(search(&engine, b"k", &chain, Revision::ZERO)), "revision 3 of k links to a later one");
+        assert_eq!(
+            corruption_message(search(&engine, b"k", &chain, Revision::ZERO)),
+            "revision 3 of k links to a later one"
+        );
     }
 
     #[test]
-    fn parts_that_do_not_make_up_the_value_are_damage() {
+    fn a_missing_part_of_a_value_is_corruption() {
         let (engine, _) = history(3);
         engine
             .commit(vec![Write::Delete(StorageKey::Part { record_id: record_id(3), part: 1 }.encode().into())])
             .unwrap();
-        let text = damage(record(&engine, b"k", record_id(3)));
+        let text = corruption_message(record(&engine, b"k", record_id(3)));
         let (len, left) = (2 * PART_BYTES + 1, PART_BYTES + 1);
         assert_eq!(text, format!("a value of revision 3 has {len} bytes, but {left} were found"));
     }
 
     #[test]
-    fn a_chain_is_begun_anew_at_the_newest_sound_version() {
+    fn a_chain_restarts_at_the_newest_version_up_to_the_given_revision() {
         let (engine, chain) = history(9);
         assert_eq!(chain_at(&engine, b"k", Revision::new(9)).unwrap(), chain);
         assert_eq!(chain_at(&engine, b"k", Revision::new(6)).unwrap(), VersionChain::starting_at(record_id(6)));

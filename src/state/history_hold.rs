@@ -41,8 +41,8 @@ impl HistoryHold {
     fn new(reader: &StateReader, oldest: impl FnOnce() -> Revision) -> Self {
         let (hold, _) = CompactionHold::begin(&reader.store);
         let oldest = oldest();
-        hold.pass(0, oldest.next());
-        hold.pass(1, Revision::new(u64::MAX));
+        hold.release_before(0, oldest.next());
+        hold.release_before(1, Revision::new(u64::MAX));
         Self { reader: reader.clone(), oldest, _hold: hold }
     }
 
@@ -51,7 +51,7 @@ impl HistoryHold {
         Self::new(&self.reader, || revision.min(self.compacted()).max(self.oldest))
     }
 
-    /// Whether this is the history of that state. A snapshot replaces the state.
+    /// Whether this hold is on the reader's state. Installing a snapshot replaces the state.
     pub(crate) fn belongs_to(&self, reader: &StateReader) -> bool {
         Arc::ptr_eq(&self.reader.store, &reader.store)
     }
@@ -73,7 +73,8 @@ impl HistoryHold {
         (revision >= self.oldest).then(|| read(&view()))
     }
 
-    /// As [`StateReader::changes_after`]. Also returns the changes of the oldest revision itself, if all of them are kept.
+    /// As [`StateReader::changes_after`]. Also returns the changes of the oldest revision itself, if all of them are
+    /// kept.
     pub(crate) fn changes_after(
         &self,
         after: Revision,

@@ -93,7 +93,8 @@ impl InternalKey<'_> {
     }
 }
 
-/// The key of an internal record. Kinds that no other crate reads have a type of their own instead of an [`InternalKey`].
+/// The key of an internal record. Kinds that no other crate reads have a type of their own instead of an
+/// [`InternalKey`].
 pub(super) trait RecordKey {
     fn into_bytes(self) -> Bytes;
 }
@@ -122,7 +123,7 @@ impl InternalChanges {
         self.0.insert(key.into_bytes(), value);
     }
 
-    /// Sets a record to postcard of a value.
+    /// Sets a record to the postcard encoding of a value.
     pub(super) fn put(&mut self, key: impl RecordKey, value: &impl Serialize) {
         let value = postcard::to_stdvec(value).expect("plain data is always serialized");
         self.set(key, Some(value.into()));
@@ -145,11 +146,11 @@ impl InternalMark {
     }
 }
 
-pub(super) fn revision_of(turn: InternalRevision) -> Revision {
-    if turn == InternalRevision::ZERO {
+pub(super) fn revision_of(internal_revision: InternalRevision) -> Revision {
+    if internal_revision == InternalRevision::ZERO {
         Revision::ZERO
     } else {
-        Revision::new(REVISION_OFFSET.saturating_add(turn.get()))
+        Revision::new(REVISION_OFFSET.saturating_add(internal_revision.get()))
     }
 }
 
@@ -164,8 +165,8 @@ impl VersionedRecord {
 
 /// Applies changes to internal records, all at one internal revision.
 pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: InternalChanges) -> Result<(), Error> {
-    let turn = applied.internal.turn.next();
-    let revision = revision_of(turn);
+    let internal_revision = applied.internal.turn.next();
+    let revision = revision_of(internal_revision);
     let mut records = Vec::with_capacity(changes.0.len());
     for (sub, (key, value)) in (0..).zip(changes.0) {
         let put = |value| Change::Put { create_revision: revision, version: 1, lease: LeaseId::ZERO, value };
@@ -173,7 +174,7 @@ pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: Intern
         records.push(VersionedRecord { key: stored_key(key)?, revision, sub, change });
     }
     if !records.is_empty() {
-        applied.internal.turn = turn;
+        applied.internal.turn = internal_revision;
         applied.hash = applied.hash.wrapping_add(space.insert(records));
     }
     Ok(())
@@ -197,7 +198,7 @@ pub(super) fn changed_after(
     Ok(live.is_some_and(|live| live.meta.mod_revision > revision_of(after)))
 }
 
-/// As [`get`], of a record that is postcard of a value.
+/// Like [`get`], and decodes the record's value with postcard.
 pub(super) fn get_as<T: DeserializeOwned>(
     space: &RecordSpace,
     key: impl RecordKey,
@@ -229,11 +230,11 @@ pub(super) fn page(
     at: InternalRevision,
     limit: usize,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
-    let damaged = |error: InvalidRange| Error::Damaged(error.to_string());
-    let mut range = KeyRange::prefix(prefix.to_vec()).map_err(damaged)?;
+    let corrupt = |error: InvalidRange| Error::Damaged(error.to_string());
+    let mut range = KeyRange::prefix(prefix.to_vec()).map_err(corrupt)?;
     if let Some(after) = after {
         let start = [&after.encode()[..], &[0]].concat();
-        range = KeyRange::new(start, range.end().cloned()).map_err(damaged)?;
+        range = KeyRange::new(start, range.end().cloned()).map_err(corrupt)?;
     }
     let mut scan = LiveScan::new(space, &range, revision_of(at), Order::Ascending, limit);
     let mut found = Vec::new();

@@ -1,7 +1,7 @@
 //! Half-open intervals of raw keys, cut from the end at which a scan starts.
 //!
-//! An *edge* lies between two keys and is named by the greater one. The *front* of an interval is the end that a scan in the given
-//! order reaches first.
+//! An *edge* lies between two keys and is named by the greater one. The *front* of an interval is the end that a scan
+//! in the given order reaches first.
 
 use std::ops::Bound;
 
@@ -14,7 +14,7 @@ use crate::types::KeyRange;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interval {
     pub(super) start: Bytes,
-    /// `None` is after all keys.
+    /// `None` means no upper bound.
     pub(super) end: Option<Bytes>,
 }
 

@@ -1,8 +1,8 @@
 //! The versions of one key that can still be read, newest first, deletes included.
 //!
-//! The result depends only on replicated state. It has every change after the compaction revision, and the value that the
-//! key had at that revision. Older records are ignored, whether or not this replica has removed them. Each version costs a
-//! number of rows that is logarithmic in the length of the key's history.
+//! The result depends only on replicated state. It has every change after the compaction revision, and the value that
+//! the key had at that revision. Older records are ignored, whether or not this replica has removed them. Each version
+//! costs a number of rows that is logarithmic in the length of the key's history.
 
 use bytes::Bytes;
 

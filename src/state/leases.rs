@@ -60,9 +60,9 @@ impl Lease {
     }
 
     fn decode(value: &[u8]) -> Result<Self, Error> {
-        let damaged = |error| Error::Damaged(format!("a lease: {error}"));
-        let (lease, rest) = postcard::take_from_bytes::<Self>(value).map_err(damaged)?;
-        let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(damaged)?;
+        let corrupt = |error| Error::Damaged(format!("a lease: {error}"));
+        let (lease, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
+        let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
         Ok(Self { owner, ..lease })
     }
 }
@@ -166,7 +166,8 @@ impl<'a> LeaseChanges<'a> {
         if lease == LeaseId::ZERO || ttl_ms == 0 {
             return Err(Rejection::Malformed("the id and the TTL of a lease must not be zero".to_owned()).into());
         }
-        // Nor is an id given again that the same transaction has taken back: its keys could belong to either.
+        // An id that this transaction has revoked can't be granted again: a key could belong to the old or the new
+        // lease.
         if self.changed.contains_key(&lease) || self.stored(lease)?.is_some() {
             return Err(Rejection::LeaseExists { lease }.into());
         }
@@ -174,14 +175,14 @@ impl<'a> LeaseChanges<'a> {
         Ok(())
     }
 
-    /// The lease for a put with a TTL. Renews the lease that the key `has` if that is its single-key lease, and
-    /// otherwise grants one with `id`.
-    pub(super) fn renew(&mut self, key: &Key, has: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, TxnAbort> {
-        let own = if has == LeaseId::ZERO { None } else { self.find(has)? };
+    /// The lease for a put with a TTL. Renews the key's `current` lease if that is its single-key lease, and otherwise
+    /// grants one with `id`.
+    pub(super) fn renew(&mut self, key: &Key, current: LeaseId, id: LeaseId, ttl_ms: u64) -> Result<LeaseId, TxnAbort> {
+        let own = if current == LeaseId::ZERO { None } else { self.find(current)? };
         let own = own.filter(|own| self.renews_any_owner || own.owner == self.owner);
         if let Some(own) = own.filter(|own| own.key.as_ref() == Some(key) && ttl_ms > 0) {
-            self.changed.insert(has, Some(Lease { ttl_ms, ..own }));
-            return Ok(has);
+            self.changed.insert(current, Some(Lease { ttl_ms, ..own }));
+            return Ok(current);
         }
         self.grant(id, ttl_ms, Some(key.clone()))?;
         Ok(id)
@@ -217,7 +218,7 @@ impl<'a> LeaseChanges<'a> {
             }
             if before != LeaseId::ZERO {
                 match self.stored(before)? {
-                    // It ends with its key.
+                    // A single-key lease ends when its key is detached.
                     Some(Lease { key: Some(_), .. }) => drop(self.changed.insert(before, None)),
                     Some(_) => internal.set(attached(before, key), None),
                     None => {}
@@ -228,10 +229,10 @@ impl<'a> LeaseChanges<'a> {
             }
         }
         for (id, lease) in &self.changed {
-            // One that was made for a key is there as long as the key has it.
-            let is_held =
+            // A single-key lease exists only while its key is attached to it.
+            let is_attached =
                 |key: &Key| matches!(changes.get(key.as_ref()), Some(Change::Put { lease, .. }) if lease == id);
-            match lease.as_ref().filter(|lease| lease.key.as_ref().is_none_or(is_held)) {
+            match lease.as_ref().filter(|lease| lease.key.as_ref().is_none_or(is_attached)) {
                 Some(lease) => internal.set(InternalKey::Lease(*id), Some(lease.encode())),
                 None => internal.set(InternalKey::Lease(*id), None),
             }
@@ -281,18 +282,18 @@ impl TxnContext<'_> {
             stored.into_iter().take(KEYS_AT_ONCE).chain(own.map(|(key, _)| key.clone())).collect();
         let mut deleted = 0;
         for key in keys {
-            // One that was attached before, and is not any more, was changed by this very transaction.
+            // Skips the keys that this transaction has already detached.
             if let Some(live) = self.find(&key)?.filter(|live| live.meta.lease == id) {
                 self.remove(key, &live)?;
                 deleted += 1;
             }
         }
-        // What is left of it takes no more keys and can't be kept alive.
+        // A lease with remaining keys gets TTL 0, so that it accepts no new keys and no keep-alives.
         self.leases.changed.insert(id, more.then_some(Lease { ttl_ms: 0, ..lease }));
         Ok((deleted, more))
     }
 
-    fn expire(mut self, leases: &[LeaseId], found_at: InternalRevision) -> Result<TxnEffects, TxnAbort> {
+    fn expire(mut self, leases: &[LeaseId], expired_at: InternalRevision) -> Result<TxnEffects, TxnAbort> {
         for lease in leases {
             if self.changes.len() >= EXPIRED_KEYS {
                 break;
@@ -300,7 +301,7 @@ impl TxnContext<'_> {
             if !internal::changed_after(
                 self.leases.internal,
                 InternalKey::Lease(*lease),
-                found_at,
+                expired_at,
                 self.leases.internal_revision,
             )? {
                 self.end(*lease)?;
@@ -310,15 +311,15 @@ impl TxnContext<'_> {
     }
 }
 
-/// Computes the removal of leases that had expired at `found_at`. Leases that were renewed since, or that exceed the
+/// Computes the removal of leases that had expired at `expired_at`. Leases that were renewed since, or that exceed the
 /// limit for one command, stay. Changes nothing.
 pub(super) fn expire(
     store: &Store,
     applied: &Applied,
     leases: &[LeaseId],
-    found_at: InternalRevision,
+    expired_at: InternalRevision,
 ) -> Result<Result<TxnEffects, Rejection>, Error> {
-    TxnAbort::split(TxnContext::new(store, applied).expire(leases, found_at))
+    TxnAbort::split(TxnContext::new(store, applied).expire(leases, expired_at))
 }
 
 impl Txn {
@@ -337,7 +338,7 @@ impl Txn {
 }
 
 impl StateView {
-    /// A lease.
+    /// The lease with this id, if it exists.
     ///
     /// # Errors
     /// The local disk failed.

@@ -28,41 +28,41 @@ pub struct Level(u8);
 impl Level {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
-    /// The first with compaction.
+    /// The first level with compaction.
     pub const COMPACTION: Self = Self(2);
-    /// The first with quotas.
+    /// The first level with quotas.
     pub const QUOTAS: Self = Self(3);
-    /// The first with value files.
+    /// The first level with value files.
     pub const VALUE_FILES: Self = Self(3);
-    /// The first with internal records.
+    /// The first level with internal records.
     pub const INTERNAL_RECORDS: Self = Self(3);
-    /// The first with range comparisons, nested transactions, queries and previous values.
+    /// The first level with range comparisons, nested transactions, queries and previous values.
     pub const EXTENDED_TXNS: Self = Self(4);
-    /// The first with leases.
+    /// The first level with leases.
     pub const LEASES: Self = Self(4);
-    /// The first with stored responses for idempotency keys.
+    /// The first level with stored responses for idempotency keys.
     pub const STORED_RESPONSES: Self = Self(4);
-    /// The first with users.
+    /// The first level with users.
     pub const USERS: Self = Self(5);
-    /// The first with mirrors.
+    /// The first level with mirrors.
     pub const MIRRORS: Self = Self(6);
-    /// The first with feeds.
+    /// The first level with feeds.
     pub const FEEDS: Self = Self(7);
-    /// The first whose value files may be chunks of the log.
+    /// The first level whose value files may be chunks of the log.
     pub const LINKED_VALUES: Self = Self(8);
-    /// The first whose commands carry their caller, and are checked more strictly when they are applied.
+    /// The first level whose commands carry their caller, and are checked more strictly when they are applied.
     pub const CHECKED_APPLY: Self = Self(9);
-    /// The first whose `apply` lets a caller without the `read` permission read only their own lock claims.
+    /// The first level whose `apply` lets a caller without the `read` permission read only their own lock claims.
     pub const OWN_CLAIMS: Self = Self(10);
     /// Every member answers the requests that confirm data for an archive or a mirror.
     pub(crate) const CONFIRMATIONS: Self = Self(10);
-    /// The first whose commands carry the results of their ranges at past revisions, for the stored response.
+    /// The first level whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
     /// A promotion keeps TTLs above 90 days, and takes its next revision from the clock if the source is lost.
     pub(crate) const EXACT_PROMOTION: Self = Self(10);
     /// The cluster records that a replica has served wrong data, and skips its revisions.
     pub(crate) const REPLICA_FAULTS: Self = Self(10);
-    /// The newest that this program knows.
+    /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);
 
     /// Wraps a plain number.

@@ -210,16 +210,17 @@ fn fill_space<E>(
 ) -> Result<(SpaceTotals, UsageDeltas), LoadError<E>> {
     thread::scope(|scope| {
         let (ready, waiting) = mpsc::sync_channel(CHUNKS_WAITING);
-        let (filed, chunks) = mpsc::sync_channel(CHUNKS_WAITING);
+        let (with_file_refs, chunks) = mpsc::sync_channel(CHUNKS_WAITING);
         let (full, rows) = mpsc::sync_channel(BATCHES_WAITING);
         let writing = scope.spawn(move || write(engine, &rows));
-        let making = scope.spawn(move || make_rows(engine, level, &chunks, &full));
-        let value_writer = scope.spawn(move || file(ValueWriter::new(engine, level), &waiting, &filed));
+        let encoding = scope.spawn(move || encode_rows(engine, level, &chunks, &full));
+        let value_writer =
+            scope.spawn(move || write_long_values(ValueWriter::new(engine, level), &waiting, &with_file_refs));
         let read = read(records, &ready);
         drop(ready);
-        // Each explains why those before it ended early.
+        // Joined from the last stage to the first, because the error of a stage is why the earlier ones stopped.
         joined(writing)?;
-        joined(making)?;
+        joined(encoding)?;
         let added = joined(value_writer)?;
         read.map(|sum| (sum, added))
     })
@@ -234,7 +235,7 @@ struct LoadedRecord {
     record: VersionedRecord,
     hash: u128,
     /// The location of its value, once that was written to a file.
-    filed: Option<FileRef>,
+    file_ref: Option<FileRef>,
 }
 
 /// Records in the order in which they were read.
@@ -265,7 +266,7 @@ fn read<E>(
         sum.hash = sum.hash.wrapping_add(hash);
         sum.newest = sum.newest.max(record.revision);
         bytes += record.payload_len() + RECORD_EXTRA_BYTES;
-        chunk.push(LoadedRecord { record, hash, filed: None });
+        chunk.push(LoadedRecord { record, hash, file_ref: None });
         if bytes >= CHUNK_BYTES {
             let next = Chunk::with_capacity(chunk.len());
             if ready.send(std::mem::replace(&mut chunk, next)).is_err() {
@@ -280,7 +281,7 @@ fn read<E>(
 }
 
 /// Writes the long values of chunks to files, until the receiver is gone. Returns the usage added.
-fn file(
+fn write_long_values(
     mut value_writer: ValueWriter<'_>,
     chunks: &Receiver<Chunk>,
     ready: &SyncSender<Chunk>,
@@ -289,7 +290,7 @@ fn file(
         let long = chunk.iter().filter_map(|loaded| Some((owner(loaded.id()), loaded.long_value()?.clone())));
         let locations = value_writer.append(&long.collect::<Vec<_>>())?;
         for (location, loaded) in locations.into_iter().zip(chunk.iter_mut().filter(|one| one.long_value().is_some())) {
-            loaded.filed = Some(FileRef { location, hash: loaded.hash });
+            loaded.file_ref = Some(FileRef { location, hash: loaded.hash });
         }
         if ready.send(chunk).is_err() {
             break;
@@ -308,7 +309,7 @@ enum WriterMessage {
 }
 
 /// Encodes chunks as rows and sends them on in batches, until the receiver is gone.
-fn make_rows(
+fn encode_rows(
     engine: &dyn Engine,
     level: Level,
     chunks: &Receiver<Chunk>,
@@ -316,8 +317,8 @@ fn make_rows(
 ) -> Result<(), LayerError> {
     // The writing thread reports why it stopped.
     let stopped = || Error::Damaged("the row writer has stopped".into());
-    let hand_on = |rows| full.send(rows).map_err(|_| stopped());
-    let mut writer = BatchWriter::new(|batch| hand_on(WriterMessage::Batch(batch)));
+    let send_to_writer = |rows| full.send(rows).map_err(|_| stopped());
+    let mut writer = BatchWriter::new(|batch| send_to_writer(WriterMessage::Batch(batch)));
     let mut pointers = PendingPointers::default();
     for chunk in chunks {
         let mut rows = Vec::with_capacity(chunk.len());
@@ -325,13 +326,13 @@ fn make_rows(
             rows.push(pointers.add(loaded, level)?);
         }
         write_rows(&mut writer, rows)?;
-        hand_on(WriterMessage::Chunk)?;
+        send_to_writer(WriterMessage::Chunk)?;
         if pointers.bytes >= POINTERS_BYTES {
             write_pointers(&mut writer, pointers.take())?;
-            let (tell, told) = mpsc::sync_channel(1);
-            hand_on(WriterMessage::Drain(tell))?;
-            told.recv().map_err(|_| stopped())?;
-            pointers.others = Some(engine);
+            let (drained, drain_receiver) = mpsc::sync_channel(1);
+            send_to_writer(WriterMessage::Drain(drained))?;
+            drain_receiver.recv().map_err(|_| stopped())?;
+            pointers.written_to = Some(engine);
         }
     }
     Ok(write_pointers(&mut writer, pointers.take())?)
@@ -341,9 +342,9 @@ fn make_rows(
 #[derive(Default)]
 struct PendingPointers<'a> {
     /// The engine, once pointers were written to it. They all come from this load.
-    others: Option<&'a dyn Engine>,
+    written_to: Option<&'a dyn Engine>,
     /// The keys are copies, because a record's key keeps its whole block in memory.
-    held: BTreeMap<Box<[u8]>, Vec<u8>>,
+    buffered: BTreeMap<Box<[u8]>, Vec<u8>>,
     bytes: usize,
     seen: KeyFilter,
 }
@@ -374,31 +375,31 @@ impl PendingPointers<'_> {
     fn add<'r>(&mut self, loaded: &'r LoadedRecord, level: Level) -> Result<RecordRow<'r>, LayerError> {
         let (key, change) = (loaded.record.key.as_bytes(), &loaded.record.change);
         let is_new = self.seen.insert(xxh3_64(key));
-        let held = if is_new { None } else { self.held.get_mut(&key[..]) };
-        let mut chain = match (&held, self.others) {
+        let buffered = if is_new { None } else { self.buffered.get_mut(&key[..]) };
+        let mut chain = match (&buffered, self.written_to) {
             (Some(pointer), _) => Pointer::decode(pointer)?.chain,
             (None, Some(engine)) if !is_new => history::chain_at(engine, key, Revision::new(u64::MAX))?,
             (None, _) => VersionChain::default(),
         };
-        let row = RecordRow::append_to(&mut chain, loaded.id(), key, change, loaded.filed.as_ref())?;
+        let row = RecordRow::append_to(&mut chain, loaded.id(), key, change, loaded.file_ref.as_ref())?;
         let pointer = encode_pointer(change, chain, level);
         self.bytes += pointer.len();
-        if let Some(held) = held {
-            self.bytes -= std::mem::replace(held, pointer).len();
+        if let Some(buffered) = buffered {
+            self.bytes -= std::mem::replace(buffered, pointer).len();
         } else {
             self.bytes += key.len() + POINTER_EXTRA_BYTES;
-            self.held.insert(key[..].into(), pointer);
+            self.buffered.insert(key[..].into(), pointer);
         }
         Ok(row)
     }
 
     fn take(&mut self) -> impl Iterator<Item = (Box<[u8]>, Vec<u8>)> + use<> {
         self.bytes = 0;
-        std::mem::take(&mut self.held).into_iter()
+        std::mem::take(&mut self.buffered).into_iter()
     }
 }
 
-/// Writes rows as they come.
+/// Commits the batches that it receives, and flushes the engine periodically.
 fn write(engine: &dyn Engine, rows: &Receiver<WriterMessage>) -> Result<(), Error> {
     let (mut chunks, mut unflushed) = (0, 0);
     for rows in rows {
@@ -413,7 +414,7 @@ fn write(engine: &dyn Engine, rows: &Receiver<WriterMessage>) -> Result<(), Erro
                 }
             }
             // The waiter may have exited.
-            WriterMessage::Drain(tell) => tell.send(()).unwrap_or(()),
+            WriterMessage::Drain(drained) => drained.send(()).unwrap_or(()),
         }
     }
     Ok(())

@@ -13,14 +13,14 @@ use crate::types::LogPosition;
 pub struct LogEntry {
     /// Its index, and the leader that created it.
     pub position: LogPosition,
-    /// What it does.
+    /// The payload.
     pub content: LogContent,
 }
 
 /// The content of an entry. The order of the variants is stored in files, so add new ones at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogContent {
-    /// Nothing: a new leader begins its term with it.
+    /// A no-op, with which a new leader begins its term.
     Blank,
     /// Sets the membership, in the encoding of `raft`.
     Membership(Bytes),

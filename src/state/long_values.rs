@@ -37,7 +37,7 @@ const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
 const VALUE_OVERHEAD_BYTES: u64 = 128;
 
 /// The format byte of a file's usage record.
-const USE_FORMAT: u8 = 1;
+const USAGE_FORMAT: u8 = 1;
 
 /// Garbage is collected from a file only if that frees this many bytes, because it costs a flush.
 const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
@@ -52,7 +52,7 @@ const STEP_BYTES: u64 = 8 * 1024 * 1024;
 struct FileUsage {
     /// The bytes of values that a record refers to.
     live: u64,
-    /// The length of the file, at least.
+    /// A lower bound of the file's length.
     bytes: u64,
 }
 
@@ -62,12 +62,12 @@ impl FileUsage {
         if self.live == 0 {
             return Write::Delete(key);
         }
-        let row = postcard::to_io(&self, vec![USE_FORMAT]);
+        let row = postcard::to_io(&self, vec![USAGE_FORMAT]);
         Write::Put(key, row.expect("plain data is always serialized").into())
     }
 
     fn decode(row: &[u8]) -> Result<Self, Error> {
-        let decoded = row.strip_prefix(&[USE_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
+        let decoded = row.strip_prefix(&[USAGE_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
         decoded.ok_or_else(|| Error::Damaged(format!("the usage record of a value file: {}", row.escape_ascii())))
     }
 }
@@ -134,7 +134,7 @@ impl FileTable {
     /// Reads the usage from an engine. A file that is shorter than its recorded length is corrupt.
     pub(super) fn open(engine: &dyn Engine) -> Result<Self, Error> {
         let Some(values) = engine.values() else { return Ok(Self::default()) };
-        // What has no row holds what an interrupted checkpoint left.
+        // A file without a usage row was left by an interrupted checkpoint, and has no live bytes.
         let lengths = values.files()?.into_iter();
         let mut files: BTreeMap<u64, FileUsage> =
             lengths.map(|(file, bytes)| (file, FileUsage { live: 0, bytes })).collect();
@@ -145,7 +145,7 @@ impl FileTable {
             let Some(found) = files.get_mut(&file).filter(|found| found.bytes >= bytes) else {
                 return Err(Error::Damaged(format!("value file {file} is missing, or shorter than {bytes} bytes")));
             };
-            // The log vouches for the rest of a chunk.
+            // The rest of a linked chunk belongs to the log, so only the recorded length counts here.
             *found = FileUsage { live, bytes: if linked.contains_key(&file) { bytes } else { found.bytes } };
         }
         Ok(Self { files, walk: None, linked })
@@ -165,8 +165,8 @@ impl FileTable {
     }
 
     /// Records usage that was committed to the engine.
-    pub(super) fn note(&mut self, UpdatedUsage(uses): UpdatedUsage) {
-        self.files.extend(uses);
+    pub(super) fn note(&mut self, UpdatedUsage(usage): UpdatedUsage) {
+        self.files.extend(usage);
     }
 
     /// Whether a file can be removed, or has garbage to collect.
@@ -188,7 +188,7 @@ impl FileTable {
     /// Of the files that are less than half live, the one with the least to move. Files that the log still uses are
     /// excluded, because moving their values would free nothing.
     fn mostly_garbage(&self) -> Option<u64> {
-        let is_mostly = |file, used: &FileUsage| {
+        let is_mostly_garbage = |file, used: &FileUsage| {
             let own =
                 self.linked.get(file).map_or(used.bytes, |linked| if linked.is_shared { 0 } else { linked.bytes });
             let waste = own.saturating_sub(used.live);
@@ -196,7 +196,7 @@ impl FileTable {
         };
         self.files
             .iter()
-            .filter(|(file, used)| is_mostly(*file, used))
+            .filter(|(file, used)| is_mostly_garbage(*file, used))
             .min_by_key(|(_, used)| used.live)
             .map(|(file, _)| *file)
     }
@@ -229,13 +229,13 @@ impl<'a> ValueWriter<'a> {
         budget: &mut DiskBudget<'_>,
     ) -> Result<BTreeMap<RecordId, FileRef>, Error> {
         let Some(values) = self.values.filter(|_| !long.is_empty()) else { return Ok(BTreeMap::new()) };
-        let mut filed = link(values, long)?;
-        let rest: Vec<_> = long.iter().filter(|long| !filed.contains_key(&long.record_id)).collect();
+        let mut file_refs = link(values, long)?;
+        let rest: Vec<_> = long.iter().filter(|long| !file_refs.contains_key(&long.record_id)).collect();
         budget.take(rest.iter().map(|long| long.value.len() as u64 + VALUE_OVERHEAD_BYTES).sum())?;
         let owned: Vec<_> = rest.iter().map(|long| (owner(long.record_id), long.value.clone())).collect();
-        filed.extend(rest.into_iter().zip(values.append(&owned)?).map(file_ref_at));
-        filed.values().for_each(|filed| self.changes.add(&filed.location));
-        Ok(filed)
+        file_refs.extend(rest.into_iter().zip(values.append(&owned)?).map(file_ref_at));
+        file_refs.values().for_each(|file_ref| self.changes.add(&file_ref.location));
+        Ok(file_refs)
     }
 
     /// Writes values that are not in the log, and returns their locations in order. Returns none if this state has no
@@ -256,7 +256,7 @@ fn file_ref_at((long, location): (&LongValue, Location)) -> (RecordId, FileRef) 
 fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, FileRef>, Error> {
     let mut logged: Vec<_> = long.iter().filter_map(|long| Some((long, long.origin.as_ref()?))).collect();
     logged.sort_unstable_by_key(|(_, origin)| (origin.chunk.start, origin.offset));
-    let mut filed = BTreeMap::new();
+    let mut file_refs = BTreeMap::new();
     for run in logged.chunk_by(|one, next| one.1.chunk.start == next.1.chunk.start).take(LINKED_CHUNKS_MAX) {
         let offered = run.iter().map(|(long, origin)| LoggedValue {
             owner: owner(long.record_id),
@@ -264,9 +264,9 @@ fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, Fi
             offset: origin.offset,
         });
         let locations = values.link(&run[0].1.chunk, &offered.collect::<Vec<_>>())?;
-        filed.extend(run.iter().map(|(long, _)| *long).zip(locations).map(file_ref_at));
+        file_refs.extend(run.iter().map(|(long, _)| *long).zip(locations).map(file_ref_at));
     }
-    Ok(filed)
+    Ok(file_refs)
 }
 
 impl Store {
@@ -332,14 +332,14 @@ impl Store {
         let rows = found.into_iter().zip(&added);
         let rows = rows.map(|((key, body, _), location)| Ok::<_, Error>(Write::Put(key, relocate(&body, *location)?)));
         let mut batch = rows.collect::<Result<Vec<_>, _>>()?;
-        let uses = self.compaction.lock().files.with(&changes)?;
+        let usage = self.compaction.lock().files.with(&changes)?;
         if !batch.is_empty() {
-            batch.extend(uses.rows());
+            batch.extend(usage.rows());
             engine.commit(batch)?;
         }
         let mut compaction = self.compaction.lock();
         let files = &mut compaction.files;
-        files.note(uses);
+        files.note(usage);
         files.walk = Some((file, next));
         let left = files.files.get(&file).map_or(0, |used| used.live);
         if listed.is_empty() && left > 0 {
@@ -363,6 +363,6 @@ fn record_at(
     }
     let key = Bytes::from(StorageKey::Record(record_id).encode());
     let Some(body) = engine.get(&key)? else { return Ok(None) };
-    let is_there = decode_file_ref(&body)?.is_some_and(|filed| filed.location == location);
-    Ok(is_there.then_some((key, body)))
+    let is_referenced = decode_file_ref(&body)?.is_some_and(|file_ref| file_ref.location == location);
+    Ok(is_referenced.then_some((key, body)))
 }

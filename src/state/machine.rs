@@ -72,15 +72,15 @@ impl Applied {
     /// Raises the format level. A level that is not higher changes nothing.
     fn raise(&mut self, level: Level, at: WallTime) {
         if self.level < Level::COMPACTION && level >= Level::COMPACTION {
-            // What was written before has one moment to go by.
+            // The first sample of the timeline covers everything that was written before this level.
             let revision = self.revision;
             self.timeline.note(at, revision, 0);
         }
         self.level = self.level.max(level);
     }
 
-    /// Sets the compacted revision, unless it is already higher. From [`Level::CHECKED_APPLY`] on that is a rejection, which
-    /// etcd's clients expect.
+    /// Sets the compacted revision, unless it is already higher. From [`Level::CHECKED_APPLY`] on that is a rejection,
+    /// which etcd's clients expect.
     fn compact(&mut self, revision: Revision) -> Result<(), Rejection> {
         if self.level < Level::COMPACTION {
             return Err(Rejection::LevelTooLow { level: self.level, needed: Level::COMPACTION });
@@ -91,24 +91,25 @@ impl Applied {
         if self.level >= Level::CHECKED_APPLY && self.compacted > Revision::ZERO && revision <= self.compacted {
             return Err(Rejection::Compacted { requested: revision, oldest: self.compacted });
         }
-        let begins = self.compacted.max(revision);
-        self.compacted = begins;
-        self.timeline.forget_before(begins);
+        let oldest = self.compacted.max(revision);
+        self.compacted = oldest;
+        self.timeline.forget_before(oldest);
         Ok(())
     }
 }
 
 impl Command {
-    /// Whether this is the command that makes a store at revision 0 take revision 1, where an empty etcd starts: an empty
-    /// transaction of the cluster itself, without an idempotency key. It has that effect from [`Level::CHECKED_APPLY`] on.
+    /// Whether this is the command that makes a store at revision 0 take revision 1, where an empty etcd starts: an
+    /// empty transaction of the cluster itself, without an idempotency key. It has that effect from
+    /// [`Level::CHECKED_APPLY`] on.
     fn takes_first_revision(&self, txn: &Txn) -> bool {
         self.principal == Principal::System && self.request.is_none() && *txn == Txn::default()
     }
 }
 
-/// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have moved the
-/// revision and the compacted revision ahead together, and neither the first revision nor that of a
-/// replica's `fault` has a change.
+/// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have
+/// moved the revision and the compacted revision ahead together, and neither the first revision nor that of a replica's
+/// `fault` has a change.
 pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, fault: Revision, level: Level) -> bool {
     compacted >= revision || revision == fault || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
 }
@@ -134,7 +135,7 @@ fn store_targets<'a>(
 /// The outer error is a failure of the local disk, and stops this node. A fault in the command is a [`Rejection`]
 /// inside the [`Outcome`].
 fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
-    // Also before a stored response is looked up: it discloses what the transaction read.
+    // Authorize before a stored response is looked up, because that discloses what the transaction read.
     if let Err(rejection) = TxnAbort::split(authorize::at_apply(store, applied, command))? {
         return Ok(Err(rejection));
     }
@@ -170,10 +171,10 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
         Operation::Quota(change) => applied.change_quotas(change),
         Operation::Users(change) => users::apply(&store.internal, applied, change, command.proposed_at)?,
         Operation::Mirror(change) => mirrors::apply(store, applied, change, command.proposed_at)?,
-        // A leader that has found it and was deposed knows nothing of who kept them alive since.
-        Operation::Expire { term: found, .. } if *found != term => Ok(()),
+        // Ignore an expiry that a deposed leader detected: it has not seen the keep-alives since its term ended.
+        Operation::Expire { term: detected_in, .. } if *detected_in != term => Ok(()),
         Operation::Expire { leases, turn, .. } => match leases::expire(store, applied, leases, *turn)? {
-            Ok(done) => commit_effects(store, applied, done, command.proposed_at).map(drop).map(Ok)?,
+            Ok(effects) => commit_effects(store, applied, effects, command.proposed_at).map(drop).map(Ok)?,
             Err(rejection) => Err(rejection),
         },
     };
@@ -197,33 +198,34 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
         None => (None, PastReads::default()),
     };
     if let Some(request) = &request
-        && let Some(answered) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
+        && let Some(stored) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
     {
-        return Ok(answered.map(Reply::Txn));
+        return Ok(stored.map(Reply::Txn));
     }
-    let mut done = match txn::execute(store, txn, applied, &command.principal)? {
-        Ok(done) => done,
+    let mut effects = match txn::execute(store, txn, applied, &command.principal)? {
+        Ok(effects) => effects,
         Err(rejection) => return Ok(Err(rejection)),
     };
     if let Some(request) = &request {
-        done.reply = past_reads.complete(done.reply);
-        let internal = &mut done.internal;
-        if let Err(rejection) = responses::store(&store.internal, applied, command, request, &done.reply, internal)? {
+        effects.reply = past_reads.complete(effects.reply);
+        let internal = &mut effects.internal;
+        if let Err(rejection) = responses::store(&store.internal, applied, command, request, &effects.reply, internal)?
+        {
             return Ok(Err(rejection));
         }
     }
-    store.count_copies(command, &done);
-    commit_effects(store, applied, done, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
+    store.count_copies(command, &effects);
+    commit_effects(store, applied, effects, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
 }
 
 /// Adds the computed effects of a transaction to the state.
 pub(super) fn commit_effects(
     store: &Store,
     applied: &mut Applied,
-    done: TxnEffects,
+    effects: TxnEffects,
     at: WallTime,
 ) -> Result<TxnReply, Error> {
-    let TxnEffects { reply, records, replaced, internal, usage } = done;
+    let TxnEffects { reply, records, replaced, internal, usage } = effects;
     applied.revision = reply.revision;
     applied.quotas.note(&usage);
     if applied.level >= Level::COMPACTION && !records.is_empty() {
@@ -299,7 +301,7 @@ impl StateMachine {
         let mut boundary = self.store.boundary.lock();
         // Checked after taking the lock. Otherwise a layer could be frozen in between, and the next one outgrow its
         // limit without waking the checkpointer.
-        let had_room = self.store.active_bytes() < soft;
+        let was_below_limit = self.store.active_bytes() < soft;
         for command in commands {
             outcomes.push(apply_command(&self.store, &mut self.applied, position.term, command)?);
         }
@@ -309,7 +311,7 @@ impl StateMachine {
         self.applied.position = Some(position);
         boundary.clone_from(&self.applied);
         drop(boundary);
-        if had_room && self.store.active_bytes() >= soft {
+        if was_below_limit && self.store.active_bytes() >= soft {
             self.store.wake();
         }
         Ok(outcomes)
@@ -393,7 +395,7 @@ impl StateMachine {
         Checkpointer::new(Arc::clone(&self.store))
     }
 
-    /// The state as of [`Self::applied`] now. It stays exact while writes go on and across checkpoints.
+    /// Pins the state of [`Self::applied`]. It does not change with later writes and checkpoints.
     #[must_use]
     pub fn pin(&self) -> PinnedState {
         PinnedState::new(Arc::clone(&self.store), || self.applied.clone())

@@ -1,10 +1,10 @@
-//! Mirrors: prefixes that replicate another cluster. A mirror without prefixes is a feed: it writes nothing, and records how far its
-//! sink has been served.
+//! Mirrors: prefixes that replicate another cluster. A mirror without prefixes is a feed: it writes nothing, and
+//! records how far its sink has been served.
 //!
-//! Data arrives in commands that name the progress before and after them ([`MirrorChange::Take`]), so a duplicate, or a command of an
-//! earlier leader, changes nothing. Each revision of the source is one revision here, applied once and in order. Clients cannot write
-//! under the prefixes until the mirror is removed. This file has the types; `apply` executes the commands, and `leases` carries leases
-//! and fencing tokens across a promotion.
+//! Data arrives in commands that name the progress before and after them ([`MirrorChange::Take`]), so a duplicate, or a
+//! command of an earlier leader, changes nothing. Each revision of the source is one revision here, applied once and in
+//! order. Clients cannot write under the prefixes until the mirror is removed. This file has the types; `apply`
+//! executes the commands, and `leases` carries leases and fencing tokens across a promotion.
 
 mod apply;
 mod leases;
@@ -66,7 +66,7 @@ pub struct ComparisonProgress {
 pub struct ComparisonResult {
     /// When it ended, by the leader's clock.
     pub at: WallTime,
-    /// At which revision of the source.
+    /// The source revision at which it ended.
     pub revision: Revision,
     /// How many keys were equal.
     pub equal: u64,
@@ -117,8 +117,9 @@ pub enum MirrorChange {
         /// Whether existing keys under the prefixes may be overwritten or deleted.
         overwrites: bool,
     },
-    /// Promotes a mirror: its keys stay, and clients may write there. From level 9 on, the keys get their leases back, and the next
-    /// revision is far above the source's. If one command cannot attach all leases, the mirror stays, paused: repeat the command.
+    /// Promotes a mirror: its keys stay, and clients may write there. From level 9 on, the keys get their leases back,
+    /// and the next revision is far above the source's. If one command cannot attach all leases, the mirror stays,
+    /// paused: repeat the command.
     Remove {
         /// Its name.
         name: String,
@@ -159,8 +160,8 @@ pub enum MirrorChange {
         /// The local prefixes, which must be unchanged.
         prefixes: Vec<Bytes>,
     },
-    /// As [`Self::Take`], and records the leases that the keys have at the source. From [`Level::CHECKED_APPLY`] on, like all variants
-    /// that follow.
+    /// As [`Self::Take`], and records the leases that the keys have at the source. From [`Level::CHECKED_APPLY`] on,
+    /// like all variants that follow.
     TakeLeased {
         /// The name of the mirror.
         name: String,
@@ -171,8 +172,8 @@ pub enum MirrorChange {
         /// Whether the leases of all keys are recorded after these steps.
         completes_leases: bool,
     },
-    /// As [`Self::Remove`], for a switching mirror that has all writes of its source: the next revision follows the source's. The
-    /// mirror stays switching until the last lease is attached.
+    /// As [`Self::Remove`], for a switching mirror that has all writes of its source: the next revision follows the
+    /// source's. The mirror stays switching until the last lease is attached.
     CompleteSwitch {
         /// The name of the mirror.
         name: String,
@@ -212,7 +213,8 @@ impl MirrorChange {
         }
     }
 
-    /// Checks the keys that the change writes. Call it before proposing: a member of an earlier release exits on an invalid key.
+    /// Checks the keys that the change writes. Call it before proposing: a member of an earlier release exits on an
+    /// invalid key.
     ///
     /// # Errors
     /// [`Rejection::Malformed`].
@@ -366,13 +368,13 @@ struct Meta {
 }
 
 impl Mirrors {
-    /// A mirror.
+    /// The mirror with this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Mirror> {
         self.0.by_name.get(name)
     }
 
-    /// All of them, by name.
+    /// All mirrors, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Mirror)> {
         self.0.by_name.iter().map(|(name, mirror)| (name.as_str(), mirror))
     }
@@ -438,7 +440,7 @@ impl Mirrors {
             }
             MirrorChange::Pause { name, is_paused } => {
                 let known = self.known(name)?.clone();
-                // One that has waited may have another source to change parts with.
+                // Pausing cancels a switchover, because the source may have changed by the time the mirror resumes.
                 (name, Some(Mirror { is_paused: *is_paused, is_switching: known.is_switching && !is_paused, ..known }))
             }
             MirrorChange::Switch { name } => (name, Some(Mirror { is_switching: true, ..self.known(name)?.clone() })),

@@ -16,14 +16,14 @@ use super::version_chain::RecordId;
 use crate::storage::{LogOrigin, Order};
 use crate::types::Revision;
 
-/// What one record costs beside key and value, in bytes: tree node, version, index row, reference counts (measured: 190 to
-/// 230), and 80 while a checkpoint writes it.
+/// The memory overhead of one record, in bytes: tree node, version, index row and reference counts (measured: 190 to
+/// 230), plus 80 while a checkpoint writes it.
 const RECORD_OVERHEAD_BYTES: usize = 320;
 
 /// Bounds of a range of plain keys.
 pub(super) type Bounds = (Bound<Bytes>, Bound<Bytes>);
 
-/// Borrows the bounds, as the standard map wants them.
+/// Borrows the bounds for `BTreeMap::range`.
 pub(super) fn as_slices(bounds: &Bounds) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (bounds.0.as_ref().map(|key| &key[..]), bounds.1.as_ref().map(|key| &key[..]))
 }
@@ -37,13 +37,12 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// The id of its record.
     pub(super) fn record_id(&self) -> RecordId {
         RecordId { revision: self.revision, sub: self.sub }
     }
 }
 
-/// The versions of one key, oldest first, never none. Most keys change once between two checkpoints, and then need no
+/// The versions of one key, oldest first; never empty. Most keys change once between two checkpoints, and then need no
 /// allocation of their own.
 #[derive(Debug)]
 pub(super) enum Versions {
@@ -52,7 +51,7 @@ pub(super) enum Versions {
 }
 
 impl Versions {
-    /// All of them, oldest first.
+    /// All versions, oldest first.
     pub(super) fn as_slice(&self) -> &[Version] {
         match self {
             Versions::One(version) => std::slice::from_ref(version),
@@ -60,9 +59,9 @@ impl Versions {
         }
     }
 
-    /// The newest at or below a revision.
+    /// The newest version at or below a revision.
     pub(super) fn at(&self, revision: Revision) -> Option<&Version> {
-        // Nearly always the newest is wanted.
+        // Fast path: most reads are for the newest version.
         let newest = self.newest();
         if newest.revision <= revision {
             return Some(newest);
@@ -71,7 +70,6 @@ impl Versions {
         versions[..versions.partition_point(|version| version.revision <= revision)].last()
     }
 
-    /// The newest.
     pub(super) fn newest(&self) -> &Version {
         match self {
             Versions::One(version) => version,
@@ -92,13 +90,13 @@ impl Versions {
     }
 }
 
-/// A part of the records, ordered by key and by revision.
+/// One layer of the overlay: records indexed by key and by revision.
 #[derive(Debug, Default)]
 pub(super) struct Layer {
     keys: BTreeMap<Bytes, Versions>,
-    /// The keys in the order in which their records came.
+    /// The id and key of each record, in insertion order.
     changes: Vec<(RecordId, Bytes)>,
-    /// The values that are long enough for a file, as they came.
+    /// The values that are long enough for a value file, in insertion order.
     long_values: Vec<LongValue>,
     bytes: usize,
 }
@@ -149,7 +147,7 @@ impl Layer {
         self.keys.get(key)?.at(revision)
     }
 
-    /// One version of a key, exactly.
+    /// The version of a key that exactly this revision wrote.
     pub(super) fn version(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         self.find(key, revision).filter(|version| version.revision == revision)
     }
@@ -199,7 +197,7 @@ impl Layer {
         self.changes.len()
     }
 
-    /// Memory taken, in bytes, by estimate.
+    /// The estimated memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -234,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_start_at_the_place_asked_for() {
+    fn changes_start_at_the_requested_record() {
         let mut layer = Layer::default();
         for (key, revision) in [("b", 3), ("a", 5), ("b", 9)] {
             layer.insert(put(key, revision), 0);

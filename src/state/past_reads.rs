@@ -165,7 +165,7 @@ impl PastReader<'_> {
         let mut on_failure = *usage;
         let success = self.branch(&mut txn.success, usage)?;
         let failure = self.branch(&mut txn.failure, &mut on_failure)?;
-        // The smaller, so that a branch that does not run never causes a rejection.
+        // Takes the smaller usage of the two branches, so that a branch that does not run never causes a rejection.
         *usage = Usage {
             keys: usage.keys.min(on_failure.keys),
             reply_bytes: usage.reply_bytes.min(on_failure.reply_bytes),

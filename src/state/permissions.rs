@@ -227,7 +227,7 @@ impl Coverage {
 pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'_>) -> bool {
     let mut from = keys.start;
     loop {
-        // The furthest end of those that hold the key where the last one has ended.
+        // The furthest end among the ranges that contain `from`.
         let mut furthest: Option<&[u8]> = None;
         for coverage in coverages {
             match coverage.end(right, from) {
@@ -305,13 +305,13 @@ impl Txn {
     /// Visits each access that the transaction may make. The keys that a revocation deletes are unknown, so they count
     /// as any key.
     pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
-        let told: Result<(), std::convert::Infallible> = self.try_for_each_access(&mut |right, keys, _| {
+        let visited: Result<(), std::convert::Infallible> = self.try_for_each_access(&mut |right, keys, _| {
             visit(right, keys);
             Ok(())
         });
         let mut leases = Vec::new();
         self.leases_used(&mut leases);
-        if told.is_ok() && leases.iter().any(|(_, ends)| *ends) {
+        if visited.is_ok() && leases.iter().any(|(_, is_revoked)| *is_revoked) {
             visit(Permission::Write, KeySpan::ALL);
         }
     }
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_takes_in_what_it_makes_possible_anyway() {
+    fn a_permission_includes_those_that_it_implies() {
         let coverage =
             Coverage::of(&[grant(Permission::Read, "a"), grant(Permission::Write, "b"), grant(Permission::Admin, "c")]);
         let allowed =
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_allowed_by_several_roles_only_where_nothing_lies_between() {
+    fn several_roles_cover_a_range_only_if_they_leave_no_gap() {
         let (one, other) =
             (Coverage::of(&[grant(Permission::Read, "a")]), Coverage::of(&[grant(Permission::Read, "b")]));
         let range = |start, end| KeySpan::between(start, Some(end));
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_meets_whatever_could_be_done_with_one_of_its_keys() {
+    fn a_grant_meets_every_access_that_may_touch_one_of_its_keys() {
         let write = grant(Permission::Write, "b/");
         let meets = |start: &'static str, end| write.meets(Permission::Lock, KeySpan::between(start.as_bytes(), end));
         assert!(
@@ -437,9 +437,9 @@ mod tests {
     }
 
     proptest! {
-        /// Against the plain meaning: a range is allowed if each key of it is.
+        /// The model: a range is allowed if each of its keys is.
         #[test]
-        fn ranges_are_judged_as_their_keys_one_by_one(
+        fn a_range_is_allowed_exactly_if_each_of_its_keys_is(
             roles in prop::collection::vec(prop::collection::vec("[ab]{0,3}", 0..4), 0..3),
             start in "[ab]{1,4}",
             end in "[ab]{1,4}",
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_transaction_uses_is_asked_for_in_both_branches_and_inside() {
+    fn a_transaction_needs_the_permissions_of_both_branches_and_of_nested_ones() {
         let key = |text: &'static str| Key::new(text).unwrap();
         let put = |name| TxnOp::Put { key: key(name), value: Bytes::new(), lease: LeaseId::ZERO };
         let inner = Txn {
@@ -475,14 +475,14 @@ mod tests {
         };
         let txn =
             Txn { success: vec![put("a")], failure: vec![put("b"), TxnOp::Txn(Box::new(inner))], ..Txn::default() };
-        let mut asked = Vec::new();
+        let mut accesses = Vec::new();
         let all: Result<(), ()> = txn.try_for_each_access(&mut |right, keys, _| {
-            asked.push(format!("{right} {}", keys.describe()));
+            accesses.push(format!("{right} {}", keys.describe()));
             Ok(())
         });
         all.unwrap();
         let expected =
             ["write the key 'a'", "write the key 'b'", "write the key 'c'", "write the key 'd'", "read the key 'd'"];
-        assert_eq!(asked, expected);
+        assert_eq!(accesses, expected);
     }
 }

@@ -17,7 +17,7 @@ use crate::storage::Error;
 use crate::types::{KeyRange, Revision};
 
 /// A copy reports its progress to compaction after this many records.
-const PASSED_STEP: usize = if cfg!(test) { 1 } else { 4_096 };
+const PROGRESS_STEP: usize = if cfg!(test) { 1 } else { 4_096 };
 
 /// The state after one log entry.
 pub struct PinnedState {
@@ -58,7 +58,8 @@ impl PinnedState {
         Some(self.store.overlay_bytes() as u64)
     }
 
-    /// How many keys have a value. Reads every pointer, the first time: blocks on the disk for about a second a million keys.
+    /// The number of live keys. The first call reads every pointer, and blocks on the disk for about one second per
+    /// million keys.
     ///
     /// # Errors
     /// The local disk failed.
@@ -82,8 +83,8 @@ impl PinnedState {
     pub fn records_from(&self, revision: Revision) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
         let users = ChangeScan::new(&self.store.users, revision, self.applied.revision);
         let internal = ChangeScan::new(&self.store.internal, Revision::ZERO, self.applied.internal.revision());
-        let mut is_over = false;
-        users.chain(internal).take_while(move |record| !std::mem::replace(&mut is_over, record.is_err()))
+        let mut has_failed = false;
+        users.chain(internal).take_while(move |record| !std::mem::replace(&mut has_failed, record.is_err()))
     }
 
     /// The number of live keys, and all records as in [`Self::records`], for a single pass. Compaction may remove
@@ -94,9 +95,9 @@ impl PinnedState {
     pub fn records_once(&self) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
         let records = self.records().enumerate().map(|(at, record)| {
             if let Ok(record) = &record
-                && at.is_multiple_of(PASSED_STEP)
+                && at.is_multiple_of(PROGRESS_STEP)
             {
-                self.hold.pass(usize::from(record.is_internal()), record.revision);
+                self.hold.release_before(usize::from(record.is_internal()), record.revision);
             }
             record
         });

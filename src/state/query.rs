@@ -45,7 +45,8 @@ impl Rank {
     }
 }
 
-/// A range that a transaction has read at a past revision. To read it again would pass its deleted keys again.
+/// A range that a transaction has read at a past revision. Cached, because a second read would scan its deleted keys
+/// again.
 pub(super) struct PastRange {
     range: KeyRange,
     at: Revision,
@@ -74,7 +75,7 @@ impl TxnContext<'_> {
         Ok(OpReply::Found { records, count, more, keys_only: query.keys_only })
     }
 
-    /// All that a selector matched at a revision, in key order.
+    /// The keys that a selector matched at a revision, in key order.
     fn select_at(&mut self, selector: &Selector, at: Revision) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
         if at > self.current {
             return Err(Rejection::NotWritten { requested: at, newest: self.current }.into());
@@ -88,7 +89,8 @@ impl TxnContext<'_> {
                 Ok(self.store.find(key, at)?.map(|live| (key.clone(), live)).into_iter().collect())
             }
             Selector::Range(range) => {
-                // Keys that came later take their time, too.
+                // The scan also passes keys that were created after `at`, so the current keys count against the limit
+                // too.
                 self.select(selector)?;
                 if let Some(known) = self.past_ranges.iter().find(|known| known.at == at && known.range == *range) {
                     let found = known.found.clone();
@@ -120,7 +122,7 @@ impl TxnContext<'_> {
             let rank = Rank::of(by, &key, live.meta, || self.read(&key, live.clone()))?;
             ranked.push((rank, (key, live)));
         }
-        // Both are stable.
+        // Both sorts are stable, so ties stay in key order.
         if descending {
             ranked.sort_by(|a, b| b.0.cmp(&a.0));
         } else {

@@ -63,7 +63,7 @@ pub enum QuotaChange {
     Set {
         /// The key prefix.
         prefix: Bytes,
-        /// The most bytes.
+        /// The limit, in bytes of keys and values.
         limit_bytes: u64,
         /// Sets the quota even if usage exceeds it.
         force: bool,
@@ -137,13 +137,13 @@ impl From<Quotas> for Vec<(QuotaRule, i64)> {
 pub(super) type UsageDelta = BTreeMap<usize, i64>;
 
 impl Quotas {
-    /// Whether nothing is declared.
+    /// Whether there are no quotas.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.declared.is_empty()
     }
 
-    /// All of them, in the order of their prefixes.
+    /// All quotas, sorted by prefix.
     pub fn iter(&self) -> impl Iterator<Item = Quota> {
         (0..self.declared.len()).map(|at| self.at(at))
     }

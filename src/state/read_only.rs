@@ -15,7 +15,7 @@ use super::view::StateView;
 use crate::storage::{Error, Order};
 use crate::types::{KeyRange, Revision, Selector, WallTime};
 
-/// The most rows that the ranges at past revisions of one transaction may read, beside those of the longest.
+/// The most rows that the ranges at past revisions of one transaction may read, not counting the longest range.
 const HISTORY_ROWS_MAX: usize = 10 * KEYS_MAX;
 
 impl Txn {
@@ -97,9 +97,9 @@ impl StateReader {
 
     /// Refuses a transaction that would read the rows of very many deleted keys again and again. Blocks on the disk.
     ///
-    /// The gap index does not reach far into the past, and `apply` can't count deleted keys, because replicas compact at different
-    /// times. So this is checked before a transaction is proposed, for the ranges that `past_reads` has left in it. One range
-    /// alone is never refused.
+    /// The gap index does not reach far into the past, and `apply` can't count deleted keys, because replicas compact
+    /// at different times. So this is checked before a transaction is proposed, for the ranges that `past_reads` has
+    /// left in it. One range alone is never refused.
     ///
     /// # Errors
     /// [`Rejection::Malformed`] with the reason, or that the caller is not authorized; or the local disk failed.
@@ -109,7 +109,7 @@ impl StateReader {
         principal: &Principal,
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
-        // First: the refusal says something about the keys in the ranges.
+        // Authorize first, because a rejection reveals something about the keys in the ranges.
         let newest = match self.authorize(txn, principal, now)? {
             Ok(applied) => applied.revision,
             Err(rejection) => return Ok(Err(rejection)),
@@ -119,7 +119,8 @@ impl StateReader {
             // Running the transaction reports a revision that can't be read.
             let Ok(_view) = self.view_at(revision) else { continue };
             let mut scan = LiveScan::new(&self.store.users, range, revision, Order::Ascending, usize::MAX);
-            // A replica that was started after that revision can't skip what this one can.
+            // A replica that started after that revision can't skip the same gaps, so count the rows that it would
+            // read.
             if revision < newest {
                 scan.ignore_gaps();
             }

@@ -45,7 +45,7 @@ impl StateReader {
     /// A view of a revision that was published and not compacted.
     ///
     /// # Errors
-    /// [`ViewError`] names the bound.
+    /// [`ViewError`] with the oldest or newest revision that can be read.
     pub fn view_at(&self, revision: Revision) -> Result<StateView, ViewError> {
         let read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
@@ -58,7 +58,7 @@ impl StateReader {
         Ok(StateView::new(Arc::clone(&self.store), read_epoch, revision, published.internal.turn))
     }
 
-    /// The state as of what is published. It stays exact while writes go on and across checkpoints.
+    /// Pins the published state. It does not change with later writes and checkpoints.
     #[must_use]
     pub fn pin(&self) -> PinnedState {
         PinnedState::new(Arc::clone(&self.store), || Applied::clone(&self.store.published.load()))
@@ -102,7 +102,7 @@ impl StateReader {
 
     /// Whether compaction is still removing versions of user keys. A snapshot taken now would include some of them.
     pub(crate) fn is_compacting(&self) -> bool {
-        // The serving thread asks, and must not wait for the checkpointer.
+        // The serving thread calls this, and must not wait for the checkpointer.
         self.store.compaction.try_lock().is_none_or(|compaction| compaction.has_user_versions_to_remove())
     }
 
@@ -146,7 +146,7 @@ impl StateReader {
         self.scan_changes(after, newest, records_max, bytes_max).map(Ok)
     }
 
-    /// The caller holds a read epoch, or the history.
+    /// Reads the changes for [`Self::changes_after`]. The caller must have a read epoch or a `HistoryHold`.
     pub(super) fn scan_changes(
         &self,
         after: Revision,

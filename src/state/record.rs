@@ -15,7 +15,7 @@ use crate::types::{Key, LeaseId, Revision};
 const HASHED_AT_ONCE_BYTES: usize = 1_536;
 
 /// The most bytes that are hashed in addition to key and value.
-const HASHED_BESIDE_BYTES: usize = 45;
+const HASHED_OVERHEAD_BYTES: usize = 45;
 
 /// The change of a key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl VersionedRecord {
     /// This record's share of the state hash: XXH3-128 over every field, lengths included.
     #[must_use]
     pub fn hash(&self) -> u128 {
-        if self.payload_len() + HASHED_BESIDE_BYTES > HASHED_AT_ONCE_BYTES {
+        if self.payload_len() + HASHED_OVERHEAD_BYTES > HASHED_AT_ONCE_BYTES {
             let mut hasher = Xxh3::new();
             self.each_field(|field| hasher.update(field));
             return hasher.digest128();
@@ -79,20 +79,20 @@ impl VersionedRecord {
         xxh3_128(&all[..len])
     }
 
-    fn each_field(&self, mut take: impl FnMut(&[u8])) {
+    fn each_field(&self, mut visit: impl FnMut(&[u8])) {
         let key = self.key.as_bytes();
-        take(&(key.len() as u64).to_le_bytes());
-        take(key);
-        take(&self.revision.get().to_le_bytes());
-        take(&self.sub.to_le_bytes());
+        visit(&(key.len() as u64).to_le_bytes());
+        visit(key);
+        visit(&self.revision.get().to_le_bytes());
+        visit(&self.sub.to_le_bytes());
         match &self.change {
-            Change::Delete => take(&[0]),
+            Change::Delete => visit(&[0]),
             Change::Put { create_revision, version, lease, value } => {
-                take(&[1]);
+                visit(&[1]);
                 for number in [create_revision.get(), *version, lease.get()] {
-                    take(&number.to_le_bytes());
+                    visit(&number.to_le_bytes());
                 }
-                take(value);
+                visit(value);
             }
         }
     }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_any_length_has_the_hash_of_its_fields_in_a_row() {
+    fn a_record_of_any_length_has_the_hash_of_its_concatenated_fields() {
         static VALUE: [u8; 2 * HASHED_AT_ONCE_BYTES] = [7; _];
         let number = u64::to_le_bytes;
         for value in (0..VALUE.len()).map(|len| &VALUE[..len]) {

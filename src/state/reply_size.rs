@@ -1,7 +1,8 @@
 //! The memory that the records of a response will take, found without reading values.
 //!
-//! The service reserves that much before it runs a query again, and before it proposes a write that returns records. For
-//! a query it is an upper bound. For a write it is an estimate, because the state can change until the write is applied.
+//! The service reserves that much before it runs a query again, and before it proposes a write that returns records.
+//! For a query it is an upper bound. For a write it is an estimate, because the state can change until the write is
+//! applied.
 
 use super::command::{OpReply, Query, Record, SortBy, Txn, TxnOp};
 use super::scan::{LiveScan, ScanStep};
@@ -18,7 +19,7 @@ pub(crate) struct SizeLimits<'a> {
     pub(crate) rows_max: usize,
     /// Called for each range and each key. Returns whether to continue.
     pub(crate) has_time: &'a mut dyn FnMut() -> bool,
-    /// Other keys are not looked at, so the size reveals nothing about them.
+    /// Whether the caller may read these keys. Unreadable keys are skipped, so the size reveals nothing about them.
     pub(crate) may_read: &'a dyn Fn(&Selector) -> bool,
 }
 

@@ -1,7 +1,8 @@
-//! Stored responses: a request that is repeated with the same idempotency key gets its first response and changes nothing.
+//! Stored responses: a request that is repeated with the same idempotency key gets its first response and changes
+//! nothing.
 //!
-//! A response is kept for at least [`RETENTION_MS`], across failover, restart and restore. A rejection changes nothing and is not
-//! stored. Responses are bounded in number and size, and expired ones are removed as new ones arrive. From
+//! A response is kept for at least [`RETENTION_MS`], across failover, restart and restore. A rejection changes nothing
+//! and is not stored. Responses are bounded in number and size, and expired ones are removed as new ones arrive. From
 //! [`Level::CHECKED_APPLY`] on, each user has a share of that capacity. Finding a response is in `lookup`.
 
 mod lookup;
@@ -69,7 +70,8 @@ struct ResponseIndex {
     newest_at: WallTime,
 }
 
-/// The index entry of a response. From [`Level::CHECKED_APPLY`] on, the name of the user whose share it uses follows it.
+/// The index entry of a response. From [`Level::CHECKED_APPLY`] on, the name of the user whose share it uses follows
+/// it.
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
     at: WallTime,
@@ -82,9 +84,9 @@ struct IndexEntry {
 impl IndexEntry {
     fn decode(value: &[u8]) -> Result<(Self, Option<String>), Error> {
         let corrupt = |error| Error::Damaged(format!("the index entry of a stored response: {error}"));
-        let (numbered, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
+        let (index_entry, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
         let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
-        Ok((numbered, owner))
+        Ok((index_entry, owner))
     }
 }
 
@@ -111,7 +113,7 @@ impl ResponseShare {
 struct IndexUpdate<'a> {
     space: &'a RecordSpace,
     internal_revision: InternalRevision,
-    numbers: ResponseIndex,
+    index: ResponseIndex,
     /// The user whose share the new response uses; empty without a user. `None` at levels without shares.
     owner: Option<&'a str>,
     /// The shares that were read, by user.
@@ -132,10 +134,10 @@ impl IndexUpdate<'_> {
 
     /// Whether a response of this size does not fit.
     ///
-    /// With shares the capacity is twice the limit, and a user may hold as much as remains free. A single user thus reaches
-    /// the limit, and leaves half of it to the next user.
+    /// With shares the capacity is twice the limit, and a user may hold as much as remains free. A single user thus
+    /// reaches the limit, and leaves half of it to the next user.
     fn is_full(&mut self, bytes: u64) -> Result<bool, Error> {
-        let all = ResponseShare { count: self.numbers.next - self.numbers.oldest, bytes: self.numbers.bytes };
+        let all = ResponseShare { count: self.index.next - self.index.oldest, bytes: self.index.bytes };
         let own = match self.owner {
             Some(owner) => *self.share(owner)?,
             None => all,
@@ -145,18 +147,18 @@ impl IndexUpdate<'_> {
 
     /// Removes expired responses, oldest first, to make space for one of this size.
     fn remove_expired(&mut self, at: WallTime, bytes: u64) -> Result<(), Error> {
-        while self.numbers.oldest < self.numbers.next {
+        while self.index.oldest < self.index.next {
             let is_full = self.is_full(bytes)?;
             let limit = if is_full && self.owner.is_some() { REMOVED_WHEN_FULL } else { REMOVED_AT_ONCE };
             if self.removed.len() >= limit {
                 break;
             }
             let oldest =
-                internal::get(self.space, InternalKey::AnswerNumber(self.numbers.oldest), self.internal_revision)?;
+                internal::get(self.space, InternalKey::AnswerNumber(self.index.oldest), self.internal_revision)?;
             let oldest = oldest.ok_or_else(|| Error::Damaged("the oldest stored response is missing".to_owned()))?;
             let (oldest, owner) = IndexEntry::decode(&oldest)?;
-            // While nothing is stored no time passes, so then the stamps decide.
-            let is_expired = self.numbers.passed - oldest.passed >= RETENTION_MS
+            // `passed` stops advancing while the store is full, so the timestamps decide then.
+            let is_expired = self.index.passed - oldest.passed >= RETENTION_MS
                 || is_full && at.get().abs_diff(oldest.at.get()) >= RETENTION_MS;
             if !is_expired {
                 break;
@@ -164,27 +166,27 @@ impl IndexUpdate<'_> {
             if let Some(owner) = owner {
                 self.share(&owner)?.remove(oldest.bytes);
             }
-            self.removed.push((self.numbers.oldest, oldest.name));
-            self.numbers.oldest += 1;
-            self.numbers.bytes = self.numbers.bytes.saturating_sub(oldest.bytes);
+            self.removed.push((self.index.oldest, oldest.name));
+            self.index.oldest += 1;
+            self.index.bytes = self.index.bytes.saturating_sub(oldest.bytes);
         }
         Ok(())
     }
 
     fn add(&mut self, name: &str, at: WallTime, response: Bytes, changes: &mut InternalChanges) -> Result<(), Error> {
         let bytes = response.len() as u64;
-        let numbered = IndexEntry { at, passed: self.numbers.passed, name: name.to_owned(), bytes };
-        let number = InternalKey::AnswerNumber(self.numbers.next);
+        let index_entry = IndexEntry { at, passed: self.index.passed, name: name.to_owned(), bytes };
+        let number = InternalKey::AnswerNumber(self.index.next);
         match self.owner {
             Some(owner) => {
                 self.share(owner)?.add(bytes);
-                changes.put(number, &(numbered, owner));
+                changes.put(number, &(index_entry, owner));
             }
-            None => changes.put(number, &numbered),
+            None => changes.put(number, &index_entry),
         }
         changes.set(InternalKey::Answer(name), Some(response));
-        self.numbers.next += 1;
-        self.numbers.bytes += bytes;
+        self.index.next += 1;
+        self.index.bytes += bytes;
         Ok(())
     }
 
@@ -199,7 +201,7 @@ impl IndexUpdate<'_> {
                 _ => changes.put(ResponseShareKey(user), share),
             }
         }
-        changes.put(InternalKey::Answers, &self.numbers);
+        changes.put(InternalKey::Answers, &self.index);
     }
 }
 
@@ -221,14 +223,14 @@ pub(super) fn store(
     if response.len() > RESPONSE_BYTES_MAX {
         return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 }));
     }
-    let mut numbers: ResponseIndex =
+    let mut index: ResponseIndex =
         internal::get_as(space, InternalKey::Answers, internal_revision)?.unwrap_or_default();
-    numbers.passed += at.get().saturating_sub(numbers.newest_at.get()).min(PASSED_MS_MAX);
-    numbers.newest_at = at;
+    index.passed += at.get().saturating_sub(index.newest_at.get()).min(PASSED_MS_MAX);
+    index.newest_at = at;
     let user = command.principal.user().filter(|_| applied.users.knows(&command.principal));
     let owner = (applied.level >= Level::CHECKED_APPLY).then(|| user.unwrap_or_default());
     let mut update =
-        IndexUpdate { space, internal_revision, numbers, owner, shares: BTreeMap::new(), removed: Vec::new() };
+        IndexUpdate { space, internal_revision, index, owner, shares: BTreeMap::new(), removed: Vec::new() };
     update.remove_expired(at, response.len() as u64)?;
     if update.is_full(response.len() as u64)? {
         if owner.is_some() && !update.removed.is_empty() {

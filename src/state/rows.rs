@@ -73,7 +73,7 @@ pub(super) struct StoredRecord {
 struct RecordHead<'a> {
     key: &'a [u8],
     links: VersionLinks,
-    /// Of a put; `None` for a delete.
+    /// `None` for a delete.
     put: Option<PutHead>,
 }
 
@@ -104,7 +104,7 @@ impl PutHead {
 }
 
 /// The value of a change, and whether it is stored outside its record.
-fn placed_value<'a>(key: &[u8], change: &'a Change) -> (&'a [u8], bool) {
+fn value_placement<'a>(key: &[u8], change: &'a Change) -> (&'a [u8], bool) {
     match change {
         Change::Put { value, .. } => (value, value.len() > INLINE_BYTES_MAX.saturating_sub(key.len())),
         Change::Delete => (&[], false),
@@ -114,16 +114,16 @@ fn placed_value<'a>(key: &[u8], change: &'a Change) -> (&'a [u8], bool) {
 /// The parts of an external value, in order; none for an inline value.
 pub(super) fn parts(key: &[u8], change: &Change) -> impl Iterator<Item = Bytes> {
     let value = match change {
-        Change::Put { value, .. } if placed_value(key, change).1 => value.clone(),
+        Change::Put { value, .. } if value_placement(key, change).1 => value.clone(),
         Change::Put { .. } | Change::Delete => Bytes::new(),
     };
     (0..value.len()).step_by(PART_BYTES).map(move |at| value.slice(at..value.len().min(at + PART_BYTES)))
 }
 
 /// Encodes a record whose value is in a file.
-pub(super) fn encode_with_file_ref(key: &[u8], change: &Change, links: VersionLinks, filed: FileRef) -> Vec<u8> {
+pub(super) fn encode_with_file_ref(key: &[u8], change: &Change, links: VersionLinks, file_ref: FileRef) -> Vec<u8> {
     let head = RecordHead { key, links, put: PutHead::of(change, None) };
-    serialize_into(serialize_into(begun(FILE_REF_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &filed)
+    serialize_into(serialize_into(new_row(FILE_REF_FORMAT, key.len() + 2 * NUMBERS_BYTES), &head), &file_ref)
 }
 
 /// The file reference of a record; `None` if its value is not in a file.
@@ -132,26 +132,26 @@ pub(super) fn decode_file_ref(body: &[u8]) -> Result<Option<FileRef>, Error> {
         return Ok(None);
     }
     let (_, rest) = decode_head(body)?;
-    filed(body, rest).map(Some)
+    parse_file_ref(body, rest).map(Some)
 }
 
 /// Encodes the same record with a new location of its value.
 pub(super) fn relocate(body: &[u8], location: Location) -> Result<Bytes, Error> {
     let (_, rest) = decode_head(body)?;
-    let FileRef { hash, .. } = filed(body, rest)?;
+    let FileRef { hash, .. } = parse_file_ref(body, rest)?;
     let head = body[..body.len() - rest.len()].to_vec();
     Ok(serialize_into(head, &FileRef { location, hash }).into())
 }
 
-fn filed(body: &[u8], rest: &[u8]) -> Result<FileRef, Error> {
-    postcard::from_bytes(rest).map_err(|_| damaged_record(body))
+fn parse_file_ref(body: &[u8], rest: &[u8]) -> Result<FileRef, Error> {
+    postcard::from_bytes(rest).map_err(|_| corrupt_record(body))
 }
 
 /// Encodes a record, without its id and the parts of its value.
 pub(super) fn encode_record(key: &[u8], change: &Change, links: VersionLinks) -> Vec<u8> {
-    let (value, is_apart) = placed_value(key, change);
-    let put = PutHead::of(change, is_apart.then_some(value.len() as u64));
-    let value = if is_apart { &[] } else { value };
+    let (value, is_external) = value_placement(key, change);
+    let put = PutHead::of(change, is_external.then_some(value.len() as u64));
+    let value = if is_external { &[] } else { value };
     let mut out = Vec::with_capacity(64 + key.len() + value.len());
     out.push(RECORD_FORMAT);
     let mut out = serialize_into(out, &RecordHead { key, links, put });
@@ -169,7 +169,7 @@ pub(super) fn decode_record(
     let (head, value) = decode_head(body)?;
     let change = match head.put {
         Some(PutHead { create_revision, version, lease, external: None }) if body[0] == FILE_REF_FORMAT => {
-            let value = external(ExternalValue::File(filed(body, value)?.location))?;
+            let value = external(ExternalValue::File(parse_file_ref(body, value)?.location))?;
             Change::Put { create_revision, version, lease, value }
         }
         Some(PutHead { create_revision, version, lease, external: None }) => {
@@ -179,7 +179,7 @@ pub(super) fn decode_record(
             Change::Put { create_revision, version, lease, value: external(ExternalValue::Parts(len))? }
         }
         None if value.is_empty() => Change::Delete,
-        _ => return Err(damaged_record(body)),
+        _ => return Err(corrupt_record(body)),
     };
     let key = stored_key(body.slice_ref(head.key))?;
     let record = VersionedRecord { key, revision: record_id.revision, sub: record_id.sub, change };
@@ -195,7 +195,7 @@ pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], VersionLinks), Error> 
 pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64), Error> {
     let (head, value) = decode_head(body)?;
     if body[0] == FILE_REF_FORMAT {
-        return Ok((head.key, filed(body, value)?.location.len.saturating_sub(overhead).into()));
+        return Ok((head.key, parse_file_ref(body, value)?.location.len.saturating_sub(overhead).into()));
     }
     Ok((head.key, head.put.and_then(|put| put.external).unwrap_or(value.len() as u64)))
 }
@@ -207,11 +207,11 @@ pub(super) fn decode_meta(record_id: RecordId, body: &[u8]) -> Result<(&[u8], Op
 }
 
 fn decode_head(body: &[u8]) -> Result<(RecordHead<'_>, &[u8]), Error> {
-    let Some((&(RECORD_FORMAT | FILE_REF_FORMAT), rest)) = body.split_first() else { return Err(damaged_record(body)) };
-    postcard::take_from_bytes(rest).map_err(|_| damaged_record(body))
+    let Some((&(RECORD_FORMAT | FILE_REF_FORMAT), rest)) = body.split_first() else { return Err(corrupt_record(body)) };
+    postcard::take_from_bytes(rest).map_err(|_| corrupt_record(body))
 }
 
-fn damaged_record(body: &[u8]) -> Error {
+fn corrupt_record(body: &[u8]) -> Error {
     let start = body[..body.len().min(8)].escape_ascii();
     Error::Damaged(format!("a stored record of {} bytes can't be decoded: it begins with {start}", body.len()))
 }
@@ -245,16 +245,16 @@ pub(super) fn encode_pointer(change: &Change, chain: VersionChain, level: Level)
         Change::Put { .. } | Change::Delete => None,
     };
     let put = PutHead::of(change, value_len);
-    serialize_into(begun(POINTER_FORMAT, NUMBERS_BYTES), &PointerRow { put, chain })
+    serialize_into(new_row(POINTER_FORMAT, NUMBERS_BYTES), &PointerRow { put, chain })
 }
 
 impl Pointer {
     /// Reads what [`encode_pointer`] wrote.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let damaged = || Error::Damaged(format!("a pointer can't be decoded: {}", bytes.escape_ascii()));
-        let Some((&POINTER_FORMAT, rest)) = bytes.split_first() else { return Err(damaged()) };
-        let Ok((PointerRow { put, chain }, [])) = postcard::take_from_bytes(rest) else { return Err(damaged()) };
-        let RecordId { revision: mod_revision, sub } = chain.newest().ok_or_else(damaged)?;
+        let corrupt = || Error::Damaged(format!("a pointer can't be decoded: {}", bytes.escape_ascii()));
+        let Some((&POINTER_FORMAT, rest)) = bytes.split_first() else { return Err(corrupt()) };
+        let Ok((PointerRow { put, chain }, [])) = postcard::take_from_bytes(rest) else { return Err(corrupt()) };
+        let RecordId { revision: mod_revision, sub } = chain.newest().ok_or_else(corrupt)?;
         let (deleted, value_len) = (put.is_none(), put.as_ref().and_then(|put| put.external));
         let meta = put.map_or(RecordMeta { mod_revision, ..RecordMeta::default() }, |put| put.meta(mod_revision));
         Ok(Self { meta, sub, deleted, value_len, chain })
@@ -265,15 +265,15 @@ impl Pointer {
 const NUMBERS_BYTES: usize = 32;
 
 /// Starts a row with its format byte and the given capacity.
-fn begun(format: u8, room: usize) -> Vec<u8> {
-    let mut row = Vec::with_capacity(room);
+fn new_row(format: u8, capacity: usize) -> Vec<u8> {
+    let mut row = Vec::with_capacity(capacity);
     row.push(format);
     row
 }
 
 /// Appends the postcard form of plain data.
 fn serialize_into(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    // Encoding into a growing vector can only fail on types that refuse to be serialized; these don't.
+    // Writing to a `Vec` can't fail, and these types always serialize.
     postcard::to_io(value, out).expect("plain data is always serialized")
 }
 
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back() {
+    fn records_round_trip() {
         for (change, links) in
             [(put(b"value"), links()), (put(b""), VersionLinks::default()), (Change::Delete, links())]
         {
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_and_foreign_records_are_refused() {
+    fn truncated_and_invalid_records_are_rejected() {
         let body = Bytes::from(encode_record(b"k", &put(b""), links()));
         for len in 0..body.len() {
             assert!(decode_record(record_id(9, 0), &body.slice(..len), no_parts).is_err());
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_too_long_for_a_page_stands_apart_in_parts() {
+    fn a_value_too_long_for_a_row_is_stored_in_separate_parts() {
         let put = |len: usize| {
             let value = (0..len).map(|at| at as u8).collect::<Vec<_>>();
             Change::Put { create_revision: Revision::new(3), version: 4, lease: LeaseId::ZERO, value: value.into() }
@@ -342,8 +342,8 @@ mod tests {
         for (len, count) in [(PART_BYTES + 1, 2), (2 * PART_BYTES, 2), (5 * PART_BYTES - 1, 5)] {
             let body = Bytes::from(encode_record(b"k", &put(len), links()));
             assert!(body.len() < 32);
-            let found = decode_record(record_id(9, 0), &body, |asked| {
-                assert_eq!(asked, ExternalValue::Parts(len as u64));
+            let found = decode_record(record_id(9, 0), &body, |requested| {
+                assert_eq!(requested, ExternalValue::Parts(len as u64));
                 let parts: Vec<Bytes> = parts(b"k", &put(len)).collect();
                 assert_eq!(parts.len(), count);
                 Ok(parts.concat().into())
@@ -355,35 +355,35 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_record_stay_as_they_are() {
+    fn the_encoding_of_a_record_is_stable() {
         let bytes = b"\x02\x01k\x01\xAC\x02\x01\x01\x02\0\x01\x03\x04\x05\0value";
         assert_eq!(encode_record(b"k", &put(b"value"), links()), bytes);
         assert_eq!(encode_record(b"k", &Change::Delete, VersionLinks::default()), b"\x02\x01k\0\0\0");
     }
 
     #[test]
-    fn a_record_whose_value_stands_in_a_file_says_where_and_keeps_its_bytes() {
-        let filed = FileRef { location: Location { file: 6, offset: 300, len: 7 }, hash: 128 };
-        let body = Bytes::from(encode_with_file_ref(b"k", &put(b"in file"), links(), filed));
+    fn a_record_with_a_file_reference_has_a_stable_encoding_and_can_be_relocated() {
+        let file_ref = FileRef { location: Location { file: 6, offset: 300, len: 7 }, hash: 128 };
+        let body = Bytes::from(encode_with_file_ref(b"k", &put(b"in file"), links(), file_ref));
         assert_eq!(body, &b"\x03\x01k\x01\xAC\x02\x01\x01\x02\0\x01\x03\x04\x05\0\x06\xAC\x02\x07\x80\x01"[..]);
-        let fetch = |asked| {
-            assert_eq!(asked, ExternalValue::File(filed.location));
+        let fetch = |requested| {
+            assert_eq!(requested, ExternalValue::File(file_ref.location));
             Ok(Bytes::from_static(b"in file"))
         };
         assert_eq!(decode_record(record_id(310, 2), &body, fetch).unwrap().record.change, put(b"in file"));
         assert_eq!(decode_links(&body).unwrap(), (&b"k"[..], links()));
-        assert_eq!(decode_file_ref(&body).unwrap(), Some(filed));
+        assert_eq!(decode_file_ref(&body).unwrap(), Some(file_ref));
         assert_eq!(decode_file_ref(&encode_record(b"k", &put(b"value"), links())).unwrap(), None);
-        let moved = Location { file: 9, ..filed.location };
+        let moved = Location { file: 9, ..file_ref.location };
         let body = relocate(&body, moved).unwrap();
-        assert_eq!(decode_file_ref(&body).unwrap(), Some(FileRef { location: moved, ..filed }));
+        assert_eq!(decode_file_ref(&body).unwrap(), Some(FileRef { location: moved, ..file_ref }));
         for len in 0..body.len() {
             assert!(decode_record(record_id(9, 0), &body.slice(..len), |_| Ok(Bytes::new())).is_err());
         }
     }
 
     #[test]
-    fn the_bytes_of_a_pointer_stay_as_they_are() {
+    fn the_encoding_of_a_pointer_is_stable() {
         let mut chain = VersionChain::starting_at(record_id(3, 0));
         chain.append(record_id(300, 1));
         let bytes = b"\x02\x01\x03\x04\x05\0\x02\x03\0\x01\xAC\x02\x01\x01";

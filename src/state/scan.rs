@@ -32,7 +32,7 @@ const POINTER_CHUNK_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1024 * 1024 
 /// The most bytes of records that one engine scan returns. The last pair may exceed it.
 const RECORD_CHUNK_BYTES_MAX: usize = if cfg!(test) { 100 } else { 4 * 1024 * 1024 };
 
-/// What a chunk knows of a key.
+/// A key of a chunk that may be live.
 enum Candidate {
     /// Its value at the revision; `None` for a delete.
     Known(Option<LiveValue>),
@@ -55,7 +55,7 @@ pub(super) struct LiveScan<'a> {
     store: &'a RecordSpace,
     at: Revision,
     order: Order,
-    /// What was not read yet; `None` at the end.
+    /// The unread part of the range; `None` at the end.
     rest: Option<Interval>,
     /// The next chunk's size, in keys.
     chunk: usize,
@@ -67,7 +67,7 @@ pub(super) struct LiveScan<'a> {
 }
 
 impl<'a> LiveScan<'a> {
-    /// Starts. `expected` is how many keys the caller is likely to take.
+    /// `expected` is how many keys the caller is likely to read.
     pub(super) fn new(store: &'a RecordSpace, range: &KeyRange, at: Revision, order: Order, expected: usize) -> Self {
         Self::over(store, range.into(), at, order, expected)
     }
@@ -93,12 +93,13 @@ impl<'a> LiveScan<'a> {
         }
     }
 
-    /// Reads every row, as a replica must whose gap index does not reach back to the revision.
+    /// Makes the scan read every row, like a replica whose gap index does not reach back to the revision.
     pub(super) fn ignore_gaps(&mut self) {
         self.skips_gaps = false;
     }
 
-    /// Reads about `rows` rows from the start of an interval, only to find gaps. Returns what is left, and the rows read.
+    /// Reads about `rows` rows from the start of an interval, only to find gaps. Returns what is left, and the rows
+    /// read.
     pub(super) fn sweep(
         store: &'a RecordSpace,
         interval: Interval,
@@ -126,7 +127,6 @@ impl<'a> LiveScan<'a> {
         self.rows
     }
 
-    /// The next key.
     pub(super) fn next(&mut self) -> Result<Option<(Bytes, LiveValue)>, Error> {
         Ok(match self.next_within(usize::MAX)? {
             ScanStep::Key(key, live) => Some((key, live)),
@@ -213,12 +213,12 @@ impl<'a> LiveScan<'a> {
         let mut found = self.read_layers(&layers, &mut covered);
         drop(layers);
         self.read_pointers(&mut covered, &mut found)?;
-        // Of equal keys the first one stays, which came from the newest source: the sort is stable.
+        // The sort is stable, so `dedup_by` keeps the entry from the newest source.
         match order {
             Order::Ascending => found.sort_by(|a, b| a.0.cmp(&b.0)),
             Order::Descending => found.sort_by(|a, b| b.0.cmp(&a.0)),
         }
-        found.dedup_by(|extended, kept| extended.0 == kept.0);
+        found.dedup_by(|duplicate, kept| duplicate.0 == kept.0);
         while found.last().is_some_and(|(key, _)| !covered.contains(key)) {
             found.pop();
         }
@@ -278,7 +278,7 @@ impl<'a> LiveScan<'a> {
                     let live = LiveValue::from_version(version.revision, &version.change);
                     found.push((key.clone(), Candidate::Known(live)));
                 }
-                // The keys passed over count: they too keep the writer waiting.
+                // Skipped keys count too, because the writer also waits while they are visited.
                 if passed == self.chunk {
                     *covered = covered.before(edge_after(key, self.order), self.order);
                     break;
@@ -316,7 +316,7 @@ impl<'a> LiveScan<'a> {
 /// The records from one revision to another, both included, in the order in which they were made.
 pub(super) struct ChangeScan<'a> {
     store: &'a RecordSpace,
-    /// What comes next; `None` at the end.
+    /// The next record to read; `None` at the end.
     next: Option<RecordId>,
     to: Revision,
     /// The first byte of the wanted keys; `None` for all keys.
@@ -325,7 +325,7 @@ pub(super) struct ChangeScan<'a> {
 }
 
 impl<'a> ChangeScan<'a> {
-    /// Starts. Everything up to `to` must have been applied.
+    /// Every revision up to `to` must have been applied.
     pub(super) fn new(store: &'a RecordSpace, from: Revision, to: Revision) -> Self {
         Self { store, next: Some(RecordId::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
     }

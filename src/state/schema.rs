@@ -39,7 +39,7 @@ const RECORDS: u8 = 3;
 /// The prefix of the usage records of value files.
 const VALUE_FILE: &[u8] = b"\0values";
 
-/// What the marker's frame begins with.
+/// The magic number of the marker's frame.
 const MARKER_MAGIC: [u8; 4] = *b"QAPL";
 /// The format of the marker (postcard of [`Applied`]) and of the rest of the store. Format 1 ordered versions by key.
 const MARKER_PLAIN: u8 = 2;
@@ -89,9 +89,9 @@ impl DerefMut for Applied {
 pub(super) enum StorageKey<'a> {
     /// The marker.
     Applied,
-    /// How far compaction has come.
+    /// The progress of compaction.
     Removed,
-    /// How much of a file of long values is in use.
+    /// The usage of a value file.
     ValueFile(u64),
     /// A version of a key.
     Record(RecordId),
@@ -110,9 +110,9 @@ impl StorageKey<'_> {
             StorageKey::Applied => [&[APPLIED], &b"applied"[..]].concat(),
             StorageKey::Removed => [&[APPLIED], &b"removed"[..]].concat(),
             StorageKey::ValueFile(file) => [VALUE_FILE, &file.to_be_bytes()[..]].concat(),
-            StorageKey::Record(record_id) => placed(RECORDS, record_id),
+            StorageKey::Record(record_id) => record_key(RECORDS, record_id),
             StorageKey::Part { record_id, part } => {
-                let mut out = placed(PARTS, record_id);
+                let mut out = record_key(PARTS, record_id);
                 out.extend_from_slice(&part.to_be_bytes());
                 out
             }
@@ -127,7 +127,7 @@ impl StorageKey<'_> {
     }
 }
 
-fn placed(section: u8, RecordId { revision, sub }: RecordId) -> Vec<u8> {
+fn record_key(section: u8, RecordId { revision, sub }: RecordId) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + 8 + 4 + 4);
     out.push(section);
     out.extend_from_slice(&revision.get().to_be_bytes());
@@ -143,7 +143,7 @@ pub(super) fn owner(RecordId { revision, sub }: RecordId) -> ValueOwner {
     owner
 }
 
-/// Reads what [`owner`] made.
+/// The inverse of [`owner`].
 pub(super) fn decode_owner([a, b, c, d, e, f, g, h, sub @ ..]: ValueOwner) -> RecordId {
     RecordId { revision: Revision::new(u64::from_be_bytes([a, b, c, d, e, f, g, h])), sub: u32::from_be_bytes(sub) }
 }
@@ -162,7 +162,7 @@ pub(super) fn rows_between(
 /// Reads a `ValueFile` key.
 pub(super) fn decode_file_key(bytes: &[u8]) -> Result<u64, Error> {
     let number = bytes.strip_prefix(VALUE_FILE).and_then(|number| number.try_into().ok());
-    number.map(u64::from_be_bytes).ok_or_else(|| damaged_key(bytes))
+    number.map(u64::from_be_bytes).ok_or_else(|| corrupt_key(bytes))
 }
 
 /// Reads a `Record` key.
@@ -172,12 +172,12 @@ pub(super) fn decode_record_key(bytes: &[u8]) -> Result<RecordId, Error> {
         let (sub, rest) = ordered::take_u32(rest).ok()?;
         rest.is_empty().then_some(RecordId { revision: Revision::new(revision), sub })
     };
-    parse().ok_or_else(|| damaged_key(bytes))
+    parse().ok_or_else(|| corrupt_key(bytes))
 }
 
-/// Reads a `Latest` key. Takes the engine's bytes, whose memory the key shares.
+/// Decodes a `Latest` key. The result shares the memory of `bytes`.
 pub(super) fn decode_latest_key(bytes: &Bytes) -> Result<Bytes, Error> {
-    if bytes.first() == Some(&LATEST) { Ok(bytes.slice(1..)) } else { Err(damaged_key(bytes)) }
+    if bytes.first() == Some(&LATEST) { Ok(bytes.slice(1..)) } else { Err(corrupt_key(bytes)) }
 }
 
 /// Validates a key that was read from the store. Only valid keys are written, so an invalid one is corruption.
@@ -185,7 +185,7 @@ pub(super) fn stored_key(bytes: Bytes) -> Result<Key, Error> {
     Key::new(bytes).map_err(|error| Error::Damaged(format!("a stored key is invalid: {error}")))
 }
 
-fn damaged_key(bytes: &[u8]) -> Error {
+fn corrupt_key(bytes: &[u8]) -> Error {
     Error::Damaged(format!("a storage key can't be decoded: {}", bytes.escape_ascii()))
 }
 
@@ -200,7 +200,7 @@ impl Applied {
 
     /// The marker's stored form.
     pub(super) fn encode(&self) -> Vec<u8> {
-        // Encoding into a growing vector can only fail on types that refuse to be serialized; these don't.
+        // Writing to a `Vec` can't fail, and these types always serialize.
         let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
         let (version, body) = if self.level > Level::COMPACTION {
             let body = (self.targets.written(), self.level, &self.timeline, self.internal.turn, &self.quotas);
@@ -222,14 +222,14 @@ impl Applied {
 
     /// Reads the marker.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let damaged = |error: framed::FrameError| Error::Damaged(format!("the applied marker: {error}"));
-        let (version, body) = framed::open(MARKER_MAGIC, MARKER_VERSION, bytes).map_err(damaged)?;
+        let corrupt = |error: framed::FrameError| Error::Damaged(format!("the applied marker: {error}"));
+        let (version, body) = framed::open(MARKER_MAGIC, MARKER_VERSION, bytes).map_err(corrupt)?;
         if version < MARKER_PLAIN {
             return Err(Error::Damaged(format!(
                 "the store has format {version}, from an older program; this one reads {MARKER_VERSION}, and rebuilds it"
             )));
         }
-        let undecodable = |_| damaged(framed::FrameError::Body);
+        let undecodable = |_| corrupt(framed::FrameError::Body);
         let (mut applied, rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
         match version {
             MARKER_PLAIN => {}
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_marker_comes_back_and_damage_is_noticed() {
+    fn the_marker_round_trips_and_corruption_is_detected() {
         let bytes = marker().encode();
         assert_eq!(Applied::decode(&bytes).unwrap(), marker());
         for at in 0..bytes.len() {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_the_marker_stay_as_they_are() {
+    fn the_encoding_of_the_marker_is_stable() {
         let body = b"\x01\x02\x01\xAC\x02\x84\x02\x07\x01m\xFA\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\
                      \xFF\xFF\xFF\x03";
         assert_eq!(marker().encode(), framed::seal(*b"QAPL", 2, body));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_places_for_backups_stand_behind_the_marker_in_a_format_of_their_own() {
+    fn marker_format_three_appends_the_backup_targets() {
         let mut declared = marker();
         let declaration = Bytes::from_static(b"d");
         declared.targets.apply(&TargetChange::Add { name: "n".into(), declaration }).unwrap();
@@ -298,24 +298,25 @@ mod tests {
     }
 
     #[test]
-    fn from_level_two_on_the_marker_has_level_and_timeline_in_a_format_of_its_own() {
+    fn at_level_two_the_marker_appends_level_and_timeline() {
         let mut raised = marker();
         raised.level = Level::COMPACTION;
         raised.timeline.note(WallTime::new(300), Revision::new(7), 5);
         let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), raised.encode());
-        // No targets, the level, the latest time, bytes written, and one moment.
+        // No targets, the level, the latest time, bytes written, and one sample.
         assert_eq!(bytes, framed::seal(*b"QAPL", 4, &[&plain[..], b"\0\x02\xAC\x02\x05\x01\xAC\x02\x07\x05"].concat()));
         assert_eq!(Applied::decode(&bytes).unwrap(), raised);
     }
 
     #[test]
-    fn from_level_three_on_the_marker_has_turn_and_quotas_behind_the_rest_and_no_declared_places() {
+    fn from_level_three_on_the_marker_appends_internal_revision_and_quotas_and_omits_targets() {
         let mut raised = marker();
         (raised.level, raised.internal.turn) = (Level::QUOTAS, InternalRevision::new(300));
         let prefix = Bytes::from_static(b"p");
         raised.change_quotas(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }).unwrap();
         let (plain, bytes) = (postcard::to_stdvec(&marker()).unwrap(), raised.encode());
-        // No targets, the level, an empty timeline, the turn; a prefix with its limit, counted from revision 260 on, forced; no change.
+        // No targets, the level, an empty timeline and the internal revision. Then one quota: prefix, limit, counting
+        // since revision 260, forced, no change in usage.
         let rest = b"\0\x03\0\0\0\xAC\x02\x01\x01p\xAC\x02\x01\x84\x02\x01\0";
         assert_eq!(bytes, framed::seal(*b"QAPL", 5, &[&plain[..], rest].concat()));
         assert_eq!(Applied::decode(&bytes).unwrap(), raised);
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_storage_keys_stay_as_they_are() {
+    fn the_encoding_of_storage_keys_is_stable() {
         let record_id = RecordId { revision: Revision::new(0x0102), sub: 3 };
         assert_eq!(StorageKey::Applied.encode(), b"\0applied");
         assert_eq!(StorageKey::Removed.encode(), b"\0removed");

@@ -7,7 +7,7 @@ use super::permissions::{Grant, Permission};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Key, KeyRange};
 
-/// In etcd's ranges, the smallest key, and as an end "no end".
+/// The key `\0`. In etcd's ranges it is the smallest key, and as `range_end` it means no upper bound.
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
 /// The keys that a permission applies to.
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcd_ranges_come_back_as_they_were_given() {
+    fn etcd_ranges_round_trip() {
         let bytes = Bytes::from_static;
         let range = |start, end: Option<_>| KeyScope::Range { start: bytes(start), end: end.map(bytes) };
         for (key, end, scope) in [

@@ -2,8 +2,8 @@
 //!
 //! The state hash is computed when a record is applied, so it does not change if the stored record changes later. The
 //! stored records and those that compaction has removed must still add up to it. The index of internal records is
-//! checked here too. The index of user keys is compared between replicas (`slice`), which reads the disk sequentially. A
-//! replica without others looks up each record instead.
+//! checked here too. The index of user keys is compared between replicas (`slice`), which reads the disk sequentially.
+//! A replica without others looks up each record instead.
 //!
 //! A scrub runs in bounded steps, and bypasses the cache of newest values. Like a snapshot, it delays the compaction
 //! of the records that it has not reached.
@@ -78,7 +78,7 @@ impl StateReader {
     /// the checkpointer.
     pub(crate) fn scrub(&self, checks_index: bool) -> RecordScrub {
         let store = Arc::clone(&self.store);
-        // Before the state is read, so that compaction can't pass it.
+        // The hold starts before the marker is read, so that compaction can't remove records of that state.
         let (hold, [users, internal]) = CompactionHold::begin(&store);
         RecordScrub {
             applied: self.applied(),
@@ -91,9 +91,9 @@ impl StateReader {
         }
     }
 
-    /// The work that compaction has put off, in percent of the amount from which writes wait for it.
+    /// The compaction backlog, in percent of the size at which writes start to wait.
     pub(crate) fn compaction_backlog_percent(&self) -> usize {
-        // The serving thread asks, and must not wait for the checkpointer.
+        // The serving thread calls this, and must not wait for the checkpointer.
         self.store.compaction.try_lock().map_or(0, |compaction| compaction.backlog_percent())
     }
 
@@ -112,7 +112,7 @@ impl RecordScrub {
         (reached.saturating_sub(oldest).min(total), total)
     }
 
-    /// Reads on. Blocks on the disk. Do not call it after the last step, or after an error.
+    /// Checks the next records. Blocks on the disk. Do not call it after the last step, or after an error.
     ///
     /// # Errors
     /// [`Error::Damaged`] if the stored state is corrupt; or the local disk failed.
@@ -126,13 +126,13 @@ impl RecordScrub {
             Cursor::InternalIndex(start) => match self.read_internal_index(start.clone(), &mut step)? {
                 Some(next) => self.cursor = Cursor::InternalIndex(next),
                 None => {
-                    self.hold.pass(INTERNAL, Revision::new(u64::MAX));
+                    self.hold.release_before(INTERNAL, Revision::new(u64::MAX));
                     self.cursor = Cursor::UserRecords(Revision::ZERO);
                 }
             },
             Cursor::UserRecords(from) => match self.read_records(USERS, *from, &mut step)? {
                 Some(next) => {
-                    self.hold.pass(USERS, next);
+                    self.hold.release_before(USERS, next);
                     self.cursor = Cursor::UserRecords(next);
                 }
                 None if self.hash == self.applied.hash => step.is_last = true,
@@ -193,7 +193,8 @@ impl RecordScrub {
         self.internal.take_if(|live| live.len() > INTERNAL_KEYS_MAX);
     }
 
-    /// Checks that the index leads to the newest version of each internal record. Returns the next key, if there is one.
+    /// Checks that the index leads to the newest version of each internal record. Returns the next key, if there is
+    /// one.
     fn read_internal_index(&mut self, start: Bytes, step: &mut ScrubStep) -> Result<Option<Bytes>, Error> {
         let Some(expected) = &mut self.internal else { return Ok(None) };
         let corrupt = || Error::Damaged("the index of internal records does not match the records".into());

@@ -32,7 +32,8 @@ const KEY_BYTES_SHOWN: usize = 200;
 pub(crate) enum Slice {
     /// All changes after one revision, up to and including another.
     Changes { after: Revision, upto: Revision },
-    /// The keys from `start` and before `end` that exist at a revision, with their metadata, and optionally their values.
+    /// The keys from `start` and before `end` that exist at a revision, with their metadata, and optionally their
+    /// values.
     Keys { at: Revision, start: Bytes, end: Option<Bytes>, values: bool },
 }
 
@@ -82,7 +83,7 @@ pub(super) fn entry_hash(key: &[u8], meta: RecordMeta, value: &[u8]) -> u128 {
     of_key ^ xxh3_128_with_seed(value, of_key as u64)
 }
 
-/// A value as the overlay or the engine has it, whatever is cached.
+/// Reads a value from the overlay or the engine, bypassing the cache.
 pub(super) fn stored_value(space: &RecordSpace, key: &[u8], live: &LiveValue) -> Result<Bytes, Error> {
     let record_id = match &live.value {
         ValueSource::Here(value) => return Ok(value.clone()),

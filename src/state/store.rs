@@ -44,7 +44,7 @@ pub(super) struct Store {
     pub(super) users: RecordSpace,
     /// The internal records, which have their own revisions.
     pub(super) internal: RecordSpace,
-    /// What readers may see.
+    /// The marker of the state that readers see.
     pub(super) published: ArcSwap<Applied>,
     /// Held by the writer while it applies an entry, and by the checkpointer while it freezes a layer. A layer is thus
     /// never frozen in the middle of an entry. The value is the state after the last complete entry.
@@ -61,7 +61,7 @@ pub(super) struct Store {
     /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared. Separate from
     /// `compaction`, which is held while the engine writes.
     pub(super) log_only_bytes: Mutex<Option<u64>>,
-    /// See `copies`.
+    /// The bytes that `apply` has copied, for the disk reserve; see `copies`.
     pub(super) copied_bytes: AtomicU64,
     /// Readers take the epoch before they read `published`.
     read_epoch: ArcSwap<ReadEpoch>,
@@ -222,19 +222,19 @@ impl Store {
     pub(super) fn end_read_epoch(self: &Arc<Self>, removable_revision: Revision) {
         let ended = self.next_read_epoch();
         self.compaction.lock().publish(removable_revision, &ended);
-        // Nothing is removed before the marker has it, too.
+        // Compaction removes nothing until the durable marker has the new revision, so request a checkpoint.
         self.signal.lock().requested = true;
         self.signalled.notify_all();
     }
 
     /// Wakes the checkpointer, and a writer that waits for capacity.
     pub(super) fn wake(&self) {
-        // Empty, but needed: they look, and go to sleep, under this lock.
+        // Taking the lock prevents a lost wakeup: waiters hold it from checking their condition until they sleep.
         drop(self.signal.lock());
         self.signalled.notify_all();
     }
 
-    /// Bytes of the layers that are being written.
+    /// The size of the active layers, in bytes.
     pub(super) fn active_bytes(&self) -> usize {
         self.spaces().map(|space| space.layers.read().active.bytes()).iter().sum()
     }
@@ -254,7 +254,6 @@ impl Store {
 }
 
 impl RecordSpace {
-    /// A space with a cache of `cache_bytes`.
     pub(super) fn new(engine: Arc<dyn Engine>, cache_bytes: usize) -> Self {
         let cache = LatestCache::new(cache_bytes, |bytes| engine.spill(bytes));
         let (layers, paged_counts) = (RwLock::default(), Mutex::default());
@@ -266,8 +265,8 @@ impl RecordSpace {
         (layers.complete_after, layers.gaps) = (Some(revision), Gaps::new(revision));
     }
 
-    /// Adds an interval to the gap index in which a scan at `at` has passed `deleted` keys and no live one. Does nothing if the
-    /// overlay no longer has all that changed there since.
+    /// Adds an interval to the gap index in which a scan at `at` has passed `deleted` keys and no live one. Does
+    /// nothing if the overlay no longer has all that changed there since.
     pub(super) fn add_gap(&self, start: &Bytes, end: &Bytes, at: Revision, deleted: usize) {
         let mut layers = self.layers.write();
         if !layers.has_all_after(at) {
@@ -347,7 +346,6 @@ impl RecordSpace {
         Ok((!pointer.deleted).then_some(LiveValue { meta: pointer.meta, value }))
     }
 
-    /// How long a value is.
     pub(super) fn value_len(&self, key: &[u8], live: &LiveValue) -> Result<u64, Error> {
         match &live.value {
             ValueSource::Here(value) => Ok(value.len() as u64),
@@ -379,7 +377,7 @@ impl RecordSpace {
         };
         if let Some(generation) = generation {
             let layers = self.layers.read();
-            // Held until the entry is in: see `cache` for why.
+            // The lock is held until the entry is cached, so that the generation can't change in between; see `cache`.
             if layers.generation == generation {
                 self.cache.set(record.key.into_bytes(), CachedRecord { meta, value: value.clone() });
             }
@@ -389,16 +387,16 @@ impl RecordSpace {
         Ok(value)
     }
 
-    /// Takes the records of one command, and gives the sum of their hashes. Only the writer calls it. Readers ignore the records
-    /// until their revision is published.
+    /// Inserts the records of one command, and returns the sum of their hashes. Only the writer calls it. Readers
+    /// ignore the records until their revision is published.
     pub(super) fn insert(&self, records: Vec<VersionedRecord>) -> u128 {
         self.insert_replacing(records, None)
     }
 
     /// Like [`Self::insert`]. `replaced` lists, in order, the keys that had a value before. Without it, the count index
-    /// forgets the surroundings of each key.
+    /// drops the bucket of each key.
     pub(super) fn insert_replacing(&self, records: Vec<VersionedRecord>, replaced: Option<&[Bytes]>) -> u128 {
-        // Before the lock: readers wait for that.
+        // Hash before taking the lock, which blocks readers.
         let hashes: Vec<u128> = records.iter().map(VersionedRecord::hash).collect();
         let mut layers = self.layers.write();
         for (count, (record, hash)) in (1_usize..).zip(records.into_iter().zip(&hashes)) {
@@ -432,9 +430,9 @@ impl RecordSpace {
 
     /// Drops the frozen layer once the engine has all of it.
     pub(super) fn release(&self, frozen: &FrozenLayer) {
-        // From here on nothing that was read from the engine before can enter the cache ...
+        // The new generation keeps earlier engine reads out of the cache, so they can't overwrite the entries set
+        // below.
         self.layers.write().generation += 1;
-        // ... so that what is set here stays.
         for (key, versions) in frozen.layer.iter() {
             let Version { revision, change, .. } = versions.newest();
             match LiveValue::from_version(*revision, change) {

@@ -1,7 +1,7 @@
 //! The sweep: a background scan that finds gaps before a request has to read their rows.
 //!
-//! One pass covers all keys after the state is opened, because the gap index is in memory only. Later passes cover the interval in
-//! which keys were deleted outside any gap.
+//! One pass covers all keys after the state is opened, because the gap index is in memory only. Later passes cover the
+//! interval in which keys were deleted outside any gap.
 //!
 //! Later passes read at most [`ROWS_PER_DELETE`] rows for each such delete. Each step is short, and nothing is written.
 //! The thread is in `raft`.
@@ -23,7 +23,7 @@ const DELETES_MIN: usize = if cfg!(test) { 4 } else { 4_096 };
 /// Deletes that are scattered among many live keys must not keep the sweep running.
 const ROWS_PER_DELETE: usize = 8;
 
-/// The rows of one step, and the rest of its last chunk.
+/// The rows that one step reads. It may read more to finish its last chunk.
 const STEP_ROWS: usize = if cfg!(test) { 8 } else { 8_192 };
 
 /// What the sweep of one space has left to do.
@@ -86,7 +86,8 @@ impl Store {
 }
 
 impl Checkpointer {
-    /// Wakes the caller of [`Self::wait_for_work_or_sweep`] if a sweep is due. Otherwise it starts after the next checkpoint.
+    /// Wakes the caller of [`Self::wait_for_work_or_sweep`] if a sweep is due. Otherwise it starts after the next
+    /// checkpoint.
     pub(crate) fn wake_for_sweep(&self) {
         if self.store.is_sweep_due() {
             self.store.wake();

@@ -73,7 +73,7 @@ impl Timeline {
 
     /// Drops the samples before a revision.
     pub(super) fn forget_before(&mut self, revision: Revision) {
-        let gone = self.samples.partition_point(|moment| moment.revision < revision);
+        let gone = self.samples.partition_point(|sample| sample.revision < revision);
         if gone > 0 {
             Arc::make_mut(&mut self.samples).drain(..gone);
         }
@@ -91,7 +91,7 @@ impl Timeline {
         if !self.samples.is_empty() && self.latest <= time {
             return Some(newest);
         }
-        self.samples.iter().rev().find(|moment| moment.at <= time).map(|moment| moment.revision)
+        self.samples.iter().rev().find(|sample| sample.at <= time).map(|sample| sample.revision)
     }
 
     /// When a revision was written, provided that the stamps never went back. `newest` is the current revision.
@@ -108,9 +108,9 @@ impl Timeline {
     /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
     #[must_use]
     pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
-        let beyond = self.samples.partition_point(|moment| self.written - moment.written > bytes);
+        let beyond = self.samples.partition_point(|sample| self.written - sample.written > bytes);
         let found = self.samples.get(beyond).or(self.samples.last()).filter(|_| beyond > 0);
-        found.map(|moment| moment.revision)
+        found.map(|sample| sample.revision)
     }
 }
 
@@ -130,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_is_found_by_its_time_and_by_what_was_written_since() {
+    fn a_revision_is_found_by_time_and_by_bytes_written_since() {
         let timeline = written(100);
         let at = |minute: u64| timeline.revision_at(WallTime::new(minute * MINUTE + 1), Revision::new(100));
         assert_eq!([at(0), at(1), at(50), at(99)], [None, Some(1), Some(50), Some(99)].map(|at| at.map(Revision::new)));
-        // Nothing was written since, also where no moment is as late.
+        // Nothing was written after that time, so the result is the newest revision, even without such a late sample.
         assert_eq!(at(200), Some(Revision::new(100)));
         let within = |bytes| timeline.revision_within(bytes).map(Revision::get);
         assert_eq!(
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_short_and_still_knows_all_of_a_long_history() {
+    fn the_timeline_stays_bounded_and_covers_all_of_a_long_history() {
         let minutes = 100 * 24 * 60;
         let mut timeline = written(minutes);
         assert!(timeline.samples.len() <= SAMPLES_MAX);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_goes_back_adds_nothing() {
+    fn a_clock_that_goes_back_adds_no_sample() {
         let mut timeline = written(10);
         let before = timeline.samples.clone();
         timeline.note(WallTime::new(MINUTE), Revision::new(11), 10);

@@ -50,7 +50,7 @@ pub(super) const KEYS_MAX: usize = if cfg!(test) { 24 } else { TXN_KEYS_MAX };
 #[derive(Debug)]
 pub(super) struct TxnEffects {
     pub(super) reply: TxnReply,
-    /// What it changes, by key.
+    /// The new records, in key order.
     pub(super) records: Vec<VersionedRecord>,
     /// The changed keys that had a value before, in order.
     pub(super) replaced: Vec<Bytes>,
@@ -190,8 +190,8 @@ impl TxnContext<'_> {
                 }
                 TxnOp::Revoke { lease } => self.revoke(*lease)?,
                 TxnOp::PutFor { key, value, lease, ttl_ms } => {
-                    let has = self.find(key.as_bytes())?.map_or(LeaseId::ZERO, |live| live.meta.lease);
-                    let lease = self.leases.renew(key, has, *lease, *ttl_ms)?;
+                    let current_lease = self.find(key.as_bytes())?.map_or(LeaseId::ZERO, |live| live.meta.lease);
+                    let lease = self.leases.renew(key, current_lease, *lease, *ttl_ms)?;
                     self.put(key, value, lease)?
                 }
                 TxnOp::Txn(txn) => {
@@ -206,7 +206,7 @@ impl TxnContext<'_> {
 
     pub(super) fn put(&mut self, key: &Key, value: &Bytes, lease: LeaseId) -> Result<OpReply, TxnAbort> {
         self.count_reply_bytes(key.as_bytes().len())?;
-        let (create_revision, version, has) = match self.changes.get(key.as_ref()) {
+        let (create_revision, version, current_lease) = match self.changes.get(key.as_ref()) {
             // A key has one version per revision, so the second put replaces the first.
             Some(Change::Put { create_revision, version, lease, .. }) => (*create_revision, *version, *lease),
             Some(Change::Delete) => (self.next, 1, LeaseId::ZERO),
@@ -218,7 +218,7 @@ impl TxnContext<'_> {
                 None => (self.next, 1, LeaseId::ZERO),
             },
         };
-        if lease != has {
+        if lease != current_lease {
             self.leases.check(key, lease)?;
         }
         let change = Change::Put { create_revision, version, lease, value: value.clone() };
@@ -319,7 +319,7 @@ impl TxnContext<'_> {
         self.usage_tracker.replaces(key, live)
     }
 
-    /// All that a selector matches, in key order.
+    /// The live keys that a selector matches, in key order.
     pub(super) fn select(&mut self, selector: &Selector) -> Result<Vec<(Bytes, LiveValue)>, TxnAbort> {
         match selector {
             Selector::Key(key) => {
@@ -405,7 +405,7 @@ fn count_key(passed: &mut usize) -> Result<(), TxnAbort> {
     Ok(())
 }
 
-/// The store's keys and the transaction's own, merged; its own hide the store's.
+/// Merges the store's keys with the transaction's own changes, which take precedence.
 ///
 /// Each range counts its live keys, and the keys that this transaction deleted, which it could otherwise scan
 /// repeatedly for free. Keys that were deleted earlier do not count, although the scan passes them: replicas compact
@@ -416,7 +416,7 @@ struct LiveKeys<'a> {
     scan: LiveScan<'a>,
     /// The scan's next key, if it was read already.
     scanned: Option<(Bytes, LiveValue)>,
-    /// How many keys the transaction's ranges have passed, this one and those before it.
+    /// How many keys this range and the transaction's earlier ranges have scanned.
     passed: usize,
 }
 

@@ -36,7 +36,8 @@ pub(super) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) ->
 pub(super) const STORABLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;
 
 impl Operation {
-    /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every replica.
+    /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every
+    /// replica.
     pub(super) fn check_storable(&self) -> Result<(), Rejection> {
         let is_too_long = |value: &Bytes| value.len() > STORABLE_BYTES_MAX;
         let is_too_large = |step: &MirrorStep| {
@@ -116,13 +117,13 @@ impl Txn {
     /// Rejects a transaction that exceeds the documented limits.
     ///
     /// # Errors
-    /// The reason.
+    /// A message that names the exceeded limit.
     pub fn check(&self) -> Result<(), String> {
         self.check_at(Level::FIRST)
     }
 
-    /// As [`Self::check`], for a cluster at this level. From [`Level::CHECKED_APPLY`] on a query may have any limit, because
-    /// etcd's ranges must never be cut short. The limits on scanned keys and returned bytes still bound it.
+    /// As [`Self::check`], for a cluster at this level. From [`Level::CHECKED_APPLY`] on a query may have any limit,
+    /// because etcd's ranges must never be cut short. The limits on scanned keys and returned bytes still bound it.
     pub(crate) fn check_at(&self, level: Level) -> Result<(), String> {
         let mut compares = 0;
         let mut branches = [0; 2];
@@ -140,9 +141,9 @@ impl Txn {
         check_compares(self)
     }
 
-    /// Whether any operation in either branch, or in a nested transaction, matches `is_it`.
-    pub fn has(&self, is_it: &dyn Fn(&TxnOp) -> bool) -> bool {
-        let has = |op: &TxnOp| if let TxnOp::Txn(txn) = op { txn.has(is_it) } else { is_it(op) };
+    /// Whether any operation in either branch, or in a nested transaction, matches `predicate`.
+    pub fn has(&self, predicate: &dyn Fn(&TxnOp) -> bool) -> bool {
+        let has = |op: &TxnOp| if let TxnOp::Txn(txn) = op { txn.has(predicate) } else { predicate(op) };
         self.success.iter().chain(&self.failure).any(has)
     }
 
@@ -249,7 +250,7 @@ mod tests {
         TxnOp::Delete { selector: Selector::Key(Key::new("k").unwrap()) }
     }
 
-    /// So many transactions around an operation.
+    /// One operation inside `depth` nested transactions.
     fn nested(depth: usize) -> Txn {
         let innermost = Txn { success: vec![delete()], ..Txn::default() };
         (1..depth).fold(innermost, |txn, _| Txn { success: vec![TxnOp::Txn(Box::new(txn))], ..Txn::default() })
@@ -260,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn transactions_may_stand_in_each_other_to_a_depth() {
+    fn nesting_depth_is_limited() {
         assert_eq!(nested(TXN_DEPTH_MAX).check(), Ok(()));
         let refused = refused(&nested(TXN_DEPTH_MAX + 1));
         assert!(refused.contains("more than 16 levels deep"), "{refused}");
     }
 
     #[test]
-    fn what_stands_inside_counts_with_its_branch() {
+    fn nested_operations_and_comparisons_count_towards_the_limits() {
         let inside = |operations| {
             let inner = Txn { failure: vec![delete(); operations], ..Txn::default() };
             Txn { success: vec![TxnOp::Txn(Box::new(inner)), delete()], ..Txn::default() }
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_over_a_range_is_of_one_property_and_of_a_range() {
+    fn a_range_comparison_needs_a_valid_range_and_cannot_be_nested() {
         let every =
             |end: &'static str, target| CompareTarget::Every { end: Some(Bytes::from(end)), target: Box::new(target) };
         let compare = |target| Compare { key: Key::new("b").unwrap(), target, operator: CompareOperator::Equal };
@@ -298,8 +299,8 @@ mod tests {
     }
 
     #[test]
-    fn no_depth_of_what_is_decoded_ends_the_program() {
-        // No comparisons, one operation, of the kind that is a transaction, again and again.
+    fn decoding_deeply_nested_input_does_not_overflow_the_stack() {
+        // Each repetition encodes a transaction with no comparisons and one nested transaction.
         let deep = [0, 1, 6].repeat(1_000_000);
         assert!(postcard::from_bytes::<Txn>(&deep).is_err());
         let shallow = nested(TXN_DEPTH_MAX + 1);

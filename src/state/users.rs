@@ -173,7 +173,7 @@ pub enum Denial {
         user: String,
         /// The permission that is missing.
         right: Permission,
-        /// On which keys, in words.
+        /// A description of the keys.
         what: String,
     },
     /// The lease belongs to another user.
@@ -216,7 +216,8 @@ pub(super) trait LeaseLookup {
     fn lease_of(&self, key: &[u8]) -> Result<Option<LeaseId>, Error>;
 }
 
-/// A role, with the keys that it reaches. Cheap to clone: every change of users copies all roles.
+/// A role, with the key ranges that its permissions cover. Cheap to clone, because every change of users copies all
+/// roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Role {
     grants: Arc<Vec<Grant>>,
@@ -286,7 +287,7 @@ impl Users {
         self.subjects(principal).flat_map(|subject| &subject.roles).map(String::as_str)
     }
 
-    /// A user.
+    /// The user with this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.0.users.get(name)
@@ -314,7 +315,7 @@ impl Users {
         self.0.roles.iter().map(|(name, role)| (name.as_str(), &role.grants[..]))
     }
 
-    /// A token.
+    /// The token with this id.
     #[must_use]
     pub fn token(&self, id: &str) -> Option<&Token> {
         self.0.tokens.get(id)
@@ -343,20 +344,25 @@ impl Users {
     ///
     /// # Errors
     /// As [`Self::check`].
-    pub fn check_any(&self, principal: &Principal, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
-        self.restricted_user(principal)?.map_or(Ok(()), |_| self.check_roles(principal, rights, keys))
+    pub fn check_any(
+        &self,
+        principal: &Principal,
+        permissions: &[Permission],
+        keys: KeySpan<'_>,
+    ) -> Result<(), Denial> {
+        self.restricted_user(principal)?.map_or(Ok(()), |_| self.check_roles(principal, permissions, keys))
     }
 
     /// Checks the permissions of a user's own roles, without claim mappings.
-    pub(super) fn check_user(&self, name: &str, rights: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
-        self.check_roles(&Principal::User(name.to_owned()), rights, keys)
+    pub(super) fn check_user(&self, name: &str, permissions: &[Permission], keys: KeySpan<'_>) -> Result<(), Denial> {
+        self.check_roles(&Principal::User(name.to_owned()), permissions, keys)
     }
 
     /// Checks the caller's permissions, whether or not authentication is enabled.
     pub(super) fn check_roles(
         &self,
         principal: &Principal,
-        rights: &[Permission],
+        permissions: &[Permission],
         keys: KeySpan<'_>,
     ) -> Result<(), Denial> {
         let name = principal.user().filter(|_| self.knows(principal)).ok_or(Denial::NotSignedIn)?;
@@ -367,10 +373,10 @@ impl Users {
             }
             coverages.extend(self.0.roles.get(role).map(|role| &*role.coverage));
         }
-        if rights.iter().any(|right| covers(&coverages, *right, keys)) {
+        if permissions.iter().any(|right| covers(&coverages, *right, keys)) {
             return Ok(());
         }
-        let right = rights.first().copied().unwrap_or(Permission::Admin);
+        let right = permissions.first().copied().unwrap_or(Permission::Admin);
         let what =
             if right == Permission::Admin && keys == KeySpan::ALL { "the cluster".to_owned() } else { keys.describe() };
         Err(Denial::NotAllowed { user: name.to_owned(), right, what })
@@ -500,10 +506,10 @@ impl Users {
                     changes.set(RoleRangesKey(name), None);
                 }
                 changes.set(InternalKey::Role(name), None);
-                for (user, has) in Arc::make_mut(&mut tables.users) {
-                    if has.roles.iter().any(|role| role == name) {
-                        has.roles.retain(|role| role != name);
-                        changes.put(InternalKey::User(user), has);
+                for (user, account) in Arc::make_mut(&mut tables.users) {
+                    if account.roles.iter().any(|role| role == name) {
+                        account.roles.retain(|role| role != name);
+                        changes.put(InternalKey::User(user), account);
                     }
                 }
             }

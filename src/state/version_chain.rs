@@ -1,10 +1,10 @@
 //! Links between the versions of one key, which find an older version in a logarithmic number of steps.
 //!
-//! Records are stored by revision and are immutable. Each has [`VersionLinks`] to older ones: the previous version, and a jump
-//! further back. The key's pointer holds the [`VersionChain`], from which the next version's links are built. Versions form
-//! skew-binary trees (Myers, "An applicative random-access stack", 1983): a tree is a single version, or a version
-//! preceded by two trees of equal height. A root jumps over its whole tree. The chain holds the roots, at most one more
-//! than there are heights.
+//! Records are stored by revision and are immutable. Each has [`VersionLinks`] to older ones: the previous version, and
+//! a jump further back. The key's pointer holds the [`VersionChain`], from which the next version's links are built.
+//! Versions form skew-binary trees (Myers, "An applicative random-access stack", 1983): a tree is a single version, or
+//! a version preceded by two trees of equal height. A root jumps over its whole tree. The chain holds the roots, at
+//! most one more than there are heights.
 //!
 //! Links and chains refer only to older versions of the same key. A chain that was restarted in the middle of a history
 //! is still correct; only searches before its start are slower.
@@ -114,7 +114,7 @@ mod tests {
         RecordId { revision: Revision::new(revision), sub: 7 }
     }
 
-    /// Finds by links alone; tells how many records it looked at.
+    /// Searches by links alone. Returns the revision found, and the number of records visited.
     fn find(chain: &VersionChain, links: &BTreeMap<RecordId, VersionLinks>, at: u64) -> (Option<u64>, usize) {
         let (at, mut steps) = (Revision::new(at), 0);
         let mut next = chain.towards(at);
@@ -129,12 +129,12 @@ mod tests {
     }
 
     /// Versions at the even revisions from 2 on.
-    fn history(versions: u64, begun_anew_behind: Option<u64>) -> (VersionChain, BTreeMap<RecordId, VersionLinks>) {
+    fn history(versions: u64, restarted_after: Option<u64>) -> (VersionChain, BTreeMap<RecordId, VersionLinks>) {
         let (mut chain, mut links) = (VersionChain::default(), BTreeMap::new());
         for version in 1..=versions {
             let record_id = record_id(2 * version);
             links.insert(record_id, chain.append(record_id));
-            if begun_anew_behind == Some(version) {
+            if restarted_after == Some(version) {
                 chain = VersionChain::starting_at(record_id);
             }
         }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_version_of_every_length_is_found() {
+    fn every_version_is_found_in_a_history_of_any_length() {
         for versions in 0..70 {
             let (chain, links) = history(versions, None);
             assert_eq!(chain.roots.iter().map(|root| (1 << root.height) - 1).sum::<u64>(), versions);
@@ -154,12 +154,16 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_that_was_begun_anew_still_finds_every_version() {
-        for begun in 1..20 {
-            let (chain, links) = history(40, Some(begun));
+    fn a_restarted_chain_still_finds_every_version() {
+        for restart in 1..20 {
+            let (chain, links) = history(40, Some(restart));
             for at in 0..=83 {
                 let expected = (at / 2).min(40);
-                assert_eq!(find(&chain, &links, at).0, (expected > 0).then_some(2 * expected), "{at}, anew at {begun}");
+                assert_eq!(
+                    find(&chain, &links, at).0,
+                    (expected > 0).then_some(2 * expected),
+                    "{at}, restarted at {restart}"
+                );
             }
         }
     }

@@ -32,7 +32,7 @@ pub enum ViewError {
         /// The oldest revision that can be read.
         oldest: Revision,
     },
-    /// Not written yet.
+    /// The revision does not exist yet.
     #[error("revision {requested} does not exist yet; the newest here is {newest}")]
     Future {
         /// The requested revision.
@@ -62,13 +62,13 @@ impl fmt::Debug for StateView {
 pub struct RangeRead {
     /// The keys to read.
     pub range: KeyRange,
-    /// Which end first.
+    /// Ascending or descending key order.
     pub order: Order,
     /// The most records; a page may end earlier at the byte limit.
     pub limit: usize,
     /// A page ends with the record that takes its keys and values over this many bytes.
     pub bytes_max: usize,
-    /// Leave the values out (they come back empty).
+    /// Whether to omit the values. The records then have empty values.
     pub keys_only: bool,
 }
 
@@ -82,7 +82,7 @@ impl RangeRead {
 /// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// The records, in the order asked for.
+    /// The records, in the requested order.
     pub records: Vec<Record>,
     /// Whether more records follow.
     pub more: bool,
@@ -91,13 +91,13 @@ pub struct Page {
 /// A hash of keys and values, for comparing two stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Digest {
-    /// How many keys.
+    /// The number of keys hashed.
     pub keys: u64,
     /// XXH3-128 over the keys and values, each preceded by its length (8 bytes, little-endian).
     pub hash: u128,
-    /// Whether one of them has a lease.
+    /// Whether any of those keys has a lease.
     pub is_leased: bool,
-    /// The last of them, if there are more.
+    /// The last key hashed, if the range has more keys.
     pub last: Option<Key>,
 }
 
@@ -154,7 +154,7 @@ impl StateView {
         internal::get(&self.store.internal, key, self.internal_revision)
     }
 
-    /// One record.
+    /// The record of a key, if it exists.
     ///
     /// # Errors
     /// The local disk failed.
@@ -165,7 +165,7 @@ impl StateView {
         Ok(Some(Record { key: key.clone(), value, meta }))
     }
 
-    /// One page of a range. Blocks on the disk: call it where that is allowed.
+    /// One page of a range. Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
@@ -185,18 +185,18 @@ impl StateView {
         Ok(Page { records, more: false })
     }
 
-    /// The size of the keys and values in a range; `None` if `is_over` reports that the caller has cancelled. Blocks on
-    /// the disk.
+    /// The size of the keys and values in a range; `None` if `is_cancelled` reports that the caller has cancelled.
+    /// Blocks on the disk.
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn bytes(&self, range: &KeyRange, is_over: impl Fn() -> bool) -> Result<Option<u64>, Error> {
+    pub fn bytes(&self, range: &KeyRange, is_cancelled: impl Fn() -> bool) -> Result<Option<u64>, Error> {
         let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
         let (mut keys, mut bytes) = (0_usize, 0);
         while let Some((key, live)) = scan.next()? {
             bytes += key.len() as u64 + self.store.users.value_len(&key, &live)?;
             keys += 1;
-            if keys.is_multiple_of(KEYS_PER_CANCEL_CHECK) && is_over() {
+            if keys.is_multiple_of(KEYS_PER_CANCEL_CHECK) && is_cancelled() {
                 return Ok(None);
             }
         }
@@ -275,7 +275,8 @@ impl StateView {
         Ok(false)
     }
 
-    /// How many keys a range holds. Only the first count of a large range reads all of its keys (`counts`). Blocks on the disk.
+    /// How many keys a range holds. Only the first count of a large range reads all of its keys (`counts`). Blocks on
+    /// the disk.
     ///
     /// # Errors
     /// The local disk failed.
@@ -283,7 +284,8 @@ impl StateView {
         self.store.users.count(&range.into(), self.revision)
     }
 
-    /// How many rows and index entries all ranges of user keys have read since the state was opened. It measures their work.
+    /// How many rows and index entries all ranges of user keys have read since the state was opened. It measures their
+    /// work.
     #[must_use]
     pub fn rows_read(&self) -> u64 {
         self.store.users.rows_read()

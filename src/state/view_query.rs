@@ -1,7 +1,9 @@
-//! Queries and read-only transactions on a pinned view, with the results that they would have in the log (`query`, `compare`).
+//! Queries and read-only transactions on a pinned view, with the results that they would have in the log (`query`,
+//! `compare`).
 //!
 //! The replicated limits of a transaction do not apply here. Instead the caller limits memory and time, with a
-//! [`QueryBudget`]. A query holds at most twice as many records as it returns, and reads no value that it does not need.
+//! [`QueryBudget`]. A query holds at most twice as many records as it returns, and reads no value that it does not
+//! need.
 
 use bytes::Bytes;
 
@@ -18,7 +20,8 @@ use crate::types::{Revision, Selector};
 /// The memory that a record takes beside its key and value, in bytes by estimate.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 160;
 
-/// Called before each range and for each key that is read, with the bytes that the results take so far. Returns whether to continue.
+/// Called before each range and for each key that is read, with the bytes that the results take so far. Returns whether
+/// to continue.
 pub(crate) type QueryBudget<'a> = &'a mut dyn FnMut(usize) -> bool;
 
 /// Why a query on a view has no result.
@@ -75,13 +78,14 @@ impl StateView {
         ViewReader { view: self, budget, held_bytes: 0 }.query(query)
     }
 
-    /// Runs a transaction that [is read-only](Txn::is_read_only). Returns whether its comparisons held, and its responses.
-    /// Blocks on the disk.
+    /// Runs a transaction that [is read-only](Txn::is_read_only). Returns whether its comparisons held, and its
+    /// responses. Blocks on the disk.
     pub(crate) fn query_txn(&self, txn: &Txn, budget: QueryBudget<'_>) -> Result<(bool, Vec<OpReply>), QueryError> {
         ViewReader { view: self, budget, held_bytes: 0 }.txn(txn)
     }
 
-    /// The view's read epoch keeps every version from the compacted revision on, so the view can read earlier revisions.
+    /// The view's read epoch keeps every version from the compacted revision on, so the view can read earlier
+    /// revisions.
     pub(super) fn revision_of(&self, query: &Query) -> Result<Revision, ViewError> {
         let (requested, newest) = (query.revision, self.revision());
         if requested == Revision::ZERO {

@@ -64,7 +64,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// The host, an IPv6 address in its brackets.
+    /// The host. An IPv6 address keeps its brackets.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -76,7 +76,7 @@ impl HostPort {
         self.port
     }
 
-    /// Whether this means "every interface": good to listen on, no good to be called at.
+    /// Whether this is a wildcard address, which a node can listen on but not advertise.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         matches!(self.host.as_str(), "0.0.0.0" | "[::]")
@@ -94,7 +94,7 @@ impl FromStr for HostPort {
         let port: u16 = port.parse().ok().filter(|port| *port != 0).ok_or_else(|| {
             InvalidValue::new(format!("'{shown}' has no usable port; it must be host:port with a port of 1 to 65535"))
         })?;
-        // Host names, IPv4 and bracketed IPv6 by the rules of URLs; a bare IPv6 address has colons left over and fails.
+        // URL rules accept host names, IPv4 and bracketed IPv6. They reject IPv6 without brackets.
         match url::Host::parse(host) {
             Ok(_) if !host.is_empty() => Ok(Self { host: host.to_owned(), port }),
             _ => Err(invalid()),

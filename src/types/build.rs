@@ -46,12 +46,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "QUORATE_COMMIT may have only")]
-    fn a_commit_that_is_no_build_metadata_fails_the_build() {
+    fn a_commit_that_is_not_valid_build_metadata_fails_the_build() {
         commit(Some("fatal: not a git repository"));
     }
 
     #[test]
-    fn a_description_has_only_what_is_known() {
+    fn a_description_omits_unknown_details() {
         assert_eq!(describe("0.2.0+abc1234", Some(9)), "0.2.0 (commit abc1234, format level 9)");
         assert_eq!(describe("0.2.0+abc1234", None), "0.2.0 (commit abc1234)");
         assert_eq!(describe("0.2.0", Some(9)), "0.2.0 (format level 9)");

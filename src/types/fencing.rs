@@ -10,10 +10,11 @@ use super::{Revision, WallTime};
 /// 2025-01-01. Revisions keep to 14 digits until 2056, which is all that Lua's clients print exactly.
 const EPOCH_MS: u64 = 1_735_689_600_000;
 
-/// More than a cluster writes on average.
+/// Above the average write rate of any cluster.
 const REVISIONS_PER_MS: u64 = 100;
 
-/// The jump where the clock is of no use, as etcd's manual advises: more than a week of 1,500 writes a second.
+/// The revision bump if the clock gives no higher revision, as etcd's manual advises: more than a week of 1,500 writes
+/// a second.
 pub(crate) const UNSEEN_REVISIONS: u64 = 1_000_000_000;
 
 impl Revision {

@@ -35,7 +35,7 @@ macro_rules! counter {
                 self.0
             }
 
-            /// The one after this. Counters never come near `u64::MAX`; the sum saturates.
+            /// The next value. It saturates at `u64::MAX`, which no counter comes near.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -51,11 +51,11 @@ macro_rules! counter {
 }
 
 counter! {
-    /// A member of the group. Never reused, also not after the member was removed.
+    /// The id of a cluster member. Never reused, even after the member is removed.
     NodeId
 }
 counter! {
-    /// One cluster, chosen at random when it is formed; data of another cluster is refused.
+    /// The id of a cluster, chosen at random at bootstrap. Data of another cluster is rejected.
     ClusterId
 }
 counter! {
@@ -64,7 +64,7 @@ counter! {
     Revision
 }
 counter! {
-    /// The counter of commands that change internal records. Revisions move with the data of clients alone.
+    /// The counter of commands that change internal records. [`Revision`] advances only with clients' data.
         InternalRevision
 }
 counter! {

@@ -41,7 +41,7 @@ impl Key {
     /// Creates a key from bytes or a string.
     ///
     /// # Errors
-    /// [`InvalidKey`] if there are none or more than [`KEY_BYTES_MAX`].
+    /// [`InvalidKey`] if the key is empty or longer than [`KEY_BYTES_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, InvalidKey> {
         let bytes = bytes.into();
         match bytes.len() {
@@ -111,7 +111,7 @@ impl KeyRange {
     /// [`InvalidRange`] if the range is empty or a bound is too long for a key.
     pub fn new(start: impl Into<Bytes>, end: Option<Bytes>) -> Result<Self, InvalidRange> {
         let start = start.into();
-        // One more byte than a key is fine in a bound: it is how "just behind this key" is written.
+        // A bound may be one byte longer than a key, because the successor of a key is the key plus a zero byte.
         for len in [start.len(), end.as_ref().map_or(0, Bytes::len)] {
             if len > KEY_BYTES_MAX + 1 {
                 return Err(InvalidRange::TooLong(len));
@@ -129,7 +129,7 @@ impl KeyRange {
     /// [`InvalidRange::TooLong`] if no key is that long.
     pub fn prefix(prefix: impl Into<Bytes>) -> Result<Self, InvalidRange> {
         let start = prefix.into();
-        // The first key behind the prefix: drop trailing 0xFF bytes, then add one to the last that is left.
+        // The first key after the prefix range: drop trailing 0xFF bytes, then increment the last byte.
         let end = start.iter().rposition(|byte| *byte != 0xFF).map(|last| {
             let mut end = BytesMut::from(&start[..=last]);
             end[last] += 1;
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_range_ends_right_behind_the_last_key_with_it() {
+    fn a_prefix_range_ends_just_after_the_last_key_with_that_prefix() {
         let end = |prefix: &'static [u8]| KeyRange::prefix(prefix).unwrap().end().cloned();
         assert_eq!(end(b"a"), Some(Bytes::from_static(b"b")));
         assert_eq!(end(b"a\xFF"), Some(Bytes::from_static(b"b")));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_checks_what_construction_checks() {
+    fn decoding_rejects_invalid_keys_and_ranges() {
         let bytes = postcard::to_stdvec(&Bytes::new()).unwrap();
         assert!(postcard::from_bytes::<Key>(&bytes).is_err());
         let bytes = postcard::to_stdvec(&(Bytes::from("b"), Some(Bytes::from("a")))).unwrap();

@@ -6,23 +6,23 @@ pub const KEY_BYTES_MAX: usize = 4_096;
 /// The largest value by default, in bytes.
 pub const VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The most operations in one branch of a transaction, and the most comparisons, those of transactions inside included.
+/// The most operations in one branch of a transaction, and the most comparisons. Nested transactions count too.
 pub const TXN_OPERATIONS_MAX: usize = 1_024;
 
 /// The maximum nesting depth of transactions, including the outermost.
 pub const TXN_DEPTH_MAX: usize = 16;
 
-/// The most bytes of keys and values in one transaction; what a single put of the largest value needs fits.
+/// The most bytes of keys and values in one transaction. A single put of the largest value fits.
 pub const TXN_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The most keys that the range reads, counts and range deletes of one transaction may pass, all together: what bounds the
-/// time for which one command keeps every replica from the next. Part of the replicated behaviour.
+/// The most keys that all range reads, counts and range deletes of one transaction may scan. It limits how long one
+/// command blocks `apply` on every replica. Part of the replicated behaviour.
 pub const TXN_KEYS_MAX: usize = 100_000;
 
 /// The most records in one page of a listing, and in one `get` of a range inside a transaction.
 pub const PAGE_RECORDS_MAX: usize = 10_000;
 
-/// The records in a page where the caller names no limit.
+/// The page size if the caller gives no limit.
 pub const PAGE_RECORDS_DEFAULT: usize = 1_000;
 
 /// A page ends early once it holds this many bytes of keys and values.
@@ -31,7 +31,7 @@ pub const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The longest TTL of a lease, in every API. It is etcd's: about 285 years.
 pub(crate) const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 
-/// First members have the ids from 1 up, at most this many; later ones get ids above.
+/// Members that bootstrap a cluster get ids from 1 up to this. Members that join later get higher ids.
 pub(crate) const FIRST_IDS: u64 = 1_000;
 
 /// The largest number that JSON carries exactly: ids, terms and revisions stay below 2^53.

@@ -19,10 +19,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::NodeId;
 
-/// A member's name, where it is reached, and what is to become of it.
+/// A member's name, advertised addresses, zone, leader priority and pending role change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Unique in the group, chosen by the operator.
+    /// Unique in the cluster, chosen by the operator.
     pub name: String,
     /// `host:port` of its peer listener, as the other members dial it.
     pub peer_addr: String,
@@ -30,7 +30,7 @@ pub struct Member {
     pub client_url: String,
     /// Its zone (data centre); empty if none is set.
     pub zone: String,
-    /// How much it is preferred as the leader: among voters that could lead, one of the greatest shall. 0 is the least.
+    /// Its leader priority. Among eligible voters, one with the highest priority should lead. 0 is the lowest.
     pub priority: u8,
     /// The pending change of its role.
     pub wish: DesiredRole,
@@ -54,15 +54,15 @@ impl Member {
 /// A pending change of a member's role. It is replicated, so that a new leader continues it after a failover.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredRole {
-    /// Nothing.
+    /// No change is pending.
     #[default]
     Stay,
-    /// A learner that is to vote as soon as it has caught up.
+    /// The learner is promoted to a voter as soon as it has caught up.
     Vote {
         /// The member that it replaces, in the same change.
         replaces: Option<NodeId>,
     },
-    /// To be taken out of the group.
+    /// The member is to be removed from the cluster.
     Leave,
 }
 
@@ -99,17 +99,17 @@ fn read(bytes: &[u8]) -> Result<Member, postcard::Error> {
     })
 }
 
-/// The next field, or its default behind the end.
+/// Decodes the next field, or returns its default at the end of the input.
 fn field<'a, T: Deserialize<'a> + Default>(rest: &mut &'a [u8]) -> Result<T, postcard::Error> {
     if rest.is_empty() {
         return Ok(T::default());
     }
-    let (value, behind) = postcard::take_from_bytes(rest)?;
-    *rest = behind;
+    let (value, remaining) = postcard::take_from_bytes(rest)?;
+    *rest = remaining;
     Ok(value)
 }
 
-/// A member as formats of memberships before 2 have it.
+/// A member in membership format 1.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberV1 {
     name: String,
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_comes_back() {
+    fn a_member_round_trips() {
         for wish in [DesiredRole::Stay, DesiredRole::Vote { replaces: None }, member().wish, DesiredRole::Leave] {
             let member = Member { wish, ..member() };
             assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&member).unwrap()), Ok(member));
@@ -151,13 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_later_version_are_passed_over_and_those_an_earlier_one_lacks_have_their_defaults() {
+    fn unknown_trailing_fields_are_ignored_and_missing_ones_get_defaults() {
         let mut bytes = postcard::to_stdvec(&member()).unwrap();
         let fields = bytes.split_off(1);
         let sealed = |fields: &[u8]| postcard::to_stdvec(&Bytes::copy_from_slice(fields)).unwrap();
         let later = [&fields[..], b"more"].concat();
         assert_eq!(postcard::from_bytes(&sealed(&later)), Ok(member()));
-        // Priority takes a byte, this wish three.
+        // `priority` takes one byte, and this `wish` three.
         let earlier = &fields[..fields.len() - 4];
         let expected = Member { priority: 0, wish: DesiredRole::Stay, ..member() };
         assert_eq!(postcard::from_bytes(&sealed(earlier)), Ok(expected));

@@ -1,7 +1,8 @@
 //! The prefixes of a key among a sorted set of byte strings.
 
-/// Those of a sorted set that a key begins with, the longest first. `greatest` finds the greatest of the set that is not above what
-/// it is given, and what to tell of it. Takes a search for each that is found, and for some that only begin alike.
+/// Finds the entries of a sorted set that are prefixes of `key`, longest first. `greatest` returns the greatest entry
+/// at or below its argument, with the item to yield for it. It is called once per match, and for some entries that only
+/// share a prefix with the key.
 pub fn prefixes_of<'a, 's: 'a, T>(
     key: &'a [u8],
     greatest: impl Fn(&[u8]) -> Option<(&'s [u8], T)> + 'a,
@@ -9,7 +10,8 @@ pub fn prefixes_of<'a, 's: 'a, T>(
     let mut rest = Some(key);
     std::iter::from_fn(move || {
         loop {
-            // Between a prefix of the key and the key there are only others that begin with it.
+            // Every entry that sorts between a prefix of the key and the key starts with that prefix, so none is
+            // skipped.
             let (prefix, found) = greatest(rest?)?;
             let shared = prefix.iter().zip(rest?).take_while(|(one, other)| one == other).count();
             if shared == prefix.len() {
@@ -32,7 +34,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_that_the_key_begins_with_are_found_the_longest_first(
+        fn all_prefixes_of_the_key_are_found_longest_first(
             set in prop::collection::btree_set("[abc]{0,4}", 0..20),
             key in "[abc]{0,6}",
         ) {

@@ -1,7 +1,7 @@
 //! Redaction of URLs for errors, logs and listings.
 //!
-//! Works on the text, not on a parsed URL, because the URLs that errors quote are often invalid. Hidden parts become `***`. A URL
-//! without such parts is returned unchanged.
+//! Works on the text, not on a parsed URL, because the URLs that errors quote are often invalid. Hidden parts become
+//! `***`. A URL without such parts is returned unchanged.
 
 /// What replaces a hidden part.
 const MASK: &str = "***";

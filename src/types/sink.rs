@@ -2,8 +2,8 @@
 //!
 //! A parsed sink is complete, contains no password, and prints in the form in which it is parsed.
 //!
-//! The fragment of the URL lists the feed's options, as in `kafka://host/topic#tombstones,strict-dataref`. A fragment is
-//! never sent to a receiver, and earlier releases reject it.
+//! The fragment of the URL lists the feed's options, as in `kafka://host/topic#tombstones,strict-dataref`. A fragment
+//! is never sent to a receiver, and earlier releases reject it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -51,7 +51,8 @@ impl Sink {
     /// The option that makes `dataref` return an event's whole `data`, as CloudEvents requires.
     pub(crate) const STRICT_DATAREF: &'static str = "strict-dataref";
 
-    /// The URL of a sink, valid or not, without the parts that may be secret. The path of a webhook is often its credential.
+    /// The URL of a sink, valid or not, without the parts that may be secret. The path of a webhook is often its
+    /// credential.
     #[must_use]
     pub fn redact(text: &str) -> String {
         let is_broker = text.starts_with("nats") || text.starts_with("kafka");
@@ -116,7 +117,7 @@ impl FromStr for Sink {
         let address = split_options(text).0;
         let (scheme, rest) = address.split_once("://").ok_or_else(|| invalid("is not a URL"))?;
         if rest.split('/').next().unwrap_or_default().contains('@') {
-            // They would be stored in the replicated state.
+            // Credentials in the URL would be stored in the replicated state.
             let why = "a URL with a user or a password would expose them to every user who can view the sync; give the user name and a password file instead";
             return Err(InvalidValue::new(why));
         }
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_one_is_refused_with_what_could() {
+    fn an_invalid_sink_is_rejected_with_examples_of_valid_ones() {
         for (text, why) in [
             ("nowhere", "not a URL"),
             ("ftp://a/b", "the scheme 'ftp'"),

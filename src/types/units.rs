@@ -1,7 +1,8 @@
 //! Durations and sizes: the only parsers for flags, variables, the configuration file, JSON, queries and headers.
 //!
-//! Units are case-insensitive, except `m` and `M` alone, which can mean minutes, months or megabytes. Where such a value
-//! has always been accepted, it keeps its meaning and [`Quantity::ambiguity`] gives a warning. Elsewhere it is refused.
+//! Units are case-insensitive, except `m` and `M` alone, which can mean minutes, months or megabytes. Where such a
+//! value has always been accepted, it keeps its meaning and [`Quantity::ambiguity`] gives a warning. Elsewhere it is
+//! refused.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The keys that were deleted last, for views from before those deletes.
 //!
-//! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. The list takes at most
-//! [`BYTES_MAX`] of memory. A view that is older than the oldest delete kept here reads the rows of a gap instead.
+//! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. The list takes at
+//! most [`BYTES_MAX`] of memory. A view that is older than the oldest delete kept here reads the rows of a gap instead.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,12 +14,12 @@ use crate::types::Revision;
 /// The most memory for one space, in bytes by estimate: about 200,000 keys of 20 bytes.
 const BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 16 * 1024 * 1024 };
 
-/// A scan goes through this many deletes at once, and [`DELETES_PER_ROW`] more for each row that it has read in vain. So it never
-/// spends much more on the deletes than it would on the rows.
+/// A scan goes through this many deletes at once, and [`DELETES_PER_ROW`] more for each row that it has read in vain.
+/// So it never spends much more on the deletes than it would on the rows.
 const DELETES_MIN: usize = if cfg!(test) { 4 } else { 256 };
 const DELETES_PER_ROW: usize = 8;
 
-/// The most deletes for one chunk of a scan. The writer waits meanwhile, and later readers wait behind it.
+/// The most deletes for one chunk of a scan. The writer waits meanwhile, and later readers wait for the writer.
 const DELETES_PER_STEP: usize = if cfg!(test) { 8 } else { 4_096 };
 
 /// The newest deletes, oldest first.
@@ -63,8 +63,8 @@ impl RecentDeletes {
 #[derive(Debug)]
 pub(in crate::state) struct DeletedSince {
     revision: Revision,
-    /// How many deletes, dropped ones included, the scan has gone through. A revision would not do: the writer adds the deletes of
-    /// a large transaction in several steps.
+    /// How many deletes, dropped ones included, the scan has gone through. A revision would not do: the writer adds the
+    /// deletes of a large transaction in several steps.
     seen: usize,
     keys: BTreeSet<Bytes>,
 }
@@ -78,8 +78,8 @@ impl DeletedSince {
         &self.keys
     }
 
-    /// Collects the keys of `rest` that were deleted up to `until`. `false` if some are not kept any more, or they are too many yet.
-    /// A later call continues.
+    /// Collects the keys of `rest` that were deleted up to `until`. Returns `false` if some of those deletes were
+    /// dropped, or if they are too many for this call. A later call continues.
     pub(super) fn catch_up(&mut self, recent: &RecentDeletes, until: Revision, rest: &Interval, rows: usize) -> bool {
         if until <= self.revision {
             return true;

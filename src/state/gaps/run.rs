@@ -62,7 +62,7 @@ impl<'a> DeletedRun<'a> {
         (self.start, self.starts_at_gap) = (Some(edge), true);
     }
 
-    /// To extend a gap takes no more memory, however short the run is.
+    /// Extending a gap takes no more memory, so even a short run is worth it.
     fn is_worth_adding(&self) -> bool {
         self.starts_at_gap || self.keys >= DELETED_MIN
     }

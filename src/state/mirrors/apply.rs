@@ -1,7 +1,7 @@
 //! Executes mirror commands.
 //!
-//! Every step is computed in full before it changes the state. A fault in a command is a [`Rejection`]; an [`Error`] comes only from
-//! the local disk.
+//! Every step is computed in full before it changes the state. A fault in a command is a [`Rejection`]; an [`Error`]
+//! comes only from the local disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -138,7 +138,7 @@ pub(in crate::state) fn record_fault(store: &Store, applied: &mut Applied) -> Re
     changes.put(FaultKey, &revision);
     for (name, feed) in &mut registry.by_name {
         if feed.is_feed() && feed.progress.source.is_some() {
-            // No cluster has this id. The feed reports a gap, and sets its own again.
+            // No cluster has this id, so the feed reports a gap, and then records the real id again.
             feed.progress.source = Some(ClusterId::ZERO);
             changes.put(InternalKey::Mirror(name), feed);
         }
@@ -167,15 +167,16 @@ fn take(
     expect(applied, name, |mirror| !mirror.is_paused && mirror.progress == *was)?;
     for (nth, step) in steps.iter().enumerate() {
         let Some(mirror) = applied.mirrors.get(name).map(|mirror| mirror.after_step(step.0, at)) else { break };
-        let mut done = match compute(store, applied, name, &mirror.prefixes, *step) {
-            Ok(done) => done,
-            // The progress shows where the command stopped. The next command starts with this step, and gets the rejection.
+        let mut effects = match compute(store, applied, name, &mirror.prefixes, *step) {
+            Ok(effects) => effects,
+            // The progress shows where the command stopped. The next command starts with this step, and gets the
+            // rejection.
             Err(TxnAbort::Rejected(_)) if nth > 0 => return Ok(false),
             Err(stop) => return Err(stop),
         };
-        done.internal.put(InternalKey::Mirror(name), &mirror);
+        effects.internal.put(InternalKey::Mirror(name), &mirror);
         applied.mirrors.set(name.clone(), Some(mirror));
-        commit_effects(store, applied, done, at)?;
+        commit_effects(store, applied, effects, at)?;
     }
     Ok(true)
 }
@@ -202,17 +203,17 @@ fn compute(
             }
         }
     }
-    let mut done = context.finish(true, Vec::new())?;
+    let mut effects = context.finish(true, Vec::new())?;
     if applied.level >= Level::CHECKED_APPLY {
         for (key, _) in &step.writes {
-            leases::forget(store, applied, name, key, &mut done.internal)?;
+            leases::forget(store, applied, name, key, &mut effects.internal)?;
         }
         for (key, lease) in source_leases {
             check_owned(prefixes, key)?;
-            leases::record(name, written_key(key)?, *lease, &mut done.internal);
+            leases::record(name, written_key(key)?, *lease, &mut effects.internal);
         }
     }
-    Ok(done)
+    Ok(effects)
 }
 
 fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {

@@ -1,8 +1,9 @@
 //! Carries leases and fencing tokens across a promotion, from [`Level::CHECKED_APPLY`] on.
 //!
-//! A mirrored key has no lease, because only the source knows when it expires. An internal record next to the key holds its lease at
-//! the source. Promotion turns these records into real leases with their full TTL, restores the fencing tokens of lock claims, and
-//! moves the next revision above the source's. One command does a bounded part of this, and the last one removes the mirror.
+//! A mirrored key has no lease, because only the source knows when it expires. An internal record next to the key holds
+//! its lease at the source. Promotion turns these records into real leases with their full TTL, restores the fencing
+//! tokens of lock claims, and moves the next revision above the source's. One command does a bounded part of this, and
+//! the last one removes the mirror.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,8 @@ use crate::types::{Key, KeyRange, LeaseId, Revision, WallTime};
 const SOURCE_LEASE: u8 = 20;
 const META: u8 = 21;
 
-/// The most keys, and about the most bytes of values, that one command attaches leases to. Tests reach the limit with few keys.
+/// The most keys, and about the most bytes of values, that one command attaches leases to. Tests reach the limit with
+/// few keys.
 const KEYS_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_000 };
 const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 
@@ -48,13 +50,13 @@ const ID_ATTEMPTS: usize = 64;
 /// The lease that a mirrored key has at its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceLease {
-    /// Its id there.
+    /// Its id at the source.
     pub id: LeaseId,
     /// Its TTL in milliseconds; 0 if the source did not reveal it.
     pub ttl_ms: u64,
-    /// The revision that created the key there: the fencing token of a lock claim.
+    /// The revision that created the key at the source: the fencing token of a lock claim.
     pub create_revision: Revision,
-    /// The revision that last wrote the key there.
+    /// The revision that last wrote the key at the source.
     pub mod_revision: Revision,
 }
 
@@ -169,24 +171,25 @@ pub(super) fn promote(
         let meta = next.mirrors.meta_mut();
         meta.revision_floor = meta.revision_floor.max(Revision::new(floor));
     }
-    let (mut done, is_last) = attach_leases(store, &next, name)?;
+    let (mut effects, is_last) = attach_leases(store, &next, name)?;
     if is_last || promotion == Promotion::SourceLost {
-        // Paused, so that no step overwrites a key that has its lease back. If it is resumed instead, a comparison undoes this.
+        // Paused, so that no step overwrites a key that has its lease back. If it is resumed instead, a comparison
+        // undoes this.
         let progress =
             super::MirrorProgress { comparing: Some(ComparisonProgress::default()), ..mirror.progress.clone() };
         let rest = (!is_last).then_some(Mirror { is_paused: true, is_switching: false, progress, ..mirror });
         match &rest {
-            Some(rest) => done.internal.put(InternalKey::Mirror(name), rest),
-            None => done.internal.set(InternalKey::Mirror(name), None),
+            Some(rest) => effects.internal.put(InternalKey::Mirror(name), rest),
+            None => effects.internal.set(InternalKey::Mirror(name), None),
         }
         next.mirrors.set(name.to_owned(), rest);
         next.mirrors.meta_mut().with_leases.remove(name);
     }
     if next.mirrors.0.meta != applied.mirrors.0.meta {
-        done.internal.put(MetaKey, &next.mirrors.0.meta);
+        effects.internal.put(MetaKey, &next.mirrors.0.meta);
     }
     applied.mirrors.clone_from(&next.mirrors);
-    commit_effects(store, applied, done, at)?;
+    commit_effects(store, applied, effects, at)?;
     Ok(())
 }
 
@@ -207,11 +210,11 @@ fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(TxnEff
         }
         handled.push(key);
     }
-    let mut done = context.finish(true, Vec::new())?;
+    let mut effects = context.finish(true, Vec::new())?;
     for key in &handled {
-        done.internal.set(LeaseKey(name, key.as_bytes()), None);
+        effects.internal.set(LeaseKey(name, key.as_bytes()), None);
     }
-    Ok((done, handled.len() == records.len()))
+    Ok((effects, handled.len() == records.len()))
 }
 
 /// Writes a key again, with a lease.
@@ -240,8 +243,8 @@ fn attach(
     Ok(())
 }
 
-/// Grants or restarts the lease for a key. It keeps its id, so that its holder can keep it alive here, unless an unrelated lease has
-/// that id.
+/// Grants or restarts the lease for a key. It keeps its id, so that its holder can keep it alive here, unless an
+/// unrelated lease has that id.
 fn local_lease(
     context: &mut TxnContext<'_>,
     applied: &Applied,
@@ -255,9 +258,11 @@ fn local_lease(
         ttl_ms if applied.level >= Level::EXACT_PROMOTION => ttl_ms.min(TTL_SECONDS_MAX * 1_000),
         ttl_ms => ttl_ms.min(UNKNOWN_TTL_MS),
     };
-    let rights: &[Permission] = if is_claim { &[Permission::Lock, Permission::Write] } else { &[Permission::Write] };
+    let permissions: &[Permission] =
+        if is_claim { &[Permission::Lock, Permission::Write] } else { &[Permission::Write] };
     // The owner of a lease can delete its keys by revoking it.
-    let may_delete = |owner: &String| applied.users.check_user(owner, rights, KeySpan::one(key.as_bytes())).is_ok();
+    let may_delete =
+        |owner: &String| applied.users.check_user(owner, permissions, KeySpan::one(key.as_bytes())).is_ok();
     let mut id = source.id;
     for _ in 0..ID_ATTEMPTS {
         let Some(mut local) = context.leases.find(id)? else {
@@ -267,7 +272,8 @@ fn local_lease(
         // Granted for an earlier key, or left from when this cluster was the source.
         let has_same_ttl = local.ttl_ms == ttl_ms || (is_claim && !local.is_ending());
         if has_same_ttl && local.key.is_none() && local.owner.as_ref().is_none_or(may_delete) {
-            // A claim names its lease, so it must share an unrelated one. It must not expire earlier than its holder expects.
+            // A claim names its lease, so it must share an unrelated one. It must not expire earlier than its holder
+            // expects.
             if source.ttl_ms != 0 {
                 local.ttl_ms = local.ttl_ms.max(ttl_ms);
             }

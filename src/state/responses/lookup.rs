@@ -1,8 +1,8 @@
 //! Finds the stored response of a repeated request.
 //!
-//! A response is stored under the idempotency key, followed by a line feed and the user's name if there was a user. Enabling
-//! or disabling authentication thus changes the name of a request between two attempts, so the lookup also tries the other
-//! form. It never returns one user's response to another user.
+//! A response is stored under the idempotency key, followed by a line feed and the user's name if there was a user.
+//! Enabling or disabling authentication thus changes the name of a request between two attempts, so the lookup also
+//! tries the other form. It never returns one user's response to another user.
 
 use super::{NAME_BYTES_MAX, StoredResponse};
 use crate::state::command::{OpReply, Principal, RequestId, TxnReply};
@@ -64,7 +64,7 @@ impl ResponseLookup<'_> {
 
     /// The response to this same request from before authentication was enabled or disabled.
     fn earlier_attempt(&self, request: &RequestId) -> Result<Option<(String, StoredResponse)>, Error> {
-        // A fingerprint is no cryptographic hash, so it does not prove that the caller may read the response.
+        // A fingerprint is not a cryptographic hash, so it does not prove that the caller may read the response.
         let is_same = |(_, response): &(String, StoredResponse)| {
             response.fingerprint == request.fingerprint && self.check_readable(&response.reply.responses).is_ok()
         };
@@ -74,8 +74,8 @@ impl ResponseLookup<'_> {
     /// Checks that the caller may read every record in a response, and may read or write every key that it names.
     fn check_readable(&self, responses: &[OpReply]) -> Result<(), Denial> {
         // The refusal must not name the key either.
-        let check = |rights: &[Permission], key: &[u8]| {
-            self.users.check_any(self.principal, rights, KeySpan::one(key)).map_err(|denial| match denial {
+        let check = |permissions: &[Permission], key: &[u8]| {
+            self.users.check_any(self.principal, permissions, KeySpan::one(key)).map_err(|denial| match denial {
                 Denial::NotAllowed { user, right, .. } => {
                     Denial::NotAllowed { user, right, what: "the keys in this response".to_owned() }
                 }
@@ -153,7 +153,8 @@ impl StateView {
         Ok(lookup.earlier_attempt(request)?.map(|(name, _)| name))
     }
 
-    /// Like [`Self::stored_response`], for a caller: also across a change of authentication, and only if the caller may still read it.
+    /// Like [`Self::stored_response`], for a caller: also across a change of authentication, and only if the caller may
+    /// still read it.
     pub(crate) fn answer_for(
         &self,
         users: &Users,

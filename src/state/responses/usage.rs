@@ -1,7 +1,7 @@
 //! Each user's share of the stored responses below [`Level::CHECKED_APPLY`](crate::state::Level::CHECKED_APPLY).
 //!
-//! At those levels `apply` has one limit for all users and does not count per user. A node therefore counts from the index
-//! of responses, and checks before it proposes. Counting starts only when the store is nearly full.
+//! At those levels `apply` has one limit for all users and does not count per user. A node therefore counts from the
+//! index of responses, and checks before it proposes. Counting starts only when the store is nearly full.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,12 +45,12 @@ impl ResponseUsage {
         user: &str,
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
-        let numbers = view.response_numbers()?;
-        if self.next < numbers.oldest {
-            *self = Self { next: numbers.oldest, ..Self::default() };
+        let index = view.response_index()?;
+        if self.next < index.oldest {
+            *self = Self { next: index.oldest, ..Self::default() };
         }
-        self.read_up_to(view, numbers.next)?;
-        self.drop_expired(numbers.oldest, now);
+        self.read_up_to(view, index.next)?;
+        self.drop_expired(index.oldest, now);
         let is_over = |own: u64, all: u64, limit: u64| own >= HELD_PER_FREE * limit.saturating_sub(all);
         let is_used_up = self.by_user.get(user).is_some_and(|own| {
             is_over(own.count, self.all.count, RESPONSES_MAX) || is_over(own.bytes, self.all.bytes, RESPONSES_BYTES_MAX)
@@ -102,14 +102,14 @@ impl ResponseUsage {
 }
 
 impl StateView {
-    fn response_numbers(&self) -> Result<ResponseIndex, Error> {
+    fn response_index(&self) -> Result<ResponseIndex, Error> {
         Ok(internal::get_as(&self.store.internal, InternalKey::Answers, self.internal_revision)?.unwrap_or_default())
     }
 
     /// Whether so many responses are stored that a user may have used up their share.
     pub(crate) fn are_responses_nearly_full(&self) -> Result<bool, Error> {
-        let numbers = self.response_numbers()?;
+        let index = self.response_index()?;
         let is_near = |all: u64, limit: u64| all * (HELD_PER_FREE + 1) >= limit * HELD_PER_FREE;
-        Ok(is_near(numbers.next - numbers.oldest, RESPONSES_MAX) || is_near(numbers.bytes, RESPONSES_BYTES_MAX))
+        Ok(is_near(index.next - index.oldest, RESPONSES_MAX) || is_near(index.bytes, RESPONSES_BYTES_MAX))
     }
 }

@@ -40,16 +40,16 @@ const _: () =
     assert!(PREAMBLE_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX <= HEADER_BYTES_MAX);
 const _: () = assert!(HEADER_RESERVED_BYTES <= BLOCK_BYTES_MAX, "the padding is one block");
 
-/// A file that is being written. Dropped unfinished, it is removed.
+/// A snapshot file that is being written. Dropping it before it is finished removes the file.
 pub struct Draft {
-    /// Where it is written; `None` once it has another name.
+    /// The temporary path; `None` once the file has been renamed.
     temporary: Option<PathBuf>,
     out: BufWriter<SyncingFile>,
     at: u64,
     /// The heads of all blocks so far. Their checksum starts with the header, which is written last.
     heads: Vec<[u8; BLOCK_HEAD_BYTES]>,
     compressor: Compressor<'static>,
-    /// The compressed form of a block; kept for its memory.
+    /// A reusable buffer for the compressed block.
     packed: Vec<u8>,
     /// The records of the current block, and their section.
     block: Vec<u8>,
@@ -70,7 +70,7 @@ impl Draft {
     /// Creates a file under a temporary name in its final directory. An existing file is overwritten.
     ///
     /// # Errors
-    /// The file can't be made.
+    /// The file can't be created.
     pub fn create(temporary: &Path) -> io::Result<Self> {
         // Fsynced only at the end, because a cluster is waiting for it and the disk keeps up by itself.
         let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
@@ -206,8 +206,8 @@ impl Draft {
 
     fn read_back<E>(&self, mut reader: SnapshotReader) -> Result<SnapshotSummary, WriteError<E>> {
         let CopiedBlocks { blocks, digest, totals } = &*self.copied;
-        // With the padding before them.
-        if reader.pass(1 + blocks, totals.clone()).map_err(WriteError::ReadBack)? != digest.digest128() {
+        // One more for the padding block, which precedes the copied blocks.
+        if reader.skip_blocks(1 + blocks, totals.clone()).map_err(WriteError::ReadBack)? != digest.digest128() {
             return Err(WriteError::ReadBackDiffers);
         }
         reader.finish().map_err(WriteError::ReadBack)
@@ -223,7 +223,7 @@ impl Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         if let Some(temporary) = self.temporary.take() {
-            // Only to free the space: it has no name that means anything.
+            // Best effort: a leftover temporary file is never read, and only takes space.
             let _ = fs::remove_file(temporary);
         }
     }
@@ -239,11 +239,11 @@ struct Prologue {
 fn prologue<E>(meta: &SnapshotMeta) -> Result<Prologue, WriteError<E>> {
     let frame = encode_header(meta)?;
     let used = PREAMBLE_BYTES + frame.len() + BLOCK_HEAD_BYTES;
-    let Some(room) = HEADER_RESERVED_BYTES.checked_sub(used) else {
+    let Some(padding_len) = HEADER_RESERVED_BYTES.checked_sub(used) else {
         return Err(WriteError::HeaderTooLarge(frame.len()));
     };
-    let padding = vec![0; room];
-    let head = BlockHead::of(SECTION_PADDING, FLAG_SKIPPABLE, 1, room, &padding).encode();
+    let padding = vec![0; padding_len];
+    let head = BlockHead::of(SECTION_PADDING, FLAG_SKIPPABLE, 1, padding_len, &padding).encode();
     let bytes = [&encode_preamble(frame.len() as u32)[..], &frame, &head, &padding].concat();
     let chain = crc32c::crc32c(&bytes[..used]);
     Ok(Prologue { bytes, chain })

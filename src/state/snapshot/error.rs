@@ -14,13 +14,13 @@ pub enum SnapshotError {
     /// An I/O error from the operating system or the stream.
     #[error("{action}: {source}")]
     Io {
-        /// What was tried, as a verb with its object.
+        /// The operation that failed, as a verb with its object.
         action: String,
         /// Why it failed.
         #[source]
         source: io::Error,
     },
-    /// Another kind of file.
+    /// The file is not a snapshot.
     #[error("not a snapshot: it begins with \"{}\"; check the path", .found.escape_ascii())]
     NotASnapshot {
         /// Its first bytes.
@@ -49,12 +49,12 @@ pub enum SnapshotError {
         /// Where the block begins.
         at_byte: u64,
     },
-    /// It ends too early, as after an interrupted copy.
+    /// The file is truncated, as after an interrupted copy.
     #[error(
         "the snapshot is incomplete: it ends at byte {at_byte}, before its footer; copy it again or use another one"
     )]
     Cut {
-        /// Where it ends.
+        /// The offset at which the file ends.
         at_byte: u64,
     },
     /// The file is corrupt.
@@ -88,7 +88,7 @@ pub enum WriteError<E> {
     /// An I/O error.
     #[error("{action}: {source}")]
     Io {
-        /// What was tried, as a verb with its object.
+        /// The operation that failed, as a verb with its object.
         action: String,
         /// Why it failed.
         #[source]
@@ -116,7 +116,7 @@ pub enum WriteError<E> {
         key: Key,
         /// Its revision.
         revision: Revision,
-        /// What it takes.
+        /// Its encoded size, in bytes.
         bytes: usize,
     },
     /// The membership does not fit the header.

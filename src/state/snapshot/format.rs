@@ -28,7 +28,7 @@ pub(super) const FORMAT_PLAIN: u8 = 2;
 pub(super) const FORMAT_TARGETS: u8 = 3;
 pub(super) const FORMAT_LEVELS: u8 = 4;
 
-/// The longest header frame, in bytes; the membership is what varies in it.
+/// The maximum size of the header frame, in bytes. The size varies with the membership.
 pub const HEADER_BYTES_MAX: usize = 1024 * 1024;
 
 /// A block of records is closed once it holds this many bytes, before compression.
@@ -59,7 +59,7 @@ pub(super) const SECTION_PADDING: u16 = 2;
 /// Section of the internal records, after the user records.
 pub(super) const SECTION_INTERNAL: u16 = 3;
 
-/// Section of the footer: the one block of it is the last of the file.
+/// Section of the footer. Its only block is the last one in the file.
 pub(super) const SECTION_END: u16 = u16::MAX;
 
 /// Flag of a block: the body is one zstd frame.
@@ -77,10 +77,10 @@ pub(super) const BLOCK_HEAD_BYTES: usize = 24;
 /// The body of the footer.
 pub(super) const FOOTER_BYTES: usize = 60;
 
-/// The least a record takes in a block: a key of one byte, every number zero.
+/// The smallest encoded record: a key of one byte, and every number zero.
 pub(super) const RECORD_BYTES_MIN: usize = 5;
 
-/// The most a record takes beside its key and value: kind, seven numbers.
+/// The maximum encoded size of a record without its key and value: the kind and seven numbers.
 const RECORD_OVERHEAD_BYTES_MAX: usize = 1 + 7 * VARINT_BYTES_MAX;
 
 /// The longest LEB128 form of a `u64`.
@@ -103,12 +103,12 @@ pub(super) fn encode_preamble(frame_len: u32) -> [u8; PREAMBLE_BYTES] {
 /// The length of the header frame, if magic and checksum are correct. The length is not checked against its limit.
 pub(super) fn decode_preamble(bytes: &[u8; PREAMBLE_BYTES]) -> Option<u32> {
     let mut fields = Fields(bytes);
-    let sound = fields.array()? == MAGIC;
+    let has_magic = fields.array()? == MAGIC;
     let frame_len = fields.u32()?;
-    (sound && fields.u32()? == crc32c::crc32c(&bytes[..12])).then_some(frame_len)
+    (has_magic && fields.u32()? == crc32c::crc32c(&bytes[..12])).then_some(frame_len)
 }
 
-/// What is known of a block before its body is read.
+/// The fixed-size header of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BlockHead {
     pub(super) section: u16,
@@ -230,7 +230,7 @@ pub(super) fn record_bytes_max(record: &VersionedRecord) -> usize {
     record.payload_len() + RECORD_OVERHEAD_BYTES_MAX
 }
 
-/// Takes the records out of the body of one block, one after the other.
+/// Decodes the records in the body of one block, in order.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     body: Bytes,
@@ -277,14 +277,14 @@ impl Records {
 
     fn varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
-        for record_id in 0..VARINT_BYTES_MAX {
+        for index in 0..VARINT_BYTES_MAX {
             let byte = *self.body.get(self.at)?;
             self.at += 1;
-            // The tenth byte has room for one bit only.
-            if record_id == VARINT_BYTES_MAX - 1 && byte > 1 {
+            // The tenth byte holds only the top bit of a `u64`.
+            if index == VARINT_BYTES_MAX - 1 && byte > 1 {
                 return None;
             }
-            value |= u64::from(byte & 0x7F) << (7 * record_id);
+            value |= u64::from(byte & 0x7F) << (7 * index);
             if byte & 0x80 == 0 {
                 return Some(value);
             }

@@ -54,8 +54,8 @@ pub struct SnapshotMeta {
     pub revision: Revision,
     /// History below this revision is compacted. At most `revision`.
     pub compacted: Revision,
-    /// The state hash: the wrapping sum of [`VersionedRecord::hash`](super::VersionedRecord::hash) over all records, and over
-    /// those that were removed.
+    /// The state hash: the wrapping sum of [`VersionedRecord::hash`](super::VersionedRecord::hash) over all records,
+    /// and over those that were removed.
     pub hash: u128,
     /// When the snapshot was created. Informational only.
     pub created_at: WallTime,

@@ -24,8 +24,8 @@ use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
 use crate::state::record::HashedRecord;
 
-/// Bytes read from a file at once, at least. Less than a block of records, so that most of that is read in place; no less than is
-/// decrypted at once.
+/// The size of the read buffer. It is smaller than a block of records, so that most of a block bypasses it, and no
+/// smaller than an encrypted block.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The records of a snapshot, each key's in order of revision and internal ones last, verified while they are read.
@@ -37,17 +37,17 @@ pub struct SnapshotReader<R = BufReader<DataFile>> {
     source: Source<R>,
     meta: SnapshotMeta,
     decompressor: Decompressor<'static>,
-    /// The stored form of a compressed block; kept for its memory.
+    /// A reusable buffer for the compressed block.
     stored: Vec<u8>,
     block: OpenBlock,
     totals: RecordTotals,
     blocks: u64,
     chain: u32,
     /// The newest record; held back until it is known whether it is the last.
-    held: Option<HashedRecord>,
+    held_back: Option<HashedRecord>,
     /// The new file that receives the blocks of records once they are verified.
     draft: Option<Draft>,
-    is_over: bool,
+    is_finished: bool,
     summary: Option<SnapshotSummary>,
 }
 
@@ -66,7 +66,7 @@ impl SnapshotReader {
     /// Opens a file and reads its header.
     ///
     /// # Errors
-    /// [`SnapshotError`] if there is none, or it does not begin as a snapshot that this program reads.
+    /// [`SnapshotError`] if the file can't be opened, or does not begin as a snapshot that this program reads.
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
         let file = DataFile::open(path)
             .map_err(|source| failed(format!("open the snapshot {}", path.display()), 0, source))?;
@@ -94,9 +94,9 @@ impl<R: Read> SnapshotReader<R> {
             totals: RecordTotals::new(order),
             blocks: 0,
             chain,
-            held: None,
+            held_back: None,
             draft: None,
-            is_over: false,
+            is_finished: false,
             summary: None,
         })
     }
@@ -110,7 +110,7 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Skips the first blocks without decompressing them, and assumes that `totals` describes them. Returns the XXH3 of
     /// their bytes except padding, which the caller must compare with that of verified blocks.
-    pub(super) fn pass(&mut self, blocks: usize, totals: RecordTotals) -> Result<u128, SnapshotError> {
+    pub(super) fn skip_blocks(&mut self, blocks: usize, totals: RecordTotals) -> Result<u128, SnapshotError> {
         let mut digest = Xxh3::new();
         for _ in 0..blocks {
             let (head, head_bytes, at_byte) = self.next_head()?;
@@ -159,7 +159,7 @@ impl<R: Read> SnapshotReader<R> {
         self.source.at
     }
 
-    /// Reads what is left and gives the summary.
+    /// Reads and verifies the rest of the file, and returns the summary.
     ///
     /// # Errors
     /// [`SnapshotError`] if the snapshot is invalid. A reader that has already failed returns
@@ -174,22 +174,22 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Like [`Iterator::next`], with the hash that was computed to verify the record.
     pub(in crate::state) fn next_hashed(&mut self) -> Option<Result<HashedRecord, SnapshotError>> {
-        while !self.is_over {
+        while !self.is_finished {
             match self.read_record() {
                 Ok(Some(record)) => {
-                    if let Some(before) = self.held.replace(record) {
+                    if let Some(before) = self.held_back.replace(record) {
                         return Some(Ok(before));
                     }
                 }
-                Ok(None) => self.is_over = true,
+                Ok(None) => self.is_finished = true,
                 Err(error) => {
-                    self.is_over = true;
-                    self.held = None;
+                    self.is_finished = true;
+                    self.held_back = None;
                     return Some(Err(error));
                 }
             }
         }
-        self.held.take().map(Ok)
+        self.held_back.take().map(Ok)
     }
 
     /// The next record of the file, or `None` once the footer has been verified.
@@ -296,7 +296,7 @@ impl<R: Read> SnapshotReader<R> {
             return Ok(plain.into());
         }
         self.source.fill_checked(&mut self.stored, head, at_byte)?;
-        // The decompressor writes at most what there is room for, whatever the compressed bytes say.
+        // The decompressor never exceeds the buffer's capacity, whatever size the compressed data claims.
         let mut plain = Vec::with_capacity(plain_len);
         match self.decompressor.decompress_to_buffer(&self.stored, &mut plain) {
             Ok(len) if len == plain_len => Ok(plain.into()),
@@ -371,7 +371,7 @@ pub fn verify(path: &Path) -> Result<SnapshotSummary, SnapshotError> {
     SnapshotReader::open(path)?.finish()
 }
 
-/// As [`verify`], of a buffered stream.
+/// Like [`verify`], for a buffered stream.
 ///
 /// # Errors
 /// As for [`verify`].
@@ -446,7 +446,7 @@ fn is_records(section: u16) -> bool {
     matches!(section, SECTION_RECORDS | SECTION_INTERNAL)
 }
 
-/// Refuses lengths beyond the bound, before anything is read or allocated by them.
+/// Rejects lengths above the limit, before they are used to read or allocate.
 fn check_lengths(head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
     for len in [head.stored_len, head.plain_len] {
         if len as usize > BLOCK_BYTES_MAX {
@@ -466,7 +466,7 @@ struct Source<R> {
 }
 
 impl<R: Read> Source<R> {
-    /// Reads exactly as much as fits `out`.
+    /// Reads exactly `out.len()` bytes.
     fn fill(&mut self, out: &mut [u8]) -> Result<(), SnapshotError> {
         let mut done = 0;
         while done < out.len() {
@@ -504,7 +504,7 @@ impl<R: Read> Source<R> {
         Ok(out)
     }
 
-    /// Reads the stored body of a block, whose length has been checked, in place of what `out` held.
+    /// Reads the stored body of a block into `out`, and verifies its checksum. Its length must have been checked.
     fn fill_checked(&mut self, out: &mut Vec<u8>, head: &BlockHead, at_byte: u64) -> Result<(), SnapshotError> {
         out.resize(head.stored_len as usize, 0);
         self.fill(out)?;
@@ -543,12 +543,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fuzzed_headers_and_blocks_with_right_checksums_are_read_or_refused() {
+    fn fuzzed_headers_and_blocks_with_valid_checksums_are_read_or_rejected() {
         let header = &crate::test_support::golden::read("snapshot-header-v5")["header"];
         let mut block = Vec::new();
-        let sound =
+        let valid =
             SnapshotReader::from_stream(&include_bytes!("../../../tests/fixtures/snapshot-v2.snapshot")[..]).unwrap();
-        sound.for_each(|record| super::super::format::put_record(&mut block, &record.unwrap()));
+        valid.for_each(|record| super::super::format::put_record(&mut block, &record.unwrap()));
         crate::test_support::fuzz::run(
             [framed::open(HEADER_MAGIC, FORMAT_VERSION, header).unwrap().1, &block],
             |body| {

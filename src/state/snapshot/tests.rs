@@ -27,7 +27,7 @@ mod drafts;
 
 const FIXTURE: &[u8] = include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-v2.snapshot"));
 
-/// The same records in the order of the first version.
+/// The same records in format version 1, which sorts them by key.
 const FIXTURE_V1: &[u8] = include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/snapshot-v1.snapshot"));
 
 /// A section that no program knows.
@@ -63,7 +63,7 @@ fn some_records() -> Vec<VersionedRecord> {
     ]
 }
 
-/// How many keys have a value in the end.
+/// The number of live keys after the last record.
 fn live_keys(records: &[VersionedRecord]) -> u64 {
     let live: BTreeMap<_, _> = records.iter().map(|record| (&record.key, record.meta().is_some())).collect();
     live.values().filter(|is_live| **is_live).count() as u64
@@ -82,19 +82,19 @@ fn meta_of(records: &[VersionedRecord]) -> SnapshotMeta {
     }
 }
 
-fn sound(records: &[VersionedRecord]) -> impl Iterator<Item = Result<VersionedRecord, Infallible>> {
+fn infallible(records: &[VersionedRecord]) -> impl Iterator<Item = Result<VersionedRecord, Infallible>> {
     records.iter().cloned().map(Ok)
 }
 
 fn encoded(records: &[VersionedRecord]) -> Vec<u8> {
-    encode(Vec::new(), &meta_of(records), live_keys(records), sound(records)).unwrap().1
+    encode(Vec::new(), &meta_of(records), live_keys(records), infallible(records)).unwrap().1
 }
 
 fn read_all(bytes: &[u8]) -> Result<Vec<VersionedRecord>, SnapshotError> {
     SnapshotReader::from_stream(bytes)?.collect()
 }
 
-/// A file put together by hand; the tally is of `records`, whatever the blocks hold.
+/// Builds a file from the given blocks. The header and the footer describe `records`, whatever the blocks hold.
 fn assembled(records: &[VersionedRecord], blocks: impl FnOnce(&mut Encoder<Vec<u8>>)) -> Vec<u8> {
     let meta = meta_of(records);
     let mut encoder = Encoder::new(Vec::new()).unwrap();
@@ -115,7 +115,7 @@ fn body(records: &[VersionedRecord]) -> Vec<u8> {
     out
 }
 
-/// What the bytes of the fixture were made of: a compressed block, a section to pass over, a block stored as it is.
+/// Rebuilds the fixture: a compressed block, a skippable section, and an uncompressed block.
 fn fixture() -> (Vec<VersionedRecord>, Vec<u8>) {
     let records = some_records();
     let bytes = assembled(&records, |encoder| {
@@ -126,10 +126,10 @@ fn fixture() -> (Vec<VersionedRecord>, Vec<u8>) {
     (records, bytes)
 }
 
-fn damage(result: Result<SnapshotSummary, SnapshotError>) -> (u64, String) {
+fn corruption(result: Result<SnapshotSummary, SnapshotError>) -> (u64, String) {
     match result {
         Err(SnapshotError::Damaged { at_byte, what }) => (at_byte, what),
-        other => panic!("expected damage, got {other:?}"),
+        other => panic!("expected corruption, got {other:?}"),
     }
 }
 
@@ -144,11 +144,11 @@ fn temporary(path: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_snapshot_comes_back_as_it_was_written() {
+fn a_snapshot_round_trips() {
     let (_folder, path) = folder_and_path();
     let records = some_records();
     let meta = meta_of(&records);
-    let written = write(&path, &meta, live_keys(&records), sound(&records)).unwrap();
+    let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((written.records, written.keys, &written.meta), (6, 3, &meta));
     assert_eq!(written.file_bytes, fs::metadata(&path).unwrap().len());
     assert_eq!(written.sha256[..], <sha2::Sha256 as sha2::Digest>::digest(fs::read(&path).unwrap())[..]);
@@ -170,7 +170,7 @@ fn an_empty_store_has_a_snapshot_too() {
 }
 
 #[test]
-fn large_records_and_many_blocks_come_back() {
+fn large_records_and_many_blocks_round_trip() {
     let value = |fill: u8| Bytes::from(vec![fill; VALUE_BYTES_MAX]);
     let mut records: Vec<_> = (0..3).map(|n| put(&format!("big-{n}"), 10 + n, value(n as u8))).collect();
     records.extend((0..20_000).map(|n| put(&format!("key-{n:05}"), 100 + n, format!("value of {n}"))));
@@ -180,19 +180,19 @@ fn large_records_and_many_blocks_come_back() {
 }
 
 #[test]
-fn a_file_that_stood_under_the_name_and_a_left_over_temporary_are_replaced() {
+fn an_existing_file_and_a_leftover_temporary_file_are_replaced() {
     let (_folder, path) = folder_and_path();
     fs::write(&path, "older").unwrap();
     fs::write(temporary(&path), vec![7; 100_000]).unwrap();
-    let written = write(&path, &meta_of(&some_records()), 3, sound(&some_records())).unwrap();
+    let written = write(&path, &meta_of(&some_records()), 3, infallible(&some_records())).unwrap();
     assert_eq!(verify(&path).unwrap(), written);
     assert!(!temporary(&path).exists());
 }
 
 #[test]
-fn a_refused_snapshot_leaves_the_older_one_and_no_temporary() {
+fn a_failed_write_keeps_the_older_snapshot_and_leaves_no_temporary_file() {
     let (_folder, path) = folder_and_path();
-    let before = write(&path, &meta_of(&some_records()), 3, sound(&some_records())).unwrap();
+    let before = write(&path, &meta_of(&some_records()), 3, infallible(&some_records())).unwrap();
     let broken = some_records().into_iter().map(Ok).chain([Err("the disk is gone")]);
     let error = write(&path, &meta_of(&some_records()), 3, broken).unwrap_err();
     assert_eq!(error.to_string(), "the records of the snapshot can't be read: the disk is gone");
@@ -201,9 +201,9 @@ fn a_refused_snapshot_leaves_the_older_one_and_no_temporary() {
 }
 
 #[test]
-fn records_out_of_order_or_twice_are_refused_when_written_and_when_read() {
+fn unsorted_or_duplicate_records_are_rejected_on_write_and_on_read() {
     for records in [[put("a", 1, ""), put("b", 1, "")], [put("a", 2, ""), put("b", 1, "")]] {
-        let error = encode(Vec::new(), &meta_of(&records), 0, sound(&records)).unwrap_err();
+        let error = encode(Vec::new(), &meta_of(&records), 0, infallible(&records)).unwrap_err();
         assert!(matches!(error, WriteError::Unsorted { .. }), "{error}");
         let bytes = assembled(&[], |encoder| encoder.block(SECTION_RECORDS, 0, 2, &body(&records)).unwrap());
         assert!(verify_stream(&bytes[..]).is_err());
@@ -211,7 +211,7 @@ fn records_out_of_order_or_twice_are_refused_when_written_and_when_read() {
 }
 
 #[test]
-fn records_that_are_not_those_of_the_header_are_refused() {
+fn records_that_do_not_match_the_header_are_rejected() {
     let records = some_records();
     let meta = meta_of(&records);
     let metas = [
@@ -221,9 +221,9 @@ fn records_that_are_not_those_of_the_header_are_refused() {
         SnapshotMeta { compacted: Revision::new(7), ..meta.clone() },
     ];
     for wrong in metas {
-        let error = encode(Vec::new(), &wrong, 0, sound(&records)).unwrap_err();
+        let error = encode(Vec::new(), &wrong, 0, infallible(&records)).unwrap_err();
         assert!(matches!(error, WriteError::Mismatch(_)), "{error}");
-        // The same, had another program written it.
+        // A reader rejects the same mismatch in a file from another writer.
         let mut bytes = encoded(&records);
         let header = header_bytes(&wrong);
         bytes.splice(..header_bytes(&meta).len(), header);
@@ -235,17 +235,17 @@ fn records_that_are_not_those_of_the_header_are_refused() {
 fn a_revision_whose_record_was_compacted_away_is_fine() {
     let records = [put("a", 1, "v")];
     let meta = SnapshotMeta { revision: Revision::new(9), compacted: Revision::new(9), ..meta_of(&records) };
-    let bytes = encode(Vec::new(), &meta, 0, sound(&records)).unwrap().1;
+    let bytes = encode(Vec::new(), &meta, 0, infallible(&records)).unwrap().1;
     assert_eq!(verify_stream(&bytes[..]).unwrap().meta, meta);
 }
 
 #[test]
 fn a_record_or_header_over_the_bounds_is_refused() {
     let records = [put("a", 1, vec![0; BLOCK_BYTES_MAX])];
-    let error = encode(Vec::new(), &meta_of(&records), 0, sound(&records)).unwrap_err();
+    let error = encode(Vec::new(), &meta_of(&records), 0, infallible(&records)).unwrap_err();
     assert!(matches!(error, WriteError::RecordTooLarge { .. }), "{error}");
     let meta = SnapshotMeta { membership: vec![0; HEADER_BYTES_MAX].into(), ..meta_of(&[]) };
-    let error = encode(Vec::new(), &meta, 0, sound(&[])).unwrap_err();
+    let error = encode(Vec::new(), &meta, 0, infallible(&[])).unwrap_err();
     assert!(matches!(error, WriteError::HeaderTooLarge(_)), "{error}");
 }
 
@@ -253,7 +253,7 @@ fn a_record_or_header_over_the_bounds_is_refused() {
 fn the_bytes_of_version_two_stay_readable() {
     let (records, bytes) = fixture();
     assert_eq!(read_all(FIXTURE).unwrap(), records);
-    // What is written today reads the same, though another compressor may write other bytes.
+    // A new file has the same records, although another zstd version may write other bytes.
     assert_eq!(read_all(&bytes).unwrap(), records);
     let summary = verify_stream(FIXTURE).unwrap();
     assert_eq!(summary.meta, meta_of(&records));
@@ -286,7 +286,7 @@ fn every_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn every_cut_is_told_apart_from_damage() {
+fn truncation_is_distinguished_from_corruption() {
     for len in 0..FIXTURE.len() {
         match verify_stream(&FIXTURE[..len]) {
             Err(SnapshotError::Cut { at_byte }) => assert_eq!(at_byte, len as u64),
@@ -309,32 +309,32 @@ fn the_last_record_is_withheld_until_the_footer_is_verified() {
 }
 
 #[test]
-fn bytes_behind_the_end_are_damage() {
+fn trailing_bytes_are_corruption() {
     let mut bytes = encoded(&some_records());
     let len = bytes.len() as u64;
     bytes.push(0);
-    assert_eq!(damage(verify_stream(&bytes[..])), (len, "trailing bytes after the end of the snapshot".into()));
+    assert_eq!(corruption(verify_stream(&bytes[..])), (len, "trailing bytes after the end of the snapshot".into()));
     assert!(verify_stream((&bytes[..]).take(len)).is_ok());
 }
 
 #[test]
-fn parts_of_two_sound_files_never_make_a_third() {
+fn a_splice_of_two_valid_files_is_rejected() {
     let records = some_records();
     let (one, other) = (encoded(&records), encoded(&records[..5]));
     let header = header_bytes(&meta_of(&records)).len();
     let mut spliced = one.clone();
     spliced.splice(header.., other[header_bytes(&meta_of(&records[..5])).len()..].iter().copied());
     assert!(verify_stream(&spliced[..]).is_err());
-    // The same data under another time and position: only the chain of checksums tells.
+    // The same records under a header with another position: only the checksum chain detects that.
     let meta = SnapshotMeta { position: None, ..meta_of(&records) };
     let mut spliced = one;
     spliced.splice(..header, header_bytes(&meta));
-    let (_, what) = damage(verify_stream(&spliced[..]));
+    let (_, what) = corruption(verify_stream(&spliced[..]));
     assert!(what.contains("footer does not match"), "{what}");
 }
 
 #[test]
-fn a_foreign_file_is_no_snapshot() {
+fn a_file_of_another_type_is_rejected() {
     let error = verify_stream(&b"SQLite format 3\0"[..]).unwrap_err();
     assert_eq!(error.to_string(), "not a snapshot: it begins with \"SQLite f\"; check the path");
     let error = inspect(Path::new("/nowhere/at/all.snapshot")).unwrap_err();
@@ -352,35 +352,35 @@ fn a_newer_version_is_refused_with_both_versions_named() {
 }
 
 #[test]
-fn declared_places_for_backups_stand_in_the_header_of_a_version_of_its_own() {
+fn header_version_three_holds_the_backup_targets() {
     let (_folder, path) = folder_and_path();
     let records = some_records();
     let plain = meta_of(&records);
     let mut meta = plain.clone();
     let declaration = Bytes::from_static(b"declaration");
     meta.targets.apply(&TargetChange::Add { name: "off-site".into(), declaration }).unwrap();
-    let written = write(&path, &meta, live_keys(&records), sound(&records)).unwrap();
+    let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((&written.meta, verify(&path).unwrap()), (&meta, written.clone()));
     assert_eq!(inspect(&path).unwrap().applied().targets, meta.targets);
     let header = encode_header::<Infallible>(&meta).unwrap();
     let stored = golden::check("snapshot-header-v3", [("header", header)]);
     assert_eq!((stored["header"][4], encode_header::<Infallible>(&plain).unwrap()[4]), (3, 2));
-    // A file of version 3 without them is none that this program has written.
+    // A header of version 3 without the targets is corrupt.
     let body = postcard::to_stdvec(&plain).unwrap();
     let frame = framed::seal(HEADER_MAGIC, 3, &body);
     let bytes = [&encode_preamble(frame.len() as u32)[..], &frame].concat();
-    assert!(damage(verify_stream(&bytes[..])).1.contains("header can't be decoded"));
+    assert!(corruption(verify_stream(&bytes[..])).1.contains("header can't be decoded"));
 }
 
 #[test]
-fn from_level_two_on_the_header_tells_what_was_removed() {
+fn from_level_two_on_the_header_has_the_hash_of_compacted_records() {
     let (_folder, path) = folder_and_path();
     let records = some_records();
     let mut applied = meta_of(&records).applied();
     let removed = RemovedRecords { hash: 5, ..RemovedRecords::default() };
     (applied.level, applied.removed, applied.hash) = (Level::COMPACTION, removed, applied.hash.wrapping_add(5));
     let meta = SnapshotMeta::of(ClusterId::new(0xC0FFEE), &applied, WallTime::new(1_700_000_000_000));
-    let written = write(&path, &meta, live_keys(&records), sound(&records)).unwrap();
+    let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((&written.meta, verify(&path).unwrap()), (&meta, written.clone()));
     assert_eq!(inspect(&path).unwrap().applied(), applied);
     let header = encode_header::<Infallible>(&meta).unwrap();
@@ -389,32 +389,32 @@ fn from_level_two_on_the_header_tells_what_was_removed() {
 }
 
 #[test]
-fn from_level_three_on_the_header_tells_the_turn_and_internal_records_have_a_section() {
+fn from_level_three_on_the_header_has_the_internal_revision_and_internal_records_have_a_section() {
     let mut applied = meta_of(&some_records()).applied();
     (applied.level, applied.internal.turn) = (Level::INTERNAL_RECORDS, InternalRevision::new(2));
     let internal = put("\x01n", JSON_INTEGER_MAX + 2, "declared");
     let records = [some_records(), vec![internal.clone()]].concat();
     applied.hash = applied.hash.wrapping_add(internal.hash());
     let meta = SnapshotMeta::of(ClusterId::new(0xC0FFEE), &applied, WallTime::new(1_700_000_000_000));
-    let (written, bytes) = encode(Vec::new(), &meta, 3, sound(&records)).unwrap();
+    let (written, bytes) = encode(Vec::new(), &meta, 3, infallible(&records)).unwrap();
     assert_eq!((written.records, verify_stream(&bytes[..]).unwrap()), (6, written));
     assert_eq!(read_all(&bytes).unwrap(), records);
-    // Behind the header and the block of users' records.
+    // The block of internal records follows the header and the block of user records.
     let head = |at: usize| BlockHead::decode(bytes[at..at + BLOCK_HEAD_BYTES].try_into().unwrap()).unwrap();
     let at = header_bytes(&meta).len();
     let next = at + BLOCK_HEAD_BYTES + head(at).stored_len as usize;
     assert_eq!([at, next].map(|at| (head(at).section, head(at).items)), [(1, 6), (3, 1)]);
     let stored = golden::check("snapshot-header-v5", [("header", encode_header::<Infallible>(&meta).unwrap())]);
     assert_eq!(stored["header"][4], 5);
-    // A later turn than that of the header, and users' records among them.
+    // Corrupt: an internal revision above the header's, and records in the wrong section.
     for (section, record) in [(3, put("\x01n", JSON_INTEGER_MAX + 3, "")), (3, put("n", 9, "")), (1, internal)] {
         let bytes = assembled(&[], |encoder| encoder.block(section, 0, 1, &body(&[record])).unwrap());
-        damage(verify_stream(&bytes[..]));
+        corruption(verify_stream(&bytes[..]));
     }
 }
 
 #[test]
-fn an_unknown_section_is_passed_over_only_if_it_says_so() {
+fn an_unknown_section_is_skipped_only_if_it_is_flagged_skippable() {
     for (section, flags) in [(SECTION_UNKNOWN, 0), (SECTION_RECORDS, 0x80), (SECTION_RECORDS, FLAG_SKIPPABLE)] {
         let bytes = assembled(&[], |encoder| encoder.block(section, flags, 1, b"leases").unwrap());
         let error = verify_stream(&bytes[..]).unwrap_err();
@@ -426,27 +426,27 @@ fn an_unknown_section_is_passed_over_only_if_it_says_so() {
 }
 
 /// Fails the test when it is read.
-struct Forbidden;
+struct PanickingReader;
 
-impl Read for Forbidden {
+impl Read for PanickingReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        panic!("{} bytes were asked for by a length that was not checked", out.len());
+        panic!("{} bytes were read with an unchecked length", out.len());
     }
 }
 
 #[test]
-fn a_length_beyond_the_bound_is_refused_before_anything_is_read_by_it() {
+fn a_length_over_the_limit_is_rejected_before_it_is_used() {
     let over = BLOCK_BYTES_MAX as u32 + 1;
     for (stored_len, plain_len) in [(over, 10), (10, over), (u32::MAX, u32::MAX)] {
         for (section, flags) in [(SECTION_RECORDS, FLAG_ZSTD), (SECTION_UNKNOWN, FLAG_SKIPPABLE), (u16::MAX, 0)] {
             let head = BlockHead { section, flags, stored_len, plain_len, items: 1, body_crc: 0 };
             let bytes = [&header_bytes(&meta_of(&[]))[..], &head.encode()].concat();
-            let (_, what) = damage(verify_stream(bytes.chain(Forbidden)));
+            let (_, what) = corruption(verify_stream(bytes.chain(PanickingReader)));
             assert!(what.contains("at most 16777216 are allowed"), "{what}");
         }
     }
     let preamble = encode_preamble(HEADER_BYTES_MAX as u32 + 1);
-    let (at_byte, what) = damage(verify_stream(preamble.chain(Forbidden)));
+    let (at_byte, what) = corruption(verify_stream(preamble.chain(PanickingReader)));
     assert_eq!((at_byte, what.contains("at most 1048576")), (PREAMBLE_BYTES as u64, true), "{what}");
 }
 
@@ -456,12 +456,12 @@ fn a_block_that_decompresses_to_another_length_is_refused() {
     for plain_len in [10, 1024 * 1024, BLOCK_BYTES_MAX] {
         let bytes =
             assembled(&[], |encoder| encoder.block_stored(SECTION_RECORDS, FLAG_ZSTD, 1, plain_len, &bomb).unwrap());
-        let (_, what) = damage(verify_stream(&bytes[..]));
+        let (_, what) = corruption(verify_stream(&bytes[..]));
         assert!(what.contains(&format!("does not decompress to {plain_len} bytes")), "{what}");
     }
     let small = zstd::bulk::compress(&[0; 50], 1).unwrap();
     let bytes = assembled(&[], |encoder| encoder.block_stored(SECTION_RECORDS, FLAG_ZSTD, 1, 51, &small).unwrap());
-    assert_eq!(damage(verify_stream(&bytes[..])).1, "the block decompresses to 50 bytes instead of 51");
+    assert_eq!(corruption(verify_stream(&bytes[..])).1, "the block decompresses to 50 bytes instead of 51");
 }
 
 #[test]
@@ -469,19 +469,19 @@ fn a_count_that_a_block_cannot_hold_is_refused() {
     let records = some_records();
     for (items, plain) in [(0, body(&records)), (5, body(&records)), (7, body(&records)), (u32::MAX, body(&records))] {
         let bytes = assembled(&records, |encoder| encoder.block(SECTION_RECORDS, 0, items, &plain).unwrap());
-        let (at_byte, _) = damage(verify_stream(&bytes[..]));
+        let (at_byte, _) = corruption(verify_stream(&bytes[..]));
         assert_eq!(at_byte, header_bytes(&meta_of(&records)).len() as u64, "{items} records");
     }
 }
 
 #[test]
-fn a_reader_can_go_to_another_thread() {
+fn a_reader_is_send() {
     fn is_send<T: Send>() {}
     is_send::<SnapshotReader>();
 }
 
 #[test]
-fn the_pieces_have_the_sizes_of_the_documentation() {
+fn the_parts_of_a_file_have_the_documented_sizes() {
     assert_eq!((PREAMBLE_BYTES, BLOCK_HEAD_BYTES, FOOTER_BYTES), (16, 24, 60));
     let bytes = encoded(&[]);
     assert_eq!(bytes.len(), header_bytes(&meta_of(&[])).len() + 24 + 60);
@@ -535,20 +535,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_records_come_back(records in any_records()) {
+    fn any_records_round_trip(records in any_records()) {
         let (_folder, path) = folder_and_path();
-        let written = write(&path, &meta_of(&records), live_keys(&records), sound(&records)).unwrap();
+        let written = write(&path, &meta_of(&records), live_keys(&records), infallible(&records)).unwrap();
         let read: Vec<_> = SnapshotReader::open(&path).unwrap().collect::<Result<_, _>>().unwrap();
         prop_assert_eq!(written.keys, live_keys(&read));
         prop_assert_eq!(&read, &records);
     }
 
     #[test]
-    fn a_changed_byte_and_a_cut_of_any_file_are_noticed(
-        records in any_records(), record_id in any::<prop::sample::Index>(), change in 1..=255_u8,
+    fn a_changed_byte_and_a_truncation_of_any_file_are_detected(
+        records in any_records(), position in any::<prop::sample::Index>(), change in 1..=255_u8,
     ) {
         let mut bytes = encoded(&records);
-        let at = record_id.index(bytes.len());
+        let at = position.index(bytes.len());
         let is_cut = matches!(verify_stream(&bytes[..at]), Err(SnapshotError::Cut { .. }));
         prop_assert!(is_cut);
         bytes[at] ^= change;
@@ -564,7 +564,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bodies_under_right_checksums_never_panic(
+    fn arbitrary_bodies_with_valid_checksums_never_panic(
         body in prop::collection::vec(prop_oneof![0..4_u8, any::<u8>()], 0..200),
         items in 0..50_u32,
         zstd in any::<bool>(),

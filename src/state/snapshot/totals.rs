@@ -49,23 +49,21 @@ struct InternalTotals {
 }
 
 impl RecordTotals {
-    /// The totals of no records.
     pub(super) fn new(order: RecordOrder) -> Self {
         let (last, greatest, internal) = (None, Revision::ZERO, InternalTotals::default());
         Self { order, records: 0, hash: 0, last, keys_before: 0, greatest, internal }
     }
 
-    /// As it was before the first internal record.
+    /// The totals without the internal records.
     pub(super) fn without_internal(self) -> Self {
         Self { internal: InternalTotals::default(), ..self }
     }
 
-    /// The sum over all records.
+    /// The sum of the hashes of all records.
     pub(super) fn hash(&self) -> u128 {
         self.hash.wrapping_add(self.internal.hash)
     }
 
-    /// The order of the records.
     pub(super) fn order(&self) -> RecordOrder {
         self.order
     }
@@ -90,7 +88,7 @@ impl RecordTotals {
             self.internal.fault_revision = record.fault_revision().unwrap_or(self.internal.fault_revision);
             return Ok(hash);
         }
-        // What a key's last version is, is only known once the next key begins.
+        // In key order, the last version of a key is known only once the next key begins.
         if self.last.as_ref().is_some_and(|last| last.is_put && last.key != record.key) {
             self.keys_before += 1;
         }

@@ -59,13 +59,13 @@ pub fn write<E>(
         Ok(summary)
     });
     if result.is_err() {
-        // Only to free the space: the next attempt overwrites it anyway.
+        // Best effort, to free the space: the next attempt overwrites the file anyway.
         let _ = fs::remove_file(&temporary);
     }
     result
 }
 
-/// Writes, syncs, reads back.
+/// Writes and fsyncs the temporary file, then verifies it by reading it back.
 fn write_temporary<E>(
     temporary: &Path,
     meta: &SnapshotMeta,
@@ -88,7 +88,7 @@ fn write_temporary<E>(
     Ok(written)
 }
 
-/// Gives the file its name, durably.
+/// Renames the file, and fsyncs its directory.
 pub(super) fn publish<E>(temporary: &Path, path: &Path) -> Result<(), WriteError<E>> {
     fs::rename(temporary, path).map_err(|source| failed("rename", temporary, source))?;
     let folder = match path.parent() {
@@ -98,7 +98,7 @@ pub(super) fn publish<E>(temporary: &Path, path: &Path) -> Result<(), WriteError
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(|source| failed("sync the folder", folder, source))
 }
 
-/// Writes all bytes of a snapshot; gives back the stream, flushed.
+/// Writes a whole snapshot. Returns its summary and the flushed stream.
 pub(super) fn encode<W: Write, E>(
     out: W,
     meta: &SnapshotMeta,
@@ -143,7 +143,7 @@ pub(super) fn encode<W: Write, E>(
 
 /// The header frame.
 pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteError<E>> {
-    // Encoding into memory can only fail on types that refuse to be serialized; these don't.
+    // Writing to a `Vec` can't fail, and these types always serialize.
     let mismatch = |error: postcard::Error| WriteError::Mismatch(error.to_string());
     let mut body = postcard::to_stdvec(meta).map_err(mismatch)?;
     let mut version = FORMAT_PLAIN;
@@ -166,13 +166,13 @@ pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteErro
     Ok(frame)
 }
 
-/// Puts the pieces of a snapshot after each other, counting and digesting what it writes.
+/// Writes the parts of a snapshot in order, and tracks their length and checksums.
 pub(super) struct Encoder<W> {
     out: W,
     at: u64,
     sha256: Sha256,
     compressor: Compressor<'static>,
-    /// The compressed form of a block; kept for its memory.
+    /// A reusable buffer for the compressed block.
     packed: Vec<u8>,
     blocks: u64,
     chain: u32,
@@ -254,13 +254,13 @@ impl<W: Write> Encoder<W> {
     }
 }
 
-/// The compressor for blocks.
 pub(super) fn compressor() -> io::Result<Compressor<'static>> {
     Compressor::new(ZSTD_LEVEL)
 }
 
-/// The stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed where that is worth it, and its flags. `packed` is
-/// memory for it.
+/// The stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed where that is worth it, and its flags.
+/// `packed` is Returns the flags and the stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed if that
+/// saves enough. `packed` is the buffer for the compressed data.
 pub(super) fn pack<'a>(
     compressor: &mut Compressor<'static>,
     plain: &'a [u8],

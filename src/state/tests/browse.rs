@@ -1,5 +1,5 @@
-//! Listings by delimiter, filtered listings and key histories: random histories against a list of changes, and their cost in
-//! rows.
+//! Listings by delimiter, filtered listings and key histories: random histories against a list of changes, and their
+//! cost in rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -208,7 +208,7 @@ proptest! {
 
     /// The second replica keeps everything in its overlay.
     #[test]
-    fn listings_and_histories_equal_those_of_a_list_of_changes(
+    fn listings_and_histories_match_the_model(
         steps in prop::collection::vec(step(), 1..120),
         level in prop::sample::select(vec![Level::COMPACTION, Level::NEWEST]),
     ) {

@@ -1,4 +1,5 @@
-//! Authorization of commands: in `apply` at the newest level, and with the same results before proposing at levels 8 and 9.
+//! Authorization of commands: in `apply` at the newest level, and with the same results before proposing at levels 8
+//! and 9.
 
 use bytes::Bytes;
 
@@ -194,7 +195,7 @@ fn admin_operations_need_a_caller_who_is_an_administrator_now() {
             assert_eq!(cluster.run(&root, operation), Ok(Reply::Target));
         }
         let compact = || Operation::Compact(Revision::ZERO);
-        assert_eq!(cluster.run(&deleted, compact()), NOT_SIGNED_IN, "he has not shown the setup secret");
+        assert_eq!(cluster.run(&deleted, compact()), NOT_SIGNED_IN, "the caller did not present the setup secret");
         assert_eq!(cluster.run(&Principal::setup(), compact()), Ok(Reply::Target));
     });
 }
@@ -279,7 +280,7 @@ fn a_claim_mapping_grants_its_roles_at_the_position_of_the_command() {
     cluster.set_role("ops", &["write:ops/"]);
     let (ada, guest) = (by_claims("ada", &["claim:groups=ops"]), by_claims("auth0|1", &["claim:groups=ops"]));
     let compact = || Operation::Compact(Revision::new(1));
-    assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN, "a role of the same name is no mapping");
+    assert_eq!(cluster.write(&guest, put_op("ops/1", "v")), NOT_SIGNED_IN, "a role of the same name is not a mapping");
     cluster.change(set_user("claim:groups=ops", &["ops"]));
     for (caller, name) in [(&guest, "ops/1"), (&ada, "ops/1"), (&ada, "ada/1")] {
         cluster.write(caller, put_op(name, "v")).unwrap();
@@ -363,7 +364,7 @@ fn users_manage_their_own_tokens_and_cannot_extend_their_access() {
 }
 
 #[test]
-fn of_commands_proposed_before_the_raise_only_those_of_the_cluster_are_applied_after_it() {
+fn after_the_raise_to_level_9_only_the_clusters_own_commands_need_no_credential() {
     let mut cluster = Cluster::new(Level::LINKED_VALUES);
     let root = cluster.enable();
     let too_low = Rejection::LevelTooLow { level: Level::LINKED_VALUES, needed: Level::CHECKED_APPLY };
@@ -566,7 +567,7 @@ fn a_write_retried_after_authentication_was_enabled_or_disabled_is_applied_once(
 }
 
 #[test]
-fn no_user_gets_a_stored_response_of_another_or_one_with_keys_out_of_reach() {
+fn no_user_gets_another_users_stored_response_or_one_with_unreadable_keys() {
     at_each_level(|mut cluster| {
         cluster.write(&Principal::Anonymous, put_op("secret", "v")).unwrap();
         let anonymous = cluster.write_once(&Principal::Anonymous, "old", get("secret"));

@@ -11,7 +11,7 @@ fn compact(to: u64) -> Command {
     operation(Operation::Compact(Revision::new(to)))
 }
 
-/// `a` and `b` at revisions 1 to 6, by turns, then `b` deleted, and `c` put and deleted: revision 9.
+/// Puts `a` and `b` alternately at revisions 1 to 6, deletes `b`, then puts and deletes `c`. Ends at revision 9.
 fn history() -> Harness {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::COMPACTION)));
@@ -25,29 +25,29 @@ fn history() -> Harness {
     harness
 }
 
-/// Compacts to a revision, and removes what can go.
-fn done(harness: &mut Harness, to: u64) {
+/// Compacts to a revision, and removes the obsolete versions.
+fn compact_and_remove(harness: &mut Harness, to: u64) {
     harness.done(compact(to));
     harness.checkpoint().unwrap();
     harness.compact().unwrap();
 }
 
-/// The revisions whose records are there.
-fn left(harness: &Harness) -> Vec<u64> {
+/// The revisions of the records that are still stored.
+fn stored_revisions(harness: &Harness) -> Vec<u64> {
     records(&harness.machine.pin()).iter().map(|record| record.revision.get()).collect()
 }
 
 #[test]
-fn versions_go_that_can_not_be_read_any_more_and_deletes_with_them() {
+fn compaction_removes_unreadable_versions_and_tombstones() {
     let mut harness = history();
     let hash = harness.machine.applied().hash;
-    done(&mut harness, 5);
-    assert_eq!(left(&harness), [4, 5, 6, 7, 8, 9], "at revision 5 there are a3 and b2");
-    done(&mut harness, 9);
-    assert_eq!(left(&harness), [5], "only a has a value");
+    compact_and_remove(&mut harness, 5);
+    assert_eq!(stored_revisions(&harness), [4, 5, 6, 7, 8, 9], "at revision 5 there are a3 and b2");
+    compact_and_remove(&mut harness, 9);
+    assert_eq!(stored_revisions(&harness), [5], "only a has a value");
     let applied = harness.machine.applied();
     assert_eq!((applied.revision, applied.compacted, applied.hash), (Revision::new(9), Revision::new(9), hash));
-    // A key that was forgotten begins anew.
+    // A key whose history was removed starts again at version 1.
     harness.done(put("b", "new"));
     let meta = harness.machine.reader().view().get(&key("b")).unwrap().unwrap().meta;
     assert_eq!((meta.create_revision, meta.version), (Revision::new(10), 1));
@@ -86,13 +86,13 @@ fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
             assert_eq!(changes_from_nine(&harness), Some(8));
         }
         if steps_before_next == 7 {
-            assert_eq!(left(&harness), [9; 8], "the deleted values are gone");
+            assert_eq!(stored_revisions(&harness), [9; 8], "the deleted values are gone");
             harness.restore();
             assert_eq!(changes_from_nine(&harness), Some(8));
         }
         harness.done(put("k3", "again"));
-        done(&mut harness, 10);
-        assert_eq!((left(&harness), changes_from_nine(&harness)), (vec![10], None));
+        compact_and_remove(&mut harness, 10);
+        assert_eq!((stored_revisions(&harness), changes_from_nine(&harness)), (vec![10], None));
         let pinned = harness.machine.pin();
         assert_eq!(hash_of(&records(&pinned)).wrapping_add(pinned.applied().removed.hash), pinned.applied().hash);
     }
@@ -119,45 +119,46 @@ fn a_revision_that_lost_deletes_at_a_lower_level_is_not_offered_to_watches() {
 }
 
 #[test]
-fn nothing_goes_while_a_reader_or_a_copy_may_need_it() {
+fn nothing_is_removed_while_a_reader_or_a_copy_may_need_it() {
     let mut harness = history();
     let view = harness.machine.reader().view_at(Revision::new(2)).unwrap();
-    done(&mut harness, 9);
-    assert_eq!(left(&harness).len(), 9);
+    compact_and_remove(&mut harness, 9);
+    assert_eq!(stored_revisions(&harness).len(), 9);
     assert_eq!(view.get(&key("a")).unwrap().unwrap().value, "a1");
     let refused = harness.machine.reader().view_at(Revision::new(2)).unwrap_err();
     assert_eq!(refused, ViewError::Compacted { requested: Revision::new(2), oldest: Revision::new(9) });
     let copy = harness.machine.pin();
     drop(view);
-    assert_eq!(harness.machine.checkpointer().poll_work(), Some(None), "the copy would miss it");
+    assert_eq!(harness.machine.checkpointer().poll_work(), Some(None), "the copy still needs the records");
     assert_eq!(records(&copy).len(), 9);
     drop(copy);
     harness.compact().unwrap();
-    assert_eq!(left(&harness), [5]);
+    assert_eq!(stored_revisions(&harness), [5]);
 }
 
 #[test]
-fn removal_follows_a_copy_through_the_revisions() {
-    for given_out in 0..=9 {
+fn compaction_removes_only_records_that_a_copy_has_already_read() {
+    for read_count in 0..=9 {
         let mut harness = history();
         harness.done(compact(9));
         harness.checkpoint().unwrap();
         let copy = harness.machine.pin();
-        let (keys, mut handed_over) = copy.records_once().unwrap();
-        let mut copied: Vec<_> = handed_over.by_ref().take(given_out).map(Result::unwrap).collect();
+        let (keys, mut unread) = copy.records_once().unwrap();
+        let mut copied: Vec<_> = unread.by_ref().take(read_count).map(Result::unwrap).collect();
         let passed = copied.last().map_or(0, |record| record.revision.get());
         harness.compact().unwrap();
-        // What a record from there on makes superfluous may not have been read yet.
-        let gone: Vec<u64> = (1..=9).filter(|revision| !left(&harness).contains(revision)).collect();
-        let superfluous = [(1, 3), (2, 4), (3, 5), (4, 6), (6, 7), (7, 7), (8, 9), (9, 9)];
-        let expected = superfluous.into_iter().filter(|(_, extended)| *extended < passed).map(|(revision, _)| revision);
-        assert_eq!(gone, expected.collect::<Vec<_>>(), "after {given_out} records");
-        copied.extend(handed_over.map(Result::unwrap));
+        // Versions made obsolete at or after `passed` must stay, because the copy may not have read them.
+        let gone: Vec<u64> = (1..=9).filter(|revision| !stored_revisions(&harness).contains(revision)).collect();
+        let obsolete = [(1, 3), (2, 4), (3, 5), (4, 6), (6, 7), (7, 7), (8, 9), (9, 9)];
+        let expected =
+            obsolete.into_iter().filter(|(_, obsolete_at)| *obsolete_at < passed).map(|(revision, _)| revision);
+        assert_eq!(gone, expected.collect::<Vec<_>>(), "after {read_count} records");
+        copied.extend(unread.map(Result::unwrap));
         assert_eq!((keys, copied.len()), (1, 9));
         assert_eq!(hash_of(&copied).wrapping_add(copy.applied().removed.hash), copy.applied().hash);
         drop(copy);
         harness.compact().unwrap();
-        assert_eq!(left(&harness), [5]);
+        assert_eq!(stored_revisions(&harness), [5]);
     }
 }
 
@@ -174,7 +175,7 @@ fn the_checkpointer_is_woken_once_the_last_reader_has_gone() {
 }
 
 #[test]
-fn removal_comes_before_checkpoints_once_more_was_written_than_removed() {
+fn compaction_runs_before_checkpoints_while_its_backlog_is_over_the_limit() {
     let mut harness = history();
     harness.done(compact(9));
     harness.checkpoint().unwrap();
@@ -188,17 +189,17 @@ fn removal_comes_before_checkpoints_once_more_was_written_than_removed() {
     assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Checkpoint)));
     harness.checkpoint().unwrap();
     harness.compact().unwrap();
-    assert_eq!(left(&harness), [5]);
-    // Nothing can go, so nothing is late, however much is written.
+    assert_eq!(stored_revisions(&harness), [5]);
+    // With nothing to remove, writes add no backlog.
     harness.done(put("a", "4"));
     harness.checkpoint().unwrap();
     assert_eq!(checkpointer.compaction_lag_percent(), 0);
 }
 
 #[test]
-fn once_all_is_removed_the_next_compaction_is_not_late_from_the_start() {
+fn a_finished_compaction_leaves_no_backlog_for_the_next() {
     let mut harness = history();
-    done(&mut harness, 9);
+    compact_and_remove(&mut harness, 9);
     harness.done(put("a", "4"));
     harness.done(compact(10));
     harness.checkpoint().unwrap();
@@ -208,7 +209,7 @@ fn once_all_is_removed_the_next_compaction_is_not_late_from_the_start() {
 }
 
 #[test]
-fn a_value_of_more_parts_than_fit_a_batch_goes_in_several() {
+fn a_value_with_many_parts_is_removed_in_several_batches() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::COMPACTION)));
     harness.done(put("long", Bytes::from(vec![b'x'; 2_000])));
@@ -216,12 +217,12 @@ fn a_value_of_more_parts_than_fit_a_batch_goes_in_several() {
     harness.done(put("long", "short"));
     harness.done(compact(3));
     harness.checkpoint().unwrap();
-    // Cut off behind each batch.
+    // Crash after each batch.
     while harness.machine.checkpointer().poll_work() == Some(Some(CheckpointWork::Compaction)) {
         harness.machine.checkpointer().compact().unwrap();
         harness.crash_and_replay(usize::MAX);
     }
-    assert_eq!(left(&harness), [2, 3]);
+    assert_eq!(stored_revisions(&harness), [2, 3]);
     let all = crate::storage::Scan {
         start: std::ops::Bound::Unbounded,
         end: std::ops::Bound::Unbounded,
@@ -234,9 +235,9 @@ fn a_value_of_more_parts_than_fit_a_batch_goes_in_several() {
 }
 
 #[test]
-fn a_compacted_state_goes_through_a_snapshot_and_on_from_there() {
+fn compaction_continues_after_loading_a_snapshot_of_a_compacted_state() {
     let mut harness = history();
-    done(&mut harness, 5);
+    compact_and_remove(&mut harness, 5);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file.snapshot");
     let pinned = harness.machine.pin();
@@ -255,8 +256,8 @@ fn a_compacted_state_goes_through_a_snapshot_and_on_from_there() {
     assert_eq!(copy.machine.applied(), harness.machine.applied());
     copy.log.clone_from(&harness.log);
     for harness in [&mut harness, &mut copy] {
-        done(harness, 9);
-        assert_eq!(left(harness), [5]);
+        compact_and_remove(harness, 9);
+        assert_eq!(stored_revisions(harness), [5]);
     }
     assert_eq!(copy.machine.applied(), harness.machine.applied());
     let pinned = copy.machine.pin();
@@ -265,7 +266,7 @@ fn a_compacted_state_goes_through_a_snapshot_and_on_from_there() {
 }
 
 #[test]
-fn what_can_not_be_compacted_is_refused_and_changes_nothing() {
+fn an_invalid_compaction_is_rejected_and_changes_nothing() {
     let mut harness = Harness::new();
     harness.done(put("a", "1"));
     let before = harness.machine.applied().clone();
@@ -275,7 +276,7 @@ fn what_can_not_be_compacted_is_refused_and_changes_nothing() {
     harness.done(operation(Operation::Raise(Level::COMPACTION)));
     let refused = harness.run(compact(2)).unwrap_err();
     assert_eq!(refused, Rejection::NotWritten { requested: Revision::new(2), newest: Revision::new(1) });
-    // History does not come back, and the level does not fall.
+    // Neither the compaction revision nor the format level goes back.
     for command in [compact(1), compact(0), operation(Operation::Raise(Level::FIRST))] {
         assert_eq!(harness.run(command), Ok(Reply::Target));
         let applied = harness.machine.applied();
@@ -284,7 +285,7 @@ fn what_can_not_be_compacted_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn the_pace_of_compaction_changes_nothing_that_members_compare() {
+fn the_timing_of_compaction_does_not_change_the_replicated_state() {
     let run = |every: usize| {
         let mut harness = history();
         for number in 0..30_usize {

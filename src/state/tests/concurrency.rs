@@ -12,7 +12,7 @@ use super::harness::{command, hash_of, key, operation, position, put, put_op};
 use crate::storage::{Engine, Error, MemoryEngine, Order, Scan, SledConfig, SledEngine, Values};
 use crate::types::{KeyRange, Revision, Selector};
 
-/// Keys of the test; more than fit in the cache, fewer than rounds.
+/// The number of keys: more than fit in the cache, and fewer than revisions.
 const KEYS: u64 = 40;
 
 fn name(of: u64) -> String {
@@ -89,7 +89,7 @@ fn readers_stay_exact(engine: Arc<dyn Engine>, revisions: u64) {
                     check_view(&view);
                     let at = view.revision().get();
                     check_changes(&reader, at.saturating_sub(50).max(1), at);
-                    // Some stay, and are looked at again much later.
+                    // Keep some views, and check them again much later.
                     if held.len() < 8 {
                         held.push(view);
                     } else {
@@ -131,7 +131,8 @@ fn readers_stay_exact_over_sled_while_a_writer_and_a_checkpointer_run() {
     readers_stay_exact(Arc::new(engine), 1_500);
 }
 
-/// Revision `r` puts a key and deletes the one of three revisions before, so that gaps change while they are read and found.
+/// Revision `r` puts a key and deletes the one of three revisions before, so that gaps change while they are read and
+/// found.
 #[test]
 fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
@@ -176,15 +177,15 @@ fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
     });
 }
 
-/// Holds the first look-up of a version until it is told to go on.
-struct Gate {
+/// An engine that, once armed, blocks the next read of a record until the test resumes it.
+struct PausingEngine {
     engine: MemoryEngine,
     armed: AtomicBool,
     reached: Barrier,
     resume: Barrier,
 }
 
-impl Engine for Gate {
+impl Engine for PausingEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let found = self.engine.get(key);
         // 3 is the section of records.
@@ -216,7 +217,7 @@ impl Engine for Gate {
     }
 }
 
-impl Gate {
+impl PausingEngine {
     fn new() -> Arc<Self> {
         let (engine, armed) = (MemoryEngine::new(), AtomicBool::new(false));
         Arc::new(Self { engine, armed, reached: Barrier::new(2), resume: Barrier::new(2) })
@@ -225,8 +226,8 @@ impl Gate {
 
 #[test]
 fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
-    let gate = Gate::new();
-    let open = || StateMachine::open(Arc::clone(&gate) as Arc<dyn Engine>, StateConfig::default()).unwrap();
+    let pausing = PausingEngine::new();
+    let open = || StateMachine::open(Arc::clone(&pausing) as Arc<dyn Engine>, StateConfig::default()).unwrap();
     let write_and_checkpoint = |machine: &mut StateMachine, index: usize, op: TxnOp| {
         machine.apply(position(index), &[command(Txn { success: vec![op], ..Txn::default() })]).unwrap();
         machine.publish();
@@ -237,15 +238,15 @@ fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
     {
         let mut machine = open();
         write_and_checkpoint(&mut machine, 2 * round, put_op("k", "old"));
-        // Opened anew: nothing is cached.
+        // Reopen, so that the cache is empty.
         let mut machine = open();
         let reader = machine.reader();
-        gate.armed.store(true, Ordering::SeqCst);
+        pausing.armed.store(true, Ordering::SeqCst);
         std::thread::scope(|scope| {
             let slow = scope.spawn(|| reader.view().get(&key("k")).unwrap().unwrap().value);
-            gate.reached.wait();
+            pausing.reached.wait();
             write_and_checkpoint(&mut machine, 2 * round + 1, next.clone());
-            gate.resume.wait();
+            pausing.resume.wait();
             assert_eq!(slow.join().unwrap(), "old");
         });
         let expected = matches!(next, TxnOp::Put { .. }).then(|| Bytes::from("new"));
@@ -255,8 +256,8 @@ fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
 
 #[test]
 fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
-    let gate = Gate::new();
-    let open = || StateMachine::open(Arc::clone(&gate) as Arc<dyn Engine>, StateConfig::default()).unwrap();
+    let pausing = PausingEngine::new();
+    let open = || StateMachine::open(Arc::clone(&pausing) as Arc<dyn Engine>, StateConfig::default()).unwrap();
     let value = |round: u8| Bytes::from(vec![round; 150]);
     let mut machine = open();
     let mut commands = vec![operation(Operation::Raise(Level::VALUE_FILES)), put("kept", value(0))];
@@ -265,31 +266,31 @@ fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
     machine.apply(position(0), &commands).unwrap();
     machine.publish();
     machine.checkpointer().run().unwrap();
-    // Opened anew: nothing is cached.
+    // Reopen, so that the cache is empty.
     let machine = open();
     let (reader, checkpointer) = (machine.reader(), machine.checkpointer());
-    let files = || gate.engine.files().unwrap();
+    let files = || pausing.engine.files().unwrap();
     let first = *files().first_key_value().unwrap().0;
-    gate.armed.store(true, Ordering::SeqCst);
+    pausing.armed.store(true, Ordering::SeqCst);
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| reader.view().get(&key("kept")).unwrap().unwrap().value);
-        gate.reached.wait();
+        pausing.reached.wait();
         while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
             checkpointer.compact().unwrap();
         }
         assert!(!files().contains_key(&first), "the file is still there");
-        gate.resume.wait();
+        pausing.resume.wait();
         assert_eq!(slow.join().unwrap(), value(0));
     });
 }
 
-/// Overwrites long values and gives history up, while readers look and a checkpointer writes, removes and moves.
-fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
+/// Overwrites long values and compacts, while readers read and the checkpointer writes, removes and moves values.
+fn long_values_stay_intact(engine: Arc<dyn Engine>, rounds: u64) {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
     let mut machine = StateMachine::open(Arc::clone(&engine), config).unwrap();
     machine.apply(position(0), &[operation(Operation::Raise(Level::VALUE_FILES))]).unwrap();
     let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
-    // Some keys change rarely, and stay behind alone.
+    // Some keys change rarely, so their values are the last live ones in their files.
     let of = |revision: u64| name(if revision.is_multiple_of(7) { revision / 7 % KEYS } else { revision % 5 });
     let value = |revision: u64| Bytes::from(revision.to_string().repeat(60));
     std::thread::scope(|scope| {
@@ -305,7 +306,7 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
                     let view = reader.view();
-                    // A copy holds up the removal, so that there is not always one.
+                    // Only occasionally, because a pinned state holds compaction back.
                     if view.revision().get() % 8 == 0 {
                         assert!(reader.pin().records().all(|record| record.is_ok()));
                     }
@@ -331,7 +332,7 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
     });
     drop((reader, checkpointer));
     machine.checkpointer().run().unwrap();
-    // What is left to remove: whoever was closed is told of no more work.
+    // Reopen to finish the compaction, because a closed checkpointer reports no work.
     let checkpointer = StateMachine::open(Arc::clone(&engine), StateConfig::default()).unwrap().checkpointer();
     while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
         checkpointer.compact().unwrap();
@@ -340,21 +341,21 @@ fn long_values_stay_whole(engine: Arc<dyn Engine>, rounds: u64) {
 }
 
 #[test]
-fn long_values_stay_whole_over_memory_while_their_files_come_and_go() {
+fn long_values_stay_intact_in_memory_while_their_files_are_created_and_removed() {
     let engine = Arc::new(MemoryEngine::new());
-    long_values_stay_whole(Arc::clone(&engine) as Arc<dyn Engine>, 3_000);
+    long_values_stay_intact(Arc::clone(&engine) as Arc<dyn Engine>, 3_000);
     assert!(engine.files().unwrap().first_key_value() > Some((&100, &0)), "hardly a file was removed");
 }
 
 #[test]
-fn long_values_stay_whole_over_sled_while_they_are_written_and_removed() {
+fn long_values_stay_intact_on_sled_while_they_are_written_and_removed() {
     let directory = tempfile::tempdir().unwrap();
     let engine = SledEngine::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
-    long_values_stay_whole(Arc::new(engine), 1_000);
+    long_values_stay_intact(Arc::new(engine), 1_000);
 }
 
 #[test]
-fn the_doors_go_where_threads_need_them() {
+fn the_handles_of_the_state_can_be_used_across_threads() {
     fn assert_send<T: Send>() {}
     fn assert_shared<T: Send + Sync + Clone>() {}
     assert_send::<StateMachine>();
@@ -365,14 +366,14 @@ fn the_doors_go_where_threads_need_them() {
 }
 
 #[test]
-fn nothing_shows_before_it_is_published() {
+fn changes_are_invisible_until_they_are_published() {
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     let reader = machine.reader();
     for index in 0..3 {
         let success = vec![put_op("k", index.to_string())];
         machine.apply(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
     }
-    // Not even once it is in the engine.
+    // Unpublished changes stay invisible even once they are in the engine.
     machine.checkpointer().run().unwrap();
     assert_eq!(reader.view().get(&key("k")).unwrap(), None);
     assert_eq!(reader.changes(Revision::ZERO, Revision::new(9), 9).unwrap(), []);
@@ -382,7 +383,7 @@ fn nothing_shows_before_it_is_published() {
 }
 
 #[test]
-fn waiting_ends_with_a_request_and_with_closing() {
+fn a_request_or_a_close_wakes_the_checkpointer() {
     let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     let checkpointer = machine.checkpointer();
     checkpointer.request();
@@ -396,7 +397,7 @@ fn waiting_ends_with_a_request_and_with_closing() {
 }
 
 #[test]
-fn a_full_overlay_has_no_room_until_it_is_checkpointed_or_closed() {
+fn a_full_overlay_blocks_the_writer_until_a_checkpoint_or_a_close() {
     let config = StateConfig { overlay_bytes_soft: 100, overlay_bytes_hard: 1_000, cache_bytes: 0 };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
     let mut index = 0;

@@ -11,7 +11,7 @@ use super::harness::{
 use crate::storage::{Engine, Error, FaultPoint, MemoryEngine, Order, Scan};
 use crate::types::{KeyRange, LogIndex, Revision, Selector};
 
-/// Entries in which every kind of change meets every other: some of them twice, on both sides of the checkpoints.
+/// Entries that mix every kind of change on the same keys, both before and after the checkpoints.
 fn entries() -> Vec<Entry> {
     let increment = |expected: u64| {
         // A compare-and-set: replayed against a future value it would take the other branch.
@@ -39,26 +39,27 @@ fn entries() -> Vec<Entry> {
     entries
 }
 
-/// The same with internal records, which change in the entries of the others and in their own.
+/// Like [`entries`], with changes of internal records, both in entries with user writes and in separate ones.
 fn entries_with_internal() -> Vec<Entry> {
     let mut entries = entries();
     for (round, entry) in entries.iter_mut().enumerate() {
         let name = ["a", "b"][round % 2];
-        let orders = [forget(name), declare(name, format!("{round}").repeat(40)), declare("c", "c"), forget("c")];
+        let target_changes =
+            [forget(name), declare(name, format!("{round}").repeat(40)), declare("c", "c"), forget("c")];
         match entry {
-            Entry::Commands(commands) => commands.extend(orders),
-            Entry::Blank => *entry = Entry::Commands(orders.to_vec()),
+            Entry::Commands(commands) => commands.extend(target_changes),
+            Entry::Blank => *entry = Entry::Commands(target_changes.to_vec()),
             Entry::Membership(_) => {}
         }
     }
     let raise = |level| Entry::Commands(vec![operation(Operation::Raise(level))]);
     entries.insert(0, raise(Level::COMPACTION));
-    // Some are declared before.
+    // Some targets are declared before the level is raised.
     entries.insert(3, raise(Level::INTERNAL_RECORDS));
     entries
 }
 
-/// Everything there is, by every way of reading.
+/// The whole state, through every read path.
 fn contents(machine: &StateMachine) -> (Applied, Vec<VersionedRecord>, Vec<VersionedRecord>, Vec<Page>) {
     let reader = machine.reader();
     let newest = reader.applied().revision;
@@ -79,15 +80,15 @@ fn contents(machine: &StateMachine) -> (Applied, Vec<VersionedRecord>, Vec<Versi
     (machine.applied().clone(), records(&machine.pin()), changes, pages.collect())
 }
 
-fn twin() -> Harness {
-    let mut twin = Harness::new();
+fn uninterrupted() -> Harness {
+    let mut uninterrupted = Harness::new();
     for entry in entries() {
-        twin.enter(entry);
+        uninterrupted.enter(entry);
     }
-    twin
+    uninterrupted
 }
 
-/// The engine as the second of two checkpoints, cut off behind `batches` batches, leaves it; `None` if it has no more.
+/// A state that crashed after `batches` batches of its second checkpoint; `None` if that checkpoint completed.
 fn interrupted(entries: &[Entry], first_at: usize, batches: usize) -> Option<Harness> {
     let mut harness = Harness::new();
     for (index, entry) in entries.iter().enumerate() {
@@ -103,21 +104,21 @@ fn interrupted(entries: &[Entry], first_at: usize, batches: usize) -> Option<Har
 }
 
 #[test]
-fn a_checkpoint_cut_at_any_batch_is_recovered_by_replay() {
-    cut_at_any_batch(&entries());
+fn a_checkpoint_interrupted_at_any_batch_is_recovered_by_replay() {
+    interrupt_at_every_batch(&entries());
 }
 
 #[test]
-fn a_replay_never_sees_an_internal_record_of_its_own_future() {
-    cut_at_any_batch(&entries_with_internal());
+fn a_replay_never_sees_an_internal_record_of_a_later_entry() {
+    interrupt_at_every_batch(&entries_with_internal());
 }
 
-fn cut_at_any_batch(entries: &[Entry]) {
+fn interrupt_at_every_batch(entries: &[Entry]) {
     let expected: Vec<_> = {
-        let mut twin = Harness::new();
+        let mut uninterrupted = Harness::new();
         let states = entries.iter().map(|entry| {
-            twin.enter(entry.clone());
-            contents(&twin.machine)
+            uninterrupted.enter(entry.clone());
+            contents(&uninterrupted.machine)
         });
         states.collect()
     };
@@ -126,14 +127,14 @@ fn cut_at_any_batch(entries: &[Entry]) {
         for batches in 0.. {
             let Some(mut harness) = interrupted(entries, first_at, batches) else { break };
             cuts += 1;
-            // At the marker nothing of the future shows.
-            assert_eq!(contents(&harness.machine), expected[first_at], "cut behind batch {batches}");
-            // Nor at any entry on the way.
+            // After the restart, no record above the marker is visible.
+            assert_eq!(contents(&harness.machine), expected[first_at], "interrupted after batch {batches}");
+            // During the replay, no record of a later entry is visible.
             harness.replay(|machine| {
                 let at = machine.applied().position.unwrap().index.get() as usize;
-                assert_eq!(contents(machine), expected[at], "entry {at}, cut behind batch {batches}");
+                assert_eq!(contents(machine), expected[at], "entry {at}, interrupted after batch {batches}");
             });
-            // A checkpoint that overtakes a cut one leaves nothing of it behind.
+            // The next checkpoint overwrites everything that the interrupted one wrote.
             harness.checkpoint().unwrap();
             harness.crash(0);
             assert_eq!(&contents(&harness.machine), expected.last().unwrap());
@@ -143,8 +144,8 @@ fn cut_at_any_batch(entries: &[Entry]) {
 }
 
 #[test]
-fn a_checkpoint_in_the_middle_of_a_replay_over_future_records_holds() {
-    let expected = contents(&twin().machine);
+fn a_checkpoint_during_the_replay_of_an_interrupted_one_gives_the_same_state() {
+    let expected = contents(&uninterrupted().machine);
     for batches in 0.. {
         let Some(mut harness) = interrupted(&entries(), 2, batches) else { break };
         let log = std::mem::take(&mut harness.log);
@@ -162,23 +163,23 @@ fn a_checkpoint_in_the_middle_of_a_replay_over_future_records_holds() {
 }
 
 #[test]
-fn compaction_beside_records_from_ahead_of_the_marker_takes_nothing_that_a_replay_needs() {
-    let order = |order| Entry::Commands(vec![operation(order)]);
+fn compaction_after_an_interrupted_checkpoint_removes_nothing_that_the_replay_needs() {
+    let entry_of = |op| Entry::Commands(vec![operation(op)]);
     let entries = entries_with_internal();
-    let twin = |entries: &[Entry]| {
-        let mut twin = Harness::new();
-        entries.iter().for_each(|entry| drop(twin.enter(entry.clone())));
-        twin
+    let uninterrupted = |entries: &[Entry]| {
+        let mut uninterrupted = Harness::new();
+        entries.iter().for_each(|entry| drop(uninterrupted.enter(entry.clone())));
+        uninterrupted
     };
     let mut cuts = 0;
     for first in [4, 7, 10] {
         let mut entries = entries.clone();
-        let begins = twin(&entries[..first]).machine.applied().revision;
-        entries.insert(first, order(Operation::Compact(begins)));
+        let compacted = uninterrupted(&entries[..first]).machine.applied().revision;
+        entries.insert(first, entry_of(Operation::Compact(compacted)));
         let expected: Vec<_> =
-            (0..entries.len()).map(|last| recent(&twin(&entries[..=last]).machine, begins)).collect();
+            (0..entries.len()).map(|last| recent(&uninterrupted(&entries[..=last]).machine, compacted)).collect();
         for batches in 0.. {
-            let mut harness = twin(&entries[..=first]);
+            let mut harness = uninterrupted(&entries[..=first]);
             harness.checkpoint().unwrap();
             entries[first + 1..].iter().for_each(|entry| drop(harness.enter(entry.clone())));
             harness.engine.fail(FaultPoint::Commit, batches + 1);
@@ -188,12 +189,16 @@ fn compaction_beside_records_from_ahead_of_the_marker_takes_nothing_that_a_repla
             cuts += 1;
             harness.crash(usize::MAX);
             harness.compact().unwrap();
-            assert_eq!(recent(&harness.machine, begins), expected[first], "cut behind batch {batches}");
+            assert_eq!(recent(&harness.machine, compacted), expected[first], "interrupted after batch {batches}");
             let next = first + 1;
             harness.log.truncate(next);
             for (at, entry) in entries.iter().enumerate().skip(next) {
                 harness.enter(entry.clone());
-                assert_eq!(recent(&harness.machine, begins), expected[at], "entry {at}, cut behind batch {batches}");
+                assert_eq!(
+                    recent(&harness.machine, compacted),
+                    expected[at],
+                    "entry {at}, interrupted after batch {batches}"
+                );
                 if at % 3 == 0 {
                     harness.checkpoint().unwrap();
                     harness.compact().unwrap();
@@ -217,9 +222,9 @@ fn recent(machine: &StateMachine, from: Revision) -> (Applied, Vec<Page>, [Optio
 
 #[test]
 fn the_marker_reaches_the_engine_alone_and_last() {
-    /// Notes which batches carry the marker.
-    struct Watching(MemoryEngine, parking_lot::Mutex<Vec<(usize, bool)>>);
-    impl Engine for Watching {
+    /// Records the size of each batch, and whether it has the marker.
+    struct RecordingEngine(MemoryEngine, parking_lot::Mutex<Vec<(usize, bool)>>);
+    impl Engine for RecordingEngine {
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
             self.0.get(key)
         }
@@ -238,11 +243,11 @@ fn the_marker_reaches_the_engine_alone_and_last() {
             self.0.size_on_disk()
         }
     }
-    let engine = Arc::new(Watching(MemoryEngine::new(), parking_lot::Mutex::default()));
+    let engine = Arc::new(RecordingEngine(MemoryEngine::new(), parking_lot::Mutex::default()));
     let mut machine = StateMachine::open(Arc::clone(&engine) as Arc<dyn Engine>, StateConfig::default()).unwrap();
     machine.apply(position(0), &[put("a", "1"), put("b", "2")]).unwrap();
     machine.checkpointer().run().unwrap();
-    // Nothing new: nothing written.
+    // A checkpoint without changes writes nothing.
     machine.checkpointer().run().unwrap();
     machine.apply_blank(position(1));
     machine.checkpointer().run().unwrap();
@@ -251,7 +256,7 @@ fn the_marker_reaches_the_engine_alone_and_last() {
 }
 
 #[test]
-fn checkpoint_timing_and_cut_of_entries_do_not_change_the_state() {
+fn checkpoint_timing_and_batching_of_commands_do_not_change_the_state() {
     let commands: Vec<Command> = entries()
         .into_iter()
         .filter_map(|entry| if let Entry::Commands(commands) = entry { Some(commands) } else { None })
@@ -266,7 +271,7 @@ fn checkpoint_timing_and_cut_of_entries_do_not_change_the_state() {
             }
         }
         let (applied, records, changes, pages) = contents(&harness.machine);
-        // The position is that of the entries; all else must agree.
+        // The log position depends on the batching. Everything else must be equal.
         (Applied { position: None, ..applied }, records, changes, pages)
     };
     let expected = run(1, usize::MAX);
@@ -276,14 +281,14 @@ fn checkpoint_timing_and_cut_of_entries_do_not_change_the_state() {
 }
 
 #[test]
-fn the_hash_of_a_known_history_stays_what_it_is() {
+fn the_hash_of_a_known_history_is_stable() {
     // A change of this number means that nodes of two versions would disagree.
-    assert_eq!(format!("{:032x}", twin().machine.applied().hash), "0d68b760d3c1e1a45ec75d7745bd37c3");
+    assert_eq!(format!("{:032x}", uninterrupted().machine.applied().hash), "0d68b760d3c1e1a45ec75d7745bd37c3");
 }
 
 #[test]
-fn opening_reads_the_marker_and_refuses_a_damaged_one() {
-    let harness = twin();
+fn opening_reads_the_marker_and_rejects_a_corrupt_one() {
+    let harness = uninterrupted();
     harness.checkpoint().unwrap();
     let reopened = StateMachine::open(Arc::new(harness.engine.clone()), StateConfig::default()).unwrap();
     assert_eq!(reopened.applied(), harness.machine.applied());
@@ -295,8 +300,8 @@ fn opening_reads_the_marker_and_refuses_a_damaged_one() {
 }
 
 #[test]
-fn a_failing_disk_is_an_error_and_never_an_answer() {
-    let mut harness = twin();
+fn a_failed_disk_read_is_always_returned_as_an_error() {
+    let mut harness = uninterrupted();
     harness.checkpoint().unwrap();
     harness.crash(0);
     let reader = harness.machine.reader();

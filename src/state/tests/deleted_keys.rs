@@ -1,4 +1,5 @@
-//! Ranges over deleted keys. Method: count the rows that are read, in the engine and by a scan. Random histories are in `model`.
+//! Ranges over deleted keys. Method: count the rows that are read, in the engine and by a scan. Random histories are in
+//! `model`.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 
 const DELETED: u64 = 400;
 
-/// What a range with a few live keys may read.
+/// The most rows that a range with a few live keys may read.
 const FEW_ROWS: u64 = 30;
 
 /// Spread over the prefix, as the lease ids in the keys of a lock are.
@@ -45,7 +46,7 @@ fn emptied(level: Level) -> Harness {
     harness
 }
 
-/// The live keys under the prefix, and the rows that overlay and engine gave for them.
+/// The number of live keys under the prefix, and the number of rows read to find them.
 fn scan(harness: &Harness, view: &StateView, order: Order) -> (usize, u64) {
     let before = harness.engine.rows_read();
     let mut scan = LiveScan::new(&view.store.users, &prefix(), view.revision(), order, usize::MAX);
@@ -239,7 +240,7 @@ fn a_backlog_of_lease_changes_is_detected_without_reading_them() {
 }
 
 #[test]
-fn ranges_over_history_are_judged_without_the_gap_index_of_the_proposing_node() {
+fn past_ranges_are_checked_without_the_gap_index_of_the_proposing_node() {
     let mut harness = emptied(Level::EXTENDED_TXNS);
     let reader = harness.machine.reader();
     let revision = reader.applied().revision;

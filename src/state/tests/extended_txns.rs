@@ -6,13 +6,13 @@ use super::super::*;
 use super::harness::{Harness, command, key, operation, put, put_op};
 use crate::types::{LeaseId, Revision, Selector};
 
-fn wide() -> Harness {
+fn at_extended_level() -> Harness {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::EXTENDED_TXNS)));
     harness
 }
 
-fn done(harness: &mut Harness, success: Vec<TxnOp>) -> Outcome {
+fn run_txn(harness: &mut Harness, success: Vec<TxnOp>) -> Outcome {
     harness.run(command(Txn { success, ..Txn::default() }))
 }
 
@@ -30,47 +30,47 @@ fn every_value_from(name: &str) -> Compare {
 }
 
 #[test]
-fn below_its_level_a_wider_transaction_is_refused_and_changes_nothing() {
+fn an_extended_transaction_is_rejected_below_its_level_and_changes_nothing() {
     let mut harness = Harness::new();
     harness.done(put("a", "1"));
     let refused = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::EXTENDED_TXNS };
-    assert_eq!(done(&mut harness, vec![put_op("a", "2"), keep("a")]), Err(refused.clone()));
+    assert_eq!(run_txn(&mut harness, vec![put_op("a", "2"), keep("a")]), Err(refused.clone()));
     let compares = vec![every_value_from("a")];
     assert_eq!(harness.run(command(Txn { compares, ..Txn::default() })), Err(refused));
     assert_eq!(harness.machine.applied().revision, Revision::new(1));
 }
 
 #[test]
-fn what_is_not_there_can_not_be_kept() {
-    let mut harness = wide();
-    let refused = done(&mut harness, vec![put_op("b", "1"), keep("a")]);
+fn keeping_the_value_of_an_absent_key_is_rejected() {
+    let mut harness = at_extended_level();
+    let refused = run_txn(&mut harness, vec![put_op("b", "1"), keep("a")]);
     assert_eq!(refused, Err(Rejection::NothingToKeep { key: key("a") }));
     assert_eq!(harness.machine.applied().revision, Revision::ZERO);
-    // What the transaction itself has put is there.
-    done(&mut harness, vec![put_op("a", "1"), keep("a")]).unwrap();
+    // A key that the same transaction has put counts as existing.
+    run_txn(&mut harness, vec![put_op("a", "1"), keep("a")]).unwrap();
     let record = harness.machine.reader().view().get(&key("a")).unwrap().unwrap();
     assert_eq!((&record.value[..], record.meta.version), (&b"1"[..], 1));
 }
 
 #[test]
 fn a_put_that_keeps_its_lease_changes_the_value_alone() {
-    let mut harness = wide();
+    let mut harness = at_extended_level();
     let lease = LeaseId::new(7);
     let put = TxnOp::Put { key: key("a"), value: "1".into(), lease };
-    done(&mut harness, vec![TxnOp::Grant { lease, ttl_ms: 1 }, put]).unwrap();
+    run_txn(&mut harness, vec![TxnOp::Grant { lease, ttl_ms: 1 }, put]).unwrap();
     let update = TxnOp::Update { key: key("a"), value: Some("2".into()), lease: None, previous: true };
-    let Ok(Reply::Txn(reply)) = done(&mut harness, vec![update]) else { panic!("refused") };
+    let Ok(Reply::Txn(reply)) = run_txn(&mut harness, vec![update]) else { panic!("refused") };
     let [OpReply::Updated { meta, previous, .. }] = &reply.responses[..] else { panic!("{reply:?}") };
     assert_eq!((meta.lease, meta.version, &previous.value[..]), (lease, 2, &b"1"[..]));
 }
 
 #[test]
-fn a_transaction_inside_compares_the_state_before_the_whole_and_reads_what_was_done() {
-    let mut harness = wide();
+fn a_nested_transaction_compares_the_initial_state_and_reads_earlier_writes() {
+    let mut harness = at_extended_level();
     harness.done(put("a", "old"));
     let read = TxnOp::Get { selector: Selector::Key(key("a")), limit: 1, keys_only: false };
     let inner = Txn { compares: vec![value_is("a", "old")], success: vec![read], ..Txn::default() };
-    let Ok(Reply::Txn(reply)) = done(&mut harness, vec![put_op("a", "new"), TxnOp::Txn(Box::new(inner))]) else {
+    let Ok(Reply::Txn(reply)) = run_txn(&mut harness, vec![put_op("a", "new"), TxnOp::Txn(Box::new(inner))]) else {
         panic!("refused")
     };
     let OpReply::Txn { succeeded: true, responses } = &reply.responses[1] else { panic!("{reply:?}") };
@@ -80,13 +80,13 @@ fn a_transaction_inside_compares_the_state_before_the_whole_and_reads_what_was_d
 #[test]
 fn values_that_are_kept_or_compared_over_ranges_are_bounded() {
     const LARGE: usize = 5 * 1024 * 1024;
-    let mut harness = wide();
+    let mut harness = at_extended_level();
     for name in ["a", "b"] {
         harness.done(put(name, vec![b'x'; LARGE]));
     }
-    done(&mut harness, vec![keep("a")]).unwrap();
+    run_txn(&mut harness, vec![keep("a")]).unwrap();
     let refused = Err(Rejection::TooMuchRead { limit_bytes: 8 * 1024 * 1024 });
-    assert_eq!(done(&mut harness, vec![keep("a"), keep("b")]), refused);
+    assert_eq!(run_txn(&mut harness, vec![keep("a"), keep("b")]), refused);
     let compares = |name| command(Txn { compares: vec![every_value_from(name)], ..Txn::default() });
     assert!(harness.run(compares("b")).is_ok());
     assert_eq!(harness.run(compares("a")), refused);

@@ -9,8 +9,8 @@
 //! | `changes FROM TO [limit=N]`, `records`, `status`, `engine` | what is stored, and where |
 //! | `level N`, `compact N`, `quota PREFIX LIMIT [force]`, `unquota PREFIX`, `tally`, `quotas` | levels, history, quotas; `tally` counts as a leader does, `ALL` is the prefix of all keys |
 //! | `grant ID MS`, `revoke ID`, `putfor KEY VALUE ID MS`, `expire ID... [term=T] [turn=U]`, `leases` | leases |
-//! | `named NAME FINGERPRINT MS OPERATION` | a request that has a name, at a time |
-//! | `checkpoint`, `interrupt BATCHES`, `crash`, `replay` | the life of the engine |
+//! | `named NAME FINGERPRINT MS OPERATION` | a request with an idempotency key, proposed at `MS` |
+//! | `checkpoint`, `interrupt BATCHES`, `crash`, `replay` | checkpoints and crash recovery |
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -20,13 +20,13 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context, Runner};
 
 use super::super::*;
-use super::harness::{Entry, Harness, command, hash_of, key, operation as other, records};
+use super::harness::{Entry, Harness, command, hash_of, key, operation as admin_command, records};
 use crate::storage::{FaultPoint, Order};
 use crate::types::limits::TXN_OPERATIONS_MAX;
 use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
 
 #[test]
-fn scripts_give_what_they_say() {
+fn golden_scripts_produce_their_expected_output() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/state/testscripts");
     for area in ["mvcc", "txn", "quota", "lease", "responses"] {
         let mut scripts: Vec<_> =
@@ -81,12 +81,12 @@ impl Runner for Script {
             "records" => versions_text(&records(&self.harness.machine.pin())),
             "status" => self.status(),
             "engine" => self.engine()?,
-            "level" | "compact" | "quota" | "unquota" => self.upkeep(&command.name, &mut args)?,
+            "level" | "compact" | "quota" | "unquota" => self.maintenance(&command.name, &mut args)?,
             "tally" => self.harness.count_quotas().iter().map(outcome_text).collect(),
             "quotas" => quotas_text(&self.harness.machine.reader().applied().quotas),
             "grant" | "revoke" | "putfor" | "expire" | "leases" => self.lease(&command.name, &mut args)?,
             "named" => self.named(&mut args)?,
-            _ => self.life(&command.name, &mut args)?,
+            _ => self.lifecycle(&command.name, &mut args)?,
         };
         args.reject_next()?;
         Ok(output)
@@ -112,9 +112,9 @@ impl Script {
                 "if" => txn.compares.push(compare(text)?),
                 "then" => txn.success.push(operation(text)?),
                 "else" => txn.failure.push(operation(text)?),
-                // So many that a script could not list them.
+                // Repeats an operation more often than a script could list it.
                 "then_times" => {
-                    let (times, text) = text.split_once(' ').ok_or("how often what?")?;
+                    let (times, text) = text.split_once(' ').ok_or("expected a count and an operation")?;
                     let times = if times == "MAX" { TXN_OPERATIONS_MAX } else { times.parse()? };
                     txn.success.extend(std::iter::repeat_n(operation(text)?, times));
                 }
@@ -146,19 +146,19 @@ impl Script {
         Ok(if out.is_empty() { "nothing".into() } else { out })
     }
 
-    fn upkeep(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
-        let first = args.next_pos().ok_or("which?")?;
+    fn maintenance(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
+        let first = args.next_pos().ok_or("missing argument")?;
         let prefix = Bytes::copy_from_slice(if first == "ALL" { b"" } else { first.as_bytes() });
         let change = match name {
             "level" => Operation::Raise(Level::new(first.parse()?)),
             "compact" => Operation::Compact(Revision::new(first.parse()?)),
             "unquota" => Operation::Quota(QuotaChange::Remove { prefix }),
             _ => {
-                let limit_bytes = args.next_pos().ok_or("how much?")?.parse()?;
+                let limit_bytes = args.next_pos().ok_or("missing limit")?.parse()?;
                 Operation::Quota(QuotaChange::Set { prefix, limit_bytes, force: args.next_pos() == Some("force") })
             }
         };
-        Ok(outcome_text(&self.harness.run(other(change))))
+        Ok(outcome_text(&self.harness.run(admin_command(change))))
     }
 
     /// `grant ID MS`, `revoke ID`, `putfor KEY VALUE ID MS`, `expire ID... term=T turn=U`, `leases`.
@@ -176,8 +176,11 @@ impl Script {
             }
             ("expire", words) => {
                 let leases = words.iter().map(|word| id(word)).collect::<Result<_, _>>()?;
-                let command =
-                    other(Operation::Expire { leases, term: Term::new(term), turn: InternalRevision::new(turn) });
+                let command = admin_command(Operation::Expire {
+                    leases,
+                    term: Term::new(term),
+                    turn: InternalRevision::new(turn),
+                });
                 return Ok(outcome_text(&self.harness.run(command)));
             }
             ("leases", []) => return self.leases(),
@@ -198,7 +201,7 @@ impl Script {
         Ok(if out.is_empty() { "none".into() } else { out })
     }
 
-    /// `named NAME FINGERPRINT MS OPERATION`: a request that has a name, at a time.
+    /// `named NAME FINGERPRINT MS OPERATION`: a request with the idempotency key `NAME`, proposed at `MS`.
     fn named(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
         let mut next = || args.next_pos().ok_or("a named request has a name, a fingerprint, a time and an operation");
         let (name, fingerprint, at, text) = (next()?, next()?, next()?, next()?);
@@ -216,13 +219,13 @@ impl Script {
         })
     }
 
-    fn life(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
+    fn lifecycle(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
         match name {
             "checkpoint" => {
                 let report = self.harness.checkpoint()?;
                 return Ok(format!("{} records, revision {}", report.records, report.applied.revision));
             }
-            // The disk dies behind so many batches, all of which it still keeps; then the power is cut.
+            // The disk fails after this many batches, and keeps them. Then the node crashes.
             "interrupt" => {
                 let batches: u64 = args.next_pos().ok_or("after how many batches?")?.parse()?;
                 self.harness.engine.fail(FaultPoint::Commit, batches + 1);
@@ -235,7 +238,7 @@ impl Script {
             "replay" => self.harness.replay(|_| ()),
             "blank" => drop(self.harness.enter(Entry::Blank)),
             "membership" => {
-                let text = args.next_pos().ok_or("which?")?;
+                let text = args.next_pos().ok_or("missing argument")?;
                 self.harness.enter(Entry::Membership(Bytes::copy_from_slice(text.as_bytes())));
             }
             _ => return Err(format!("there is no command {name}").into()),
@@ -296,7 +299,7 @@ fn range_arg(args: &mut ArgumentConsumer<'_>) -> Result<KeyRange, Failure> {
 /// `TARGET KEY OPERATOR OPERAND`.
 fn compare(text: &str) -> Result<Compare, Failure> {
     let [target, name, operator, operand] = text.split(' ').collect::<Vec<_>>()[..] else {
-        return Err(format!("no comparison: {text}").into());
+        return Err(format!("invalid comparison: {text}").into());
     };
     let number = || operand.parse::<u64>();
     let target = match target {
@@ -305,7 +308,7 @@ fn compare(text: &str) -> Result<Compare, Failure> {
         "create" => CompareTarget::CreateRevision(Revision::new(number()?)),
         "mod" => CompareTarget::ModRevision(Revision::new(number()?)),
         "lease" => CompareTarget::Lease(LeaseId::new(number()?)),
-        _ => return Err(format!("no target: {target}").into()),
+        _ => return Err(format!("unknown target: {target}").into()),
     };
     let operator = match operator {
         "==" => CompareOperator::Equal,
@@ -314,12 +317,13 @@ fn compare(text: &str) -> Result<Compare, Failure> {
         ">" => CompareOperator::Greater,
         "<=" => CompareOperator::LessOrEqual,
         ">=" => CompareOperator::GreaterOrEqual,
-        _ => return Err(format!("no operator: {operator}").into()),
+        _ => return Err(format!("unknown operator: {operator}").into()),
     };
     Ok(Compare { key: key(name), target, operator })
 }
 
-/// `put KEY VALUE`, `get KEY`, `getrange START END LIMIT`, `getkey` and `getkeys` like them without values, `del KEY`, `delrange START END`; `*N` as a value is N bytes.
+/// `put KEY VALUE`, `get KEY`, `getrange START END LIMIT`, `getkey` and `getkeys` like them without values, `del KEY`,
+/// `delrange START END`; `*N` as a value is N bytes.
 fn operation(text: &str) -> Result<TxnOp, Failure> {
     let words: Vec<&str> = text.split(' ').collect();
     words_to_operation(words[0], &words[1..])
@@ -342,7 +346,7 @@ fn words_to_operation(name: &str, words: &[&str]) -> Result<TxnOp, Failure> {
         }
         ("del", [name]) => TxnOp::Delete { selector: Selector::Key(key(name)) },
         ("delrange", [start, end]) => TxnOp::Delete { selector: Selector::Range(range(None, &[start, end])?) },
-        _ => return Err(format!("no operation: {name} {words:?}").into()),
+        _ => return Err(format!("unknown operation: {name} {words:?}").into()),
     })
 }
 
@@ -380,7 +384,7 @@ fn outcome_text(outcome: &Outcome) -> String {
     };
     let branch = if reply.succeeded { "" } else { ", failed" };
     let mut out = format!("revision {}{branch}\n", reply.revision);
-    // What repeats is folded.
+    // Consecutive equal responses are printed once, with a count.
     let mut texts: Vec<(String, usize)> = Vec::new();
     for response in &reply.responses {
         let text = match response {
@@ -395,8 +399,8 @@ fn outcome_text(outcome: &Outcome) -> String {
             OpReply::Revoked { deleted, more } => {
                 format!("  revoked, {deleted} deleted{}\n", if *more { ", more to come" } else { "" })
             }
-            // Scripts have no words for what asks for these.
-            wider => format!("  {wider:?}\n"),
+            // Scripts have no syntax for the operations with these responses.
+            extended => format!("  {extended:?}\n"),
         };
         match texts.last_mut() {
             Some((last, times)) if *last == text => *times += 1,

@@ -44,7 +44,7 @@ pub(super) fn delete(name: impl AsRef<[u8]>) -> Command {
     command(Txn { success: vec![TxnOp::Delete { selector: Selector::Key(key(name)) }], ..Txn::default() })
 }
 
-/// Declares a place for backups, where none is.
+/// A command that adds a backup target.
 pub(super) fn declare(name: &str, declaration: impl Into<Bytes>) -> Command {
     operation(Operation::Target(TargetChange::Add { name: name.to_owned(), declaration: declaration.into() }))
 }
@@ -53,7 +53,7 @@ pub(super) fn forget(name: &str) -> Command {
     operation(Operation::Target(TargetChange::Remove { name: name.to_owned() }))
 }
 
-/// What the internal records say of a place for backups.
+/// The declaration of a backup target, read from the internal records.
 pub(super) fn declared(view: &StateView, name: &str) -> Option<Bytes> {
     view.internal(InternalKey::Target(name)).unwrap()
 }
@@ -66,7 +66,7 @@ pub(super) fn hash_of(records: &[VersionedRecord]) -> u128 {
     records.iter().fold(0, |sum, record| sum.wrapping_add(record.hash()))
 }
 
-/// See the module. `log[i]` has index `i`.
+/// A state machine with its engine and its log. `log[i]` has index `i`.
 pub(super) struct Harness {
     pub(super) engine: MemoryEngine,
     pub(super) machine: StateMachine,
@@ -99,7 +99,7 @@ impl Harness {
         self.enter(Entry::Commands(vec![command])).remove(0)
     }
 
-    /// Logs and applies one command that can't be refused.
+    /// Logs and applies one command, which must succeed.
     pub(super) fn done(&mut self, command: Command) {
         self.run(command).unwrap();
     }
@@ -122,7 +122,7 @@ impl Harness {
         self.machine.checkpointer().run()
     }
 
-    /// Counts what was there before each quota, and adds it, as a leader does.
+    /// Counts the existing keys of each new quota and applies the result, as a leader does.
     pub(super) fn count_quotas(&mut self) -> Vec<Outcome> {
         let reader = self.machine.reader();
         let quotas = reader.applied().quotas.clone();
@@ -135,7 +135,7 @@ impl Harness {
         counted.into_iter().map(|command| self.run(command)).collect()
     }
 
-    /// Removes all that can go now.
+    /// Runs physical compaction until it has no more work.
     pub(super) fn compact(&self) -> Result<(), Error> {
         let checkpointer = self.machine.checkpointer();
         while checkpointer.poll_work() == Some(Some(CheckpointWork::Compaction)) {
@@ -149,13 +149,13 @@ impl Harness {
         while self.machine.checkpointer().sweep().unwrap() {}
     }
 
-    /// Cuts the power, with the first `keep` unflushed batches on the disk, and opens again at the marker.
+    /// Simulates a power loss that keeps the first `keep` unflushed batches, and reopens the state at its marker.
     pub(super) fn crash(&mut self, keep: usize) {
         self.engine.crash(keep);
         self.machine = Self::open(&self.engine);
     }
 
-    /// Applies what the log has beyond the state, entry by entry.
+    /// Applies the log entries after the applied position.
     pub(super) fn replay(&mut self, mut after_each: impl FnMut(&StateMachine)) {
         let next = self.machine.applied().position.map_or(0, |position| position.index.get() as usize + 1);
         for index in next..self.log.len() {
@@ -170,7 +170,7 @@ impl Harness {
         self.replay(|_| ());
     }
 
-    /// Copies the state into a new engine, and goes on with that.
+    /// Copies the state into a new engine, and continues with that engine.
     pub(super) fn restore(&mut self) {
         let engine = MemoryEngine::new();
         let pinned = self.machine.pin();

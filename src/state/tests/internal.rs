@@ -13,7 +13,7 @@ fn raise(harness: &mut Harness, level: Level) {
     harness.done(operation(Operation::Raise(level)));
 }
 
-/// `a` and `b` are declared, `c` not any more; beside some keys.
+/// A state with two versions of a key, the backup targets `a` and `b`, and the removed target `c`.
 fn source() -> Harness {
     let mut harness = Harness::new();
     harness.done(declare("a", "1"));
@@ -30,7 +30,7 @@ fn internal(records: &[VersionedRecord]) -> Vec<(&[u8], u32)> {
 }
 
 #[test]
-fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
+fn raising_the_level_moves_targets_to_internal_records_also_on_replay() {
     let mut harness = Harness::new();
     for command in [operation(Operation::Raise(Level::COMPACTION)), declare("a", "1"), declare("b", "2")] {
         harness.done(command);
@@ -47,9 +47,9 @@ fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
     assert_eq!(*harness.machine.applied(), after);
     assert_eq!((after.internal.turn, after.revision), (InternalRevision::new(1), before.revision));
     assert_eq!(after.targets.declarations_only(), before.targets.declarations_only());
-    assert_ne!(after.hash, before.hash, "members compare them");
+    assert_ne!(after.hash, before.hash, "the state hash now covers the targets");
     assert_eq!(internal(&records(&harness.machine.pin())), [(&b"\x01a"[..], 0), (b"\x01b", 1)]);
-    // They are not in the marker any more.
+    // The targets are no longer in the marker.
     harness.checkpoint().unwrap();
     assert!(Applied::of(&harness.engine).unwrap().unwrap().targets.is_empty());
     harness.crash(0);
@@ -57,7 +57,7 @@ fn declared_places_move_at_the_entry_that_raises_the_level_and_in_its_replay() {
 }
 
 #[test]
-fn a_command_that_touches_none_leaves_the_turn_alone_and_an_internal_one_the_revision() {
+fn revision_and_internal_revision_advance_independently() {
     let mut harness = source();
     let count = |harness: &Harness| (harness.machine.applied().revision.get(), harness.machine.applied().internal.turn);
     assert_eq!(count(&harness), (2, InternalRevision::new(4)));
@@ -66,11 +66,11 @@ fn a_command_that_touches_none_leaves_the_turn_alone_and_an_internal_one_the_rev
     harness.done(forget("a"));
     assert_eq!(count(&harness), (3, InternalRevision::new(5)));
     assert!(harness.run(forget("a")).is_err());
-    assert_eq!(count(&harness), (3, InternalRevision::new(5)), "what was refused changes nothing");
+    assert_eq!(count(&harness), (3, InternalRevision::new(5)), "a rejected command changes nothing");
 }
 
 #[test]
-fn their_past_goes_with_the_next_checkpoint_once_no_view_and_no_copy_needs_it() {
+fn old_internal_versions_are_removed_after_a_checkpoint_once_no_view_or_copy_needs_them() {
     let mut harness = source();
     let (view, copy) = (harness.machine.reader().view(), harness.machine.pin());
     let all = records(&copy);
@@ -90,11 +90,11 @@ fn their_past_goes_with_the_next_checkpoint_once_no_view_and_no_copy_needs_it() 
 }
 
 /// Writes a snapshot of a state, and loads it into a new engine.
-fn through_a_file(harness: &Harness, path: &std::path::Path) -> StateMachine {
+fn snapshot_round_trip(harness: &Harness, path: &std::path::Path) -> StateMachine {
     let pinned = harness.machine.pin();
     let meta = SnapshotMeta::of(ClusterId::new(7), pinned.applied(), WallTime::new(1));
     let written = snapshot::write(path, &meta, pinned.keys().unwrap(), pinned.records()).unwrap();
-    assert_eq!(written.records, harness.machine.applied().revision.get(), "only users' are told of");
+    assert_eq!(written.records, harness.machine.applied().revision.get(), "only user records are counted");
     loaded(path)
 }
 
@@ -105,26 +105,26 @@ fn loaded(path: &std::path::Path) -> StateMachine {
 }
 
 #[test]
-fn a_snapshot_has_both_kinds_of_records_and_gives_both_back() {
+fn user_and_internal_records_round_trip_through_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("file.snapshot");
     let harness = source();
-    assert_eq!(through_a_file(&harness, &path).applied(), harness.machine.applied());
-    // Without what was removed, too.
+    assert_eq!(snapshot_round_trip(&harness, &path).applied(), harness.machine.applied());
+    // The same after compaction has removed old versions.
     harness.checkpoint().unwrap();
     harness.compact().unwrap();
-    let copy = through_a_file(&harness, &path);
+    let copy = snapshot_round_trip(&harness, &path);
     assert_eq!(copy.applied(), harness.machine.applied());
     assert_eq!(records(&copy.pin()), records(&harness.machine.pin()));
     assert_eq!(declared(&copy.reader().view(), "b"), harness.machine.applied().targets.get("b").cloned());
 }
 
 #[test]
-fn a_file_that_takes_an_older_one_over_has_the_internal_records_of_today() {
+fn a_draft_that_extends_an_older_snapshot_has_the_current_internal_records() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (folder.path().join("old"), folder.path().join("new"));
     let mut harness = source();
-    through_a_file(&harness, &old);
+    snapshot_round_trip(&harness, &old);
     for command in [put("l", "1"), forget("a"), declare("d", "4")] {
         harness.done(command);
     }
@@ -141,7 +141,7 @@ fn a_file_that_takes_an_older_one_over_has_the_internal_records_of_today() {
 }
 
 #[test]
-fn records_of_users_behind_internal_ones_and_internal_ones_of_a_later_turn_are_refused() {
+fn load_rejects_user_records_after_internal_ones_and_a_future_internal_revision() {
     let pinned = source().machine.pin();
     let (applied, good) = (pinned.applied().clone(), records(&pinned));
     let refused = |applied: &Applied, records: Vec<VersionedRecord>| {
@@ -151,16 +151,16 @@ fn records_of_users_behind_internal_ones_and_internal_ones_of_a_later_turn_are_r
         assert!(Applied::of(&engine).unwrap().is_none());
         error
     };
-    let mut turned = good.clone();
-    turned.rotate_left(1);
-    assert!(matches!(refused(&applied, turned), LoadError::OutOfOrder(_)));
+    let mut rotated = good.clone();
+    rotated.rotate_left(1);
+    assert!(matches!(refused(&applied, rotated), LoadError::OutOfOrder(_)));
     let mut earlier = applied.clone();
     earlier.internal.turn = InternalRevision::new(3);
     assert!(matches!(refused(&earlier, good), LoadError::Mismatch { .. }));
 }
 
 #[test]
-fn the_pace_of_removal_changes_nothing_that_members_compare() {
+fn the_timing_of_compaction_does_not_change_the_replicated_state() {
     let run = |every: usize| {
         let mut harness = source();
         for number in 0..30_usize {
@@ -181,7 +181,7 @@ fn the_pace_of_removal_changes_nothing_that_members_compare() {
 }
 
 #[test]
-fn the_rows_and_the_hash_of_internal_records_stay_as_they_are() {
+fn the_rows_and_the_hash_of_internal_records_are_stable() {
     let mut harness = Harness::new();
     raise(&mut harness, Level::INTERNAL_RECORDS);
     harness.done(declare("n", "d"));
@@ -189,10 +189,10 @@ fn the_rows_and_the_hash_of_internal_records_stay_as_they_are() {
     let (start, end) = (std::ops::Bound::Included(&b"\0\0"[..]), std::ops::Bound::Excluded(&b"\0\x01"[..]));
     let scan = Scan { start, end, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX };
     let rows: Vec<_> = harness.engine.scan(scan).unwrap();
-    // The first turn follows the last revision that there can be.
-    let turn = b"\x80\x80\x80\x80\x80\x80\x80\x10";
-    let pointer = [&b"\x02\x01"[..], turn, b"\x01\0\x01\x01\x01", turn, b"\0\x01"].concat();
-    let record = [&b"\x02\x02\x01n\0\0\x01"[..], turn, b"\x01\0\0d"].concat();
+    // Internal revision 1 is stored as the highest possible user revision plus one.
+    let revision = b"\x80\x80\x80\x80\x80\x80\x80\x10";
+    let pointer = [&b"\x02\x01"[..], revision, b"\x01\0\x01\x01\x01", revision, b"\0\x01"].concat();
+    let record = [&b"\x02\x02\x01n\0\0\x01"[..], revision, b"\x01\0\0d"].concat();
     let expected = [(&b"\0\0\x01\x01n"[..], &pointer[..]), (b"\0\0\x03\0\x20\0\0\0\0\0\0\0\0\0\0", &record)];
     assert_eq!(rows.iter().map(|(key, row)| (&key[..], &row[..])).collect::<Vec<_>>(), expected);
     assert_eq!(harness.machine.applied().revision, Revision::ZERO);

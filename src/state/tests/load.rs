@@ -48,7 +48,7 @@ fn a_loaded_engine_is_the_same_as_a_checkpointed_one() {
 }
 
 #[test]
-fn a_pinned_state_stays_what_it_was() {
+fn a_pinned_state_is_unchanged_by_later_writes() {
     let mut harness = source();
     let pinned = harness.machine.pin();
     let before = records(&pinned);
@@ -64,7 +64,7 @@ fn a_pinned_state_stays_what_it_was() {
 }
 
 #[test]
-fn records_that_do_not_make_up_the_state_are_refused() {
+fn records_that_do_not_match_the_marker_are_rejected() {
     let pinned = source().machine.pin();
     let (applied, good) = (pinned.applied().clone(), records(&pinned));
     let mismatch = |result| assert!(matches!(result, Err(LoadError::Mismatch { .. })));
@@ -81,7 +81,7 @@ fn records_that_do_not_make_up_the_state_are_refused() {
 }
 
 #[test]
-fn versions_of_a_key_out_of_order_or_twice_are_refused() {
+fn unsorted_or_duplicate_versions_of_a_key_are_rejected() {
     let pinned = source().machine.pin();
     let good = records(&pinned);
     let refused = |result| assert!(matches!(result, Err(LoadError::OutOfOrder(_))));
@@ -111,9 +111,10 @@ fn records_by_key_make_the_same_engine_as_records_by_revision() {
     assert_eq!(engines[0], engines[1]);
 }
 
-/// Pointers are written behind some twenty keys, so a key comes again when its pointer is held back, and when it is written.
+/// In tests, pointers are written after about twenty keys. So keys recur both before and after their pointer is
+/// written.
 #[test]
-fn keys_that_come_again_and_again_keep_their_history() {
+fn repeatedly_written_keys_keep_their_history() {
     let mut source = Harness::new();
     for round in 0..6 {
         for key in (0..60).filter(|key| key % (round + 1) == 0) {
@@ -131,7 +132,7 @@ fn keys_that_come_again_and_again_keep_their_history() {
 }
 
 #[test]
-fn an_engine_that_holds_something_and_a_source_that_fails_are_refused() {
+fn a_load_fails_for_a_non_empty_engine_and_for_a_failing_source() {
     let source = source();
     source.checkpoint().unwrap();
     let pinned = source.machine.pin();
@@ -149,17 +150,17 @@ fn the_empty_state_is_loaded_too() {
 }
 
 #[test]
-fn an_engine_that_fails_while_it_is_filled_ends_the_load_and_is_what_is_told() {
+fn an_engine_failure_stops_the_load_and_is_the_reported_error() {
     let pinned = source().machine.pin();
-    // Enough for more chunks than may wait.
-    let many = || records(&pinned).into_iter().chain((0..200).map(extended)).map(Ok::<_, Infallible>);
+    // Enough records to fill the queue of chunks.
+    let many = || records(&pinned).into_iter().chain((0..200).map(later_record)).map(Ok::<_, Infallible>);
     for nth in [1, 2, 7, 60] {
         let engine = MemoryEngine::new();
         engine.fail(FaultPoint::Commit, nth);
         let refused = load(&engine, pinned.applied(), many()).unwrap_err();
         assert!(matches!(refused, LoadError::Engine(_)), "commit {nth}: {refused}");
     }
-    // While it is filled, and in the end.
+    // A flush during the load, and the final flush.
     for nth in [1, 2] {
         let engine = MemoryEngine::new();
         engine.fail(FaultPoint::Flush, nth);
@@ -168,8 +169,8 @@ fn an_engine_that_fails_while_it_is_filled_ends_the_load_and_is_what_is_told() {
     }
 }
 
-/// A record behind all others.
-fn extended(number: u64) -> VersionedRecord {
+/// A record at a revision after all those of [`source`].
+fn later_record(number: u64) -> VersionedRecord {
     let change = Change::Put {
         create_revision: Revision::new(1_000 + number),
         version: 1,
@@ -181,7 +182,7 @@ fn extended(number: u64) -> VersionedRecord {
 }
 
 #[test]
-fn a_state_that_goes_on_from_a_later_revision_is_the_one_that_its_copy_gives() {
+fn a_state_that_skips_to_a_later_revision_equals_its_loaded_copy() {
     let mut harness = source();
     let before = harness.machine.applied().clone();
     let kept = records(&harness.machine.pin());

@@ -13,7 +13,7 @@ use super::harness::{Entry, Harness, delete, key, operation, put, records};
 use crate::storage::{Engine, Error, FaultPoint, Order, Scan};
 use crate::types::Revision;
 
-/// A value that says where it comes from, in each of its bytes.
+/// A long value that repeats its name and round, so that a mix-up is detected.
 fn long(name: &str, round: usize) -> Bytes {
     format!("{name}{round} ").repeat(FILE_VALUE_BYTES_MIN).into_bytes()[..FILE_VALUE_BYTES_MIN + 7 * round]
         .to_vec()
@@ -30,21 +30,21 @@ fn scan(engine: &dyn Engine, from: StorageKey<'_>, to: StorageKey<'_>) -> Vec<(B
     engine.scan(Scan { start, end, order, limit: usize::MAX, bytes_max: usize::MAX }).unwrap()
 }
 
-/// The bytes that count in each file, by the records up to the marker.
-fn led_to(engine: &dyn Engine) -> BTreeMap<u64, u64> {
+/// The live bytes of each value file, computed from the records up to the marker.
+fn referenced_bytes(engine: &dyn Engine) -> BTreeMap<u64, u64> {
     let newest = Applied::of(engine).unwrap().map_or(Revision::ZERO, |applied| applied.revision);
-    let (first, behind) = (version_chain::RecordId::default(), version_chain::RecordId::first_of(newest.next()));
+    let (first, end) = (version_chain::RecordId::default(), version_chain::RecordId::first_of(newest.next()));
     let mut files = BTreeMap::new();
-    for (key, body) in scan(engine, StorageKey::Record(first), StorageKey::Record(behind)) {
+    for (key, body) in scan(engine, StorageKey::Record(first), StorageKey::Record(end)) {
         decode_record_key(&key).unwrap();
-        if let Some(filed) = decode_file_ref(&body).unwrap() {
-            *files.entry(filed.location.file).or_insert(0) += filed.location.stored_bytes();
+        if let Some(file_ref) = decode_file_ref(&body).unwrap() {
+            *files.entry(file_ref.location.file).or_insert(0) += file_ref.location.stored_bytes();
         }
     }
     files
 }
 
-/// Holds the counts in the engine against its records.
+/// Checks the stored usage of value files against the records.
 pub(super) fn check_counts(engine: &dyn Engine) {
     let rows = scan(engine, StorageKey::ValueFile(0), StorageKey::ValueFile(u64::MAX));
     let counted: BTreeMap<u64, u64> = rows
@@ -53,10 +53,10 @@ pub(super) fn check_counts(engine: &dyn Engine) {
             (schema::decode_file_key(key).unwrap(), postcard::from_bytes::<(u64, u64)>(&row[1..]).unwrap().0)
         })
         .collect();
-    assert_eq!(counted, led_to(engine));
+    assert_eq!(counted, referenced_bytes(engine));
 }
 
-/// Long and short values of a few keys, overwritten and deleted, with history given up on the way.
+/// Entries that overwrite and delete long and short values of a few keys, and compact in between.
 fn entries() -> Vec<Entry> {
     let mut entries = vec![Entry::Commands(vec![operation(Operation::Raise(Level::VALUE_FILES))])];
     for round in 0..8_usize {
@@ -73,7 +73,7 @@ fn entries() -> Vec<Entry> {
     entries
 }
 
-/// What can be read now, and what members compare.
+/// The marker and all current keys.
 fn newest(machine: &StateMachine) -> (Applied, Page) {
     let (range, order) = (crate::types::KeyRange::all(), Order::Ascending);
     let read = RangeRead { range, order, limit: usize::MAX, bytes_max: usize::MAX, keys_only: false };
@@ -84,9 +84,9 @@ fn newest(machine: &StateMachine) -> (Applied, Page) {
 fn a_crash_at_any_step_of_writing_removing_and_moving_loses_no_value_and_no_count() {
     let entries = entries();
     let expected = {
-        let mut twin = Harness::new();
-        entries.iter().for_each(|entry| drop(twin.enter(entry.clone())));
-        newest(&twin.machine)
+        let mut uninterrupted = Harness::new();
+        entries.iter().for_each(|entry| drop(uninterrupted.enter(entry.clone())));
+        newest(&uninterrupted.machine)
     };
     let work = |harness: &Harness| harness.checkpoint().and_then(|_| harness.compact());
     let (mut cuts, mut emptied) = (0, 0);
@@ -116,8 +116,8 @@ fn a_crash_at_any_step_of_writing_removing_and_moving_loses_no_value_and_no_coun
                 assert_eq!(newest(&harness.machine), expected, "{point:?} {nth}, {keep} kept");
                 let left = harness.engine.values().unwrap().files().unwrap();
                 assert!(
-                    left.keys().eq(led_to(&harness.engine).keys()),
-                    "nothing is left that nothing leads to: {left:?}"
+                    left.keys().eq(referenced_bytes(&harness.engine).keys()),
+                    "only referenced files remain: {left:?}"
                 );
                 emptied += usize::from(left.keys().next() > Some(&1));
                 harness.crash(0);
@@ -133,7 +133,7 @@ fn a_crash_at_any_step_of_writing_removing_and_moving_loses_no_value_and_no_coun
 }
 
 #[test]
-fn a_load_that_fails_at_any_value_or_row_tells_that_failure_and_leaves_no_marker() {
+fn a_load_that_fails_at_any_write_returns_that_error_and_leaves_no_marker() {
     let mut source = Harness::new();
     entries().into_iter().for_each(|entry| drop(source.enter(entry)));
     let pinned = source.machine.pin();
@@ -141,7 +141,7 @@ fn a_load_that_fails_at_any_value_or_row_tells_that_failure_and_leaves_no_marker
         let engine = crate::storage::MemoryEngine::new();
         engine.fail(FaultPoint::Commit, nth);
         let Err(refused) = load(&engine, pinned.applied(), pinned.records()) else {
-            assert!(nth > 20 && !led_to(&engine).is_empty(), "{nth}");
+            assert!(nth > 20 && !referenced_bytes(&engine).is_empty(), "{nth}");
             return check_counts(&engine);
         };
         assert!(matches!(refused, LoadError::Engine(Error::Io { .. })), "write {nth}: {refused}");
@@ -151,7 +151,7 @@ fn a_load_that_fails_at_any_value_or_row_tells_that_failure_and_leaves_no_marker
 }
 
 #[test]
-fn of_a_file_that_is_mostly_waste_the_rest_is_moved_and_the_file_removed() {
+fn a_file_that_is_mostly_garbage_is_removed_after_its_live_values_are_moved() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
     let kept = long("kept", 1);
@@ -180,7 +180,7 @@ fn of_a_file_that_is_mostly_waste_the_rest_is_moved_and_the_file_removed() {
 }
 
 #[test]
-fn below_the_level_values_stand_in_parts_and_are_read_and_removed_beside_those_in_files() {
+fn values_in_parts_from_a_lower_level_are_read_and_compacted_alongside_value_files() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::COMPACTION)));
     harness.done(put("k", long("k", 0)));
@@ -191,11 +191,11 @@ fn below_the_level_values_stand_in_parts_and_are_read_and_removed_beside_those_i
     harness.done(put("k", long("k", 1)));
     harness.checkpoint().unwrap();
     let parts = |harness: &Harness| {
-        let behind = StorageKey::Record(version_chain::RecordId::default());
-        scan(&harness.engine, StorageKey::Part { record_id: version_chain::RecordId::default(), part: 0 }, behind).len()
+        let end = StorageKey::Record(version_chain::RecordId::default());
+        scan(&harness.engine, StorageKey::Part { record_id: version_chain::RecordId::default(), part: 0 }, end).len()
     };
     let before = parts(&harness);
-    assert_eq!(led_to(&harness.engine).len(), 1);
+    assert_eq!(referenced_bytes(&harness.engine).len(), 1);
     harness.crash(0);
     let all: Vec<Change> = records(&harness.machine.pin()).into_iter().map(|record| record.change).collect();
     let value = |change: &Change| if let Change::Put { value, .. } = change { value.clone() } else { Bytes::new() };
@@ -204,7 +204,7 @@ fn below_the_level_values_stand_in_parts_and_are_read_and_removed_beside_those_i
     harness.checkpoint().unwrap();
     harness.compact().unwrap();
     assert_eq!(parts(&harness) * 2, before);
-    // A copy has all of them in files.
+    // A restored copy has all long values in files.
     harness.restore();
     assert_eq!(parts(&harness), 0);
     check_counts(&harness.engine);
@@ -212,7 +212,7 @@ fn below_the_level_values_stand_in_parts_and_are_read_and_removed_beside_those_i
 }
 
 #[test]
-fn a_file_of_values_that_is_gone_or_cut_is_damage_when_the_state_is_opened() {
+fn a_missing_value_file_is_corruption_on_open_and_on_read() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
     harness.done(put("k", long("k", 0)));
@@ -222,7 +222,7 @@ fn a_file_of_values_that_is_gone_or_cut_is_damage_when_the_state_is_opened() {
     values.remove(file).unwrap();
     let opened = StateMachine::open(std::sync::Arc::new(harness.engine.clone()), StateConfig::default());
     assert!(matches!(opened.err(), Some(Error::Damaged(text)) if text.contains("value file 0 is missing")));
-    // And when it is read.
+    // Reading the value reports corruption too.
     let lost = harness.machine.pin().records().find_map(Result::err);
     assert!(matches!(lost, Some(Error::Damaged(_))), "{lost:?}");
 }
@@ -239,10 +239,10 @@ fn no_value_is_moved_unless_all_live_values_of_its_file_fit() {
     harness.checkpoint().unwrap();
     let checkpointer = harness.machine.checkpointer();
     assert!((0..200).any(|_| checkpointer.compact_within(1, FILE_VALUE_BYTES_MIN as u64).unwrap().is_none()));
-    let before = led_to(&harness.engine);
+    let before = referenced_bytes(&harness.engine);
     let (first, live) = before.first_key_value().unwrap();
     assert!(checkpointer.compact_within(1, live - 1).unwrap().is_none());
-    assert_eq!(led_to(&harness.engine), before);
+    assert_eq!(referenced_bytes(&harness.engine), before);
     assert!((0..200).all(|_| checkpointer.compact_within(1, *live).unwrap().is_some()));
     assert!(!harness.engine.values().unwrap().files().unwrap().contains_key(first));
 }

@@ -44,7 +44,7 @@ fn take(was: MirrorProgress, steps: Vec<MirrorStep>) -> Command {
     change(MirrorChange::Take { name: "m".to_owned(), was, steps })
 }
 
-/// A store that has `m/` from elsewhere, as of revision 10 there.
+/// A store that mirrors `m/`, and has reached revision 10 of its source.
 fn mirrored() -> Harness {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::MIRRORS)));
@@ -59,7 +59,7 @@ fn value(harness: &Harness, name: &str) -> Option<Bytes> {
 }
 
 #[test]
-fn each_revision_of_the_source_is_one_here_and_comes_once() {
+fn each_source_revision_is_applied_once_as_one_local_revision() {
     let mut harness = mirrored();
     let before = harness.machine.applied().revision;
     let steps = vec![step(12, &[("m/a", Some("2")), ("m/b", None)]), step(15, &[("m/a", Some("3"))]), step(20, &[])];
@@ -68,7 +68,7 @@ fn each_revision_of_the_source_is_one_here_and_comes_once() {
     assert_eq!(applied.revision.get(), before.get() + 2);
     assert_eq!((value(&harness, "m/a"), value(&harness, "m/b")), (Some("3".into()), None));
     assert_eq!(applied.mirrors.get("m").unwrap().progress, at(20));
-    // The same message again, and one of a leader that knows less.
+    // A duplicate command, and one from a leader with outdated progress.
     for was in [10, 12] {
         let moved = MirrorRejection::Moved { name: "m".to_owned() };
         assert_eq!(refusal(harness.run(take(at(was), steps.clone()))), moved);
@@ -84,7 +84,7 @@ fn each_revision_of_the_source_is_one_here_and_comes_once() {
 }
 
 #[test]
-fn nobody_else_writes_there_whichever_way_until_it_ends() {
+fn every_client_write_to_a_mirrored_prefix_is_rejected_until_promotion() {
     let mut harness = mirrored();
     harness.done(put("l", "before"));
     let range = Selector::Range(KeyRange::new("l", Some("n".into())).unwrap());
@@ -104,7 +104,7 @@ fn nobody_else_writes_there_whichever_way_until_it_ends() {
         assert_eq!(refusal(harness.run(write.clone())), read_only, "{write:?}");
     }
     assert_eq!((value(&harness, "l"), value(&harness, "m/a")), (Some("before".into()), Some("1".into())));
-    // What changes nothing there is no write there.
+    // Deleting an absent mirrored key is allowed, and so is writing next to the prefix.
     harness.done(delete("m/none"));
     harness.done(put("m", "x"));
     harness.done(put("m0", "x"));
@@ -145,7 +145,7 @@ fn an_invalid_key_is_rejected_at_every_level_and_its_step_changes_nothing() {
 }
 
 #[test]
-fn a_paused_one_takes_nothing_and_one_that_compares_begins_anew() {
+fn a_pause_or_a_new_comparison_rejects_steps_in_flight() {
     let mut harness = mirrored();
     let pause = |is_paused| change(MirrorChange::Pause { name: "m".to_owned(), is_paused });
     harness.done(pause(true));
@@ -165,7 +165,7 @@ fn a_paused_one_takes_nothing_and_one_that_compares_begins_anew() {
 }
 
 #[test]
-fn what_can_not_be_is_refused_and_changes_nothing() {
+fn invalid_mirror_commands_are_rejected_and_change_nothing() {
     let mut harness = Harness::new();
     let refused = harness.run(change(add("m", &["m/"]))).unwrap_err();
     assert_eq!(refused, Rejection::LevelTooLow { level: Level::FIRST, needed: Level::MIRRORS });
@@ -200,7 +200,7 @@ fn what_can_not_be_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_feed_begins_where_it_is_declared_and_writes_nothing() {
+fn a_feed_starts_at_the_revision_of_its_declaration_and_writes_nothing() {
     let mut harness = mirrored();
     let feed = |declaration: &'static str| MirrorChange::Add {
         name: "f".to_owned(),
@@ -209,30 +209,30 @@ fn a_feed_begins_where_it_is_declared_and_writes_nothing() {
         is_paused: false,
         overwrites: false,
     };
-    let anew = |name: &str, prefixes| {
+    let redeclare = |name: &str, prefixes| {
         change(MirrorChange::Declare { name: name.to_owned(), declaration: "new".into(), prefixes })
     };
     assert!(matches!(refusal(harness.run(change(feed("d")))), MirrorRejection::Invalid(_)));
     let low = Rejection::LevelTooLow { level: Level::MIRRORS, needed: Level::FEEDS };
-    assert_eq!(harness.run(anew("m", prefixes(&["m/"]))), Err(low));
+    assert_eq!(harness.run(redeclare("m", prefixes(&["m/"]))), Err(low));
     harness.done(operation(Operation::Raise(Level::FEEDS)));
     harness.done(put("k", "1"));
     let began = harness.machine.applied().revision;
     harness.done(change(feed("d")));
     harness.done(put("k", "2"));
-    // What comes twice does not begin anew.
+    // Declaring the same feed again does not restart it.
     harness.done(change(feed("d")));
     let get = |harness: &Harness, name: &str| harness.machine.applied().mirrors.get(name).unwrap().clone();
     let first = get(&harness, "f");
     assert_eq!((first.is_feed(), first.progress.revision), (true, began));
 
     assert!(matches!(refusal(harness.run(change(feed("other")))), MirrorRejection::Exists { .. }));
-    harness.done(anew("f", Vec::new()));
+    harness.done(redeclare("f", Vec::new()));
     assert_eq!(get(&harness, "f"), Mirror { declaration: "new".into(), ..first });
     for (name, kept) in [("f", prefixes(&["m/"])), ("m", Vec::new())] {
-        assert!(matches!(refusal(harness.run(anew(name, kept))), MirrorRejection::Exists { .. }));
+        assert!(matches!(refusal(harness.run(redeclare(name, kept))), MirrorRejection::Exists { .. }));
     }
-    harness.done(anew("m", prefixes(&["m/"])));
+    harness.done(redeclare("m", prefixes(&["m/"])));
     let mirror = get(&harness, "m");
     assert_eq!(mirror.progress, MirrorProgress { comparing: Some(ComparisonProgress::default()), ..at(10) });
     harness.crash_and_replay(0);
@@ -240,7 +240,7 @@ fn a_feed_begins_where_it_is_declared_and_writes_nothing() {
 }
 
 #[test]
-fn what_keys_come_to_tells_whether_two_stores_have_the_same() {
+fn digests_are_equal_exactly_for_equal_keys_and_values() {
     let mut stores = [Harness::new(), Harness::new()];
     let [one, other] = &mut stores;
     for name in ["a/1", "a/2", "a/3"] {
@@ -259,7 +259,7 @@ fn what_keys_come_to_tells_whether_two_stores_have_the_same() {
     assert_eq!(first, second);
     let part = digest(one, "a/", 2);
     assert_eq!((part.keys, part.last), (2, Some(key("a/2"))));
-    // A byte that moves from a value to its key.
+    // Moving a byte from a value to its key changes the digest.
     other.done(delete("long/3"));
     other.done(put("long/3a", "/3"));
     assert_ne!(digest(other, "long/", 10).hash, first.hash);
@@ -277,7 +277,7 @@ fn a_snapshot_of_a_state_with_mirrors_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn a_quota_ends_what_comes_behind_and_tells_it_the_next_time() {
+fn a_quota_stops_a_command_at_the_exceeding_step_and_rejects_the_next_command() {
     let mut harness = mirrored();
     let set = QuotaChange::Set { prefix: "m/".into(), limit_bytes: 12, force: false };
     harness.done(operation(Operation::Quota(set)));
@@ -291,7 +291,7 @@ fn a_quota_ends_what_comes_behind_and_tells_it_the_next_time() {
     assert_eq!(value(&harness, "m/a"), Some("12".into()));
 }
 
-/// Every variant and every field of what is logged, none of them zero.
+/// Commands that use every variant and field of format level 6, with non-zero values.
 fn commands() -> Vec<Command> {
     let comparing = ComparisonProgress { part: 1, behind: Some("k".into()), equal: 300, repaired: 4 };
     let was = MirrorProgress { comparing: Some(comparing), ..at(9) };
@@ -320,7 +320,7 @@ fn commands() -> Vec<Command> {
 }
 
 #[test]
-fn the_bytes_of_mirrors_that_are_declared_anew_stay_readable() {
+fn the_bytes_of_a_redeclared_mirror_stay_readable() {
     let change =
         MirrorChange::Declare { name: "m".to_owned(), declaration: "d".into(), prefixes: prefixes(&["a/", "b/"]) };
     let operation = Operation::Mirror(change);
@@ -366,9 +366,9 @@ fn the_bytes_of_mirrors_stay_readable() {
 }
 
 proptest! {
-    /// Commands that come late, twice or never, in any order, bring every change once, as if they had come in order.
+    /// Commands may be delayed, duplicated, lost or reordered. Changes are still applied in order, and at most once.
     #[test]
-    fn commands_that_come_in_any_order_never_count_twice(
+    fn reordered_and_duplicate_commands_are_applied_at_most_once(
         values in prop::collection::vec((0..4_usize, prop::option::of(0..9_u8)), 1..20),
         deliveries in prop::collection::vec(0..20_usize, 0..80),
     ) {

@@ -20,7 +20,7 @@ use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 pub(super) struct Model {
     pub(super) states: Vec<Map>,
     pub(super) records: Vec<VersionedRecord>,
-    /// Where history begins.
+    /// The compaction revision.
     pub(super) compacted: Revision,
     /// The last revision that was compacted below level 9, which does not keep its changes for watches.
     compacted_before_watches: Revision,
@@ -66,7 +66,7 @@ impl Model {
         Ok(Reply::Target)
     }
 
-    /// Ends leases as the leader orders it: no more of them once three keys have gone.
+    /// Expires leases like `Operation::Expire`, which takes no further lease once three keys are deleted.
     fn expire(&mut self, ended: &[LeaseId]) {
         let mut naive = Naive::new(&self.states, self.compacted, self.leases.clone());
         for lease in ended {
@@ -99,7 +99,7 @@ impl Model {
         next
     }
 
-    /// Whether a view that can be had shows this version.
+    /// Whether a view or a watch can still read this version.
     fn can_be_read(&self, record: &VersionedRecord) -> bool {
         self.is_kept(record, self.level >= Level::CHECKED_APPLY)
     }
@@ -119,23 +119,22 @@ impl Model {
                     .is_some_and(|(meta, _)| meta.mod_revision == record.revision))
     }
 
-    /// Whether it is a delete that a version which can be read may name as the one before it.
-    fn is_named(&self, record: &VersionedRecord) -> bool {
-        let mut extended =
-            self.records.iter().filter(|other| other.key == record.key && other.revision > record.revision);
-        matches!(record.change, Change::Delete) && extended.next().is_some_and(|next| next.revision > self.compacted)
+    /// Whether this is a delete that a readable version may link to as its predecessor.
+    fn is_linked_delete(&self, record: &VersionedRecord) -> bool {
+        let mut later = self.records.iter().filter(|other| other.key == record.key && other.revision > record.revision);
+        matches!(record.change, Change::Delete) && later.next().is_some_and(|next| next.revision > self.compacted)
     }
 
     pub(super) fn revision(&self) -> Revision {
         Revision::new(self.states.len() as u64 - 1)
     }
 
-    /// What internal records say.
+    /// The backup targets that are stored as internal records.
     fn internal(&self) -> Targets {
         if self.level < Level::INTERNAL_RECORDS { Targets::default() } else { self.targets.clone() }
     }
 
-    /// How many there are: one a place, one a lease, and one a key that is attached to a lease for several.
+    /// The number of live internal records: one per backup target, per lease, and per key of a multi-key lease.
     fn internal_records(&self) -> usize {
         let is_attached = |meta: &RecordMeta| self.leases.get(&meta.lease).is_some_and(|lease| lease.key.is_none());
         let attached = self.states.last().unwrap().values().filter(|(meta, _)| is_attached(meta));
@@ -143,7 +142,7 @@ impl Model {
     }
 }
 
-/// What happens to the machine.
+/// One step of a random history.
 #[derive(Debug, Clone)]
 enum Step {
     /// One log entry.
@@ -152,14 +151,15 @@ enum Step {
     Membership(u8),
     Raise(u8),
     Target(TargetChange),
-    /// The leader says that these leases have run out.
+    /// The leader expires these leases.
     Expire(Vec<LeaseId>),
     /// An etcd client has sent a request, so an empty store takes revision 1.
     FirstRevision,
     Checkpoint,
     /// The background sweep looks for gaps.
     Sweep,
-    /// The disk fails at the nth batch of a checkpoint, the power goes with some of the batches kept, the log is replayed.
+    /// The disk fails at the nth batch of a checkpoint. The node crashes with `keep` batches on disk, and replays the
+    /// log.
     Interrupted {
         batch: u64,
         keep: usize,
@@ -168,19 +168,19 @@ enum Step {
     FlushFails {
         keep: usize,
     },
-    /// The power goes between two checkpoints.
+    /// A crash between two checkpoints.
     Crash,
-    /// A copy takes the machine's place.
+    /// The state is replaced by a copy of itself.
     Restore,
-    /// History begins at one of the revisions that there are.
+    /// Compacts to one of the existing revisions.
     Compact(prop::sample::Index),
-    /// What can't be read any more goes; all of it, if nobody reads.
+    /// Physical compaction. With `without_readers`, it must remove every unreadable version.
     Remove {
-        alone: bool,
+        without_readers: bool,
     },
 }
 
-/// Few keys, so that they meet; with the bytes that an encoding might get wrong.
+/// Few keys, so that operations collide. They have the bytes that an encoding might get wrong.
 pub(super) fn keys() -> impl Strategy<Value = Bytes> {
     prop::sample::select(
         [&b"a"[..], b"a\0", b"a\0\0", b"a\0\xFF", b"a\xFF", b"ab", b"b", b"\0", b"\xFF", b"\xFF\xFF", b"c", b"d"]
@@ -203,7 +203,7 @@ fn selectors() -> impl Strategy<Value = Selector> {
     prop_oneof![keys().prop_map(|name| Selector::Key(key(name))), ranges().prop_map(Selector::Range)]
 }
 
-/// Most are short; some stand apart from their records, in parts or in files.
+/// Most values are short. Some are stored outside their records, in parts or in files.
 fn values() -> impl Strategy<Value = Bytes> {
     let len = prop_oneof![8 => 0..4usize, 1 => PART_BYTES - 1..3 * PART_BYTES];
     len.prop_flat_map(|len| prop::collection::vec(any::<u8>(), len)).prop_map(Bytes::from)
@@ -219,7 +219,7 @@ fn operations() -> impl Strategy<Value = TxnOp> {
     ]
 }
 
-/// Few, so that they meet.
+/// Few ids, so that operations collide.
 fn lease_ids() -> impl Strategy<Value = LeaseId> {
     (1..5u64).prop_map(LeaseId::new)
 }
@@ -282,8 +282,8 @@ fn range_compares() -> impl Strategy<Value = Compare> {
     })
 }
 
-/// What takes [`Level::EXTENDED_TXNS`], with transactions inside.
-pub(super) fn wide_txns() -> impl Strategy<Value = Txn> {
+/// Transactions with the features of [`Level::EXTENDED_TXNS`], including nesting.
+pub(super) fn extended_txns() -> impl Strategy<Value = Txn> {
     let take = selectors().prop_map(|selector| TxnOp::Take { selector });
     let leaf = prop_oneof![3 => operations(), 3 => updates(), 2 => queries(), 1 => take, 3 => lease_operations()];
     let txn = |operations: BoxedStrategy<TxnOp>| {
@@ -322,7 +322,7 @@ fn target_changes() -> impl Strategy<Value = TargetChange> {
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
-        10 => prop::collection::vec(prop_oneof![txns(), wide_txns()], 0..4).prop_map(Step::Entry),
+        10 => prop::collection::vec(prop_oneof![txns(), extended_txns()], 0..4).prop_map(Step::Entry),
         1 => Just(Step::Blank),
         2 => Just(Step::FirstRevision),
         1 => any::<u8>().prop_map(Step::Membership),
@@ -336,11 +336,11 @@ fn steps() -> impl Strategy<Value = Step> {
         1 => Just(Step::Crash),
         1 => Just(Step::Restore),
         1 => any::<prop::sample::Index>().prop_map(Step::Compact),
-        2 => any::<bool>().prop_map(|alone| Step::Remove { alone }),
+        2 => any::<bool>().prop_map(|without_readers| Step::Remove { without_readers }),
     ]
 }
 
-/// A page that the model makes.
+/// The page that the model expects.
 fn page(state: &Map, read: &RangeRead) -> Page {
     let mut found = select(state, &Selector::Range(read.range.clone()));
     if read.order == Order::Descending {
@@ -432,7 +432,7 @@ fn check_leases(view: &StateView, model: &Model) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Below the level of leases no client could name one.
+/// Removes the leases from puts below [`Level::LEASES`], where no client could use one.
 pub(super) fn of_level(mut txns: Vec<Txn>, level: Level) -> Vec<Txn> {
     for op in txns.iter_mut().flat_map(|txn| txn.success.iter_mut().chain(&mut txn.failure)) {
         if let TxnOp::Put { lease, .. } = op
@@ -502,7 +502,7 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
                 prop_assert_eq!(harness.machine.applied().compacted, model.compacted);
             }
         }
-        Step::Remove { alone } => {
+        Step::Remove { without_readers } => {
             harness.checkpoint().unwrap();
             harness.compact().unwrap();
             let before = Revision::new(model.compacted.get().saturating_sub(1));
@@ -511,11 +511,11 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
                 let expected = model.records.iter().filter(|record| record.revision > before);
                 prop_assert_eq!(found, expected.cloned().collect::<Vec<_>>(), "all changes or none");
             }
-            if alone && harness.machine.applied().level >= Level::COMPACTION {
+            if without_readers && harness.machine.applied().level >= Level::COMPACTION {
                 let found = records(&harness.machine.pin());
                 let (internal, found): (Vec<_>, Vec<_>) = found.into_iter().partition(VersionedRecord::is_internal);
                 prop_assert_eq!(internal.len(), model.internal_records(), "only what can be read is left");
-                let left = found.iter().filter(|record| !model.can_be_read(record) && !model.is_named(record));
+                let left = found.iter().filter(|record| !model.can_be_read(record) && !model.is_linked_delete(record));
                 prop_assert_eq!(left.collect::<Vec<_>>(), Vec::<&VersionedRecord>::new());
             }
         }
@@ -541,7 +541,7 @@ fn churn() -> impl Strategy<Value = Step> {
         2 => Just(Step::Sweep),
         1 => (1..12u64, 0..12usize).prop_map(|(batch, keep)| Step::Interrupted { batch, keep }),
         1 => any::<prop::sample::Index>().prop_map(Step::Compact),
-        1 => Just(Step::Remove { alone: false }),
+        1 => Just(Step::Remove { without_readers: false }),
     ]
 }
 
@@ -553,7 +553,8 @@ fn reads() -> impl Strategy<Value = RangeRead> {
         .prop_map(|(range, order, limit, bytes_max, keys_only)| RangeRead { range, order, limit, bytes_max, keys_only })
 }
 
-/// Deletes and puts the same keys in one transaction, in either order, so that their versions do not show whether they existed.
+/// Deletes and puts the same keys in one transaction, in either order, so that their versions do not show whether they
+/// existed.
 fn rewrites() -> impl Strategy<Value = Step> {
     (0..64u8, any::<bool>()).prop_map(|(number, deletes_first)| {
         let key = key([b'a' + number / 16, number % 16]);
@@ -617,7 +618,7 @@ proptest! {
 
     #[test]
     fn a_read_only_transaction_on_a_view_has_the_responses_of_the_log(
-        script in prop::collection::vec((txns(), prop::collection::vec(queries(), 1..4), wide_txns()), 1..12),
+        script in prop::collection::vec((txns(), prop::collection::vec(queries(), 1..4), extended_txns()), 1..12),
     ) {
         let mut harness = Harness::new();
         harness.done(operation(Operation::Raise(Level::NEWEST)));
@@ -635,7 +636,7 @@ proptest! {
     }
 
     #[test]
-    fn random_histories_read_like_a_map_cloned_at_each_revision(
+    fn random_histories_match_the_model(
         script in prop::collection::vec(
             (steps(), prop::collection::vec(reads(), 1..4), prop::collection::vec(any::<prop::sample::Index>(), 2)),
             1..40,
@@ -644,10 +645,10 @@ proptest! {
     ) {
         let (mut harness, mut model) = (Harness::new(), Model::new());
         run(&mut harness, &mut model, Step::Raise(level))?;
-        // Views taken along the way: they must stay what they were.
+        // Views taken along the way, which must not change.
         let mut held: Vec<(StateView, usize, Targets)> = Vec::new();
         for (step, reads, past) in script {
-            if let Step::Remove { alone: true } = step {
+            if let Step::Remove { without_readers: true } = step {
                 held.clear();
             }
             let replaced = matches!(step, Step::Interrupted { .. } | Step::FlushFails { .. } | Step::Crash | Step::Restore);
@@ -689,7 +690,7 @@ proptest! {
 
     #[test]
     fn a_read_only_transaction_has_the_same_outcome_without_the_log(
-        txns in prop::collection::vec(prop_oneof![txns(), wide_txns()], 1..12),
+        txns in prop::collection::vec(prop_oneof![txns(), extended_txns()], 1..12),
     ) {
         let mut harness = Harness::new();
         harness.done(operation(Operation::Raise(Level::NEWEST)));

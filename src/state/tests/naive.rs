@@ -15,7 +15,7 @@ pub(super) type Map = BTreeMap<Bytes, (RecordMeta, Bytes)>;
 
 pub(super) type Leases = BTreeMap<LeaseId, Lease>;
 
-/// A transaction at work.
+/// A transaction in progress.
 pub(super) struct Naive<'a> {
     /// The store at each revision.
     states: &'a [Map],
@@ -24,7 +24,7 @@ pub(super) struct Naive<'a> {
     pub(super) work: Map,
     pub(super) touched: BTreeSet<Bytes>,
     leases: Leases,
-    /// Those that it has ended.
+    /// The leases that the transaction has revoked.
     ended: BTreeSet<LeaseId>,
     passed: usize,
 }
@@ -35,7 +35,7 @@ impl<'a> Naive<'a> {
         Self { states, compacted, work, touched: BTreeSet::new(), leases, ended: BTreeSet::new(), passed: 0 }
     }
 
-    /// The leases behind it: one that was made for a key is there as long as the key has it.
+    /// The leases after the transaction. A single-key lease exists only while its key is attached to it.
     pub(super) fn leases(&self) -> Leases {
         let is_held = |id, key: &Key| self.work.get(key.as_bytes()).is_some_and(|(meta, _)| meta.lease == id);
         let mut leases = self.leases.clone();
@@ -48,7 +48,7 @@ impl<'a> Naive<'a> {
         Revision::new(self.states.len() as u64)
     }
 
-    /// Whether all comparisons hold, and the answers.
+    /// Runs a transaction. Returns whether all comparisons held, and the responses.
     pub(super) fn run(&mut self, txn: &Txn) -> Result<(bool, Vec<OpReply>), Rejection> {
         let mut succeeded = true;
         for compare in &txn.compares {
@@ -65,7 +65,8 @@ impl<'a> Naive<'a> {
             TxnOp::Get { selector, limit, keys_only } => {
                 let found = self.select(selector)?;
                 let count = found.len() as u64;
-                let records = found.into_iter().take(*limit as usize).map(|record| shown(record, *keys_only)).collect();
+                let records =
+                    found.into_iter().take(*limit as usize).map(|record| response_record(record, *keys_only)).collect();
                 OpReply::Get { records, count, keys_only: *keys_only }
             }
             TxnOp::Delete { selector } => OpReply::Delete { deleted: self.remove(selector)?.len() as u64 },
@@ -95,14 +96,14 @@ impl<'a> Naive<'a> {
                 OpReply::Revoked { deleted: self.end(*lease), more: false }
             }
             TxnOp::PutFor { key, value, lease, ttl_ms } => {
-                let made = Lease { ttl_ms: *ttl_ms, key: Some(key.clone()), ..Lease::default() };
-                let has = self.work.get(key.as_bytes()).map_or(LeaseId::ZERO, |(meta, _)| meta.lease);
-                let is_own = self.leases.get(&has).is_some_and(|own| own.key.as_ref() == Some(key));
-                let lease = if is_own { has } else { *lease };
+                let new_lease = Lease { ttl_ms: *ttl_ms, key: Some(key.clone()), ..Lease::default() };
+                let current_lease = self.work.get(key.as_bytes()).map_or(LeaseId::ZERO, |(meta, _)| meta.lease);
+                let is_own = self.leases.get(&current_lease).is_some_and(|own| own.key.as_ref() == Some(key));
+                let lease = if is_own { current_lease } else { *lease };
                 if is_own {
-                    self.leases.insert(has, made);
+                    self.leases.insert(current_lease, new_lease);
                 } else {
-                    self.grant(lease, made)?;
+                    self.grant(lease, new_lease)?;
                 }
                 self.put(key, value.clone(), lease)?
             }
@@ -117,7 +118,7 @@ impl<'a> Naive<'a> {
         Ok(())
     }
 
-    /// Ends a lease; tells how many keys went with it.
+    /// Revokes a lease, and returns the number of keys deleted.
     pub(super) fn end(&mut self, id: LeaseId) -> u64 {
         self.leases.remove(&id);
         self.ended.insert(id);
@@ -132,8 +133,8 @@ impl<'a> Naive<'a> {
 
     fn put(&mut self, key: &Key, value: Bytes, lease: LeaseId) -> Result<OpReply, Rejection> {
         let next = self.next();
-        let has = self.work.get(key.as_bytes()).map_or(LeaseId::ZERO, |(meta, _)| meta.lease);
-        if lease != LeaseId::ZERO && lease != has {
+        let current_lease = self.work.get(key.as_bytes()).map_or(LeaseId::ZERO, |(meta, _)| meta.lease);
+        if lease != LeaseId::ZERO && lease != current_lease {
             match &self.leases.get(&lease).ok_or(Rejection::NoSuchLease { lease })?.key {
                 Some(other) if other != key => return Err(Rejection::LeaseOfKey { lease, key: other.clone() }),
                 _ => {}
@@ -172,7 +173,7 @@ impl<'a> Naive<'a> {
             let found = select(&self.states[requested.get() as usize], &query.selector);
             if let Selector::Range(_) = query.selector {
                 self.select(&query.selector)?;
-                self.pass(found.len())?;
+                self.count_keys(found.len())?;
             }
             found
         };
@@ -185,7 +186,7 @@ impl<'a> Naive<'a> {
             .filter(|record| is_within(record.meta.mod_revision, query.modified))
             .filter(|record| is_within(record.meta.create_revision, query.created))
             .collect();
-        // The greatest of those that are left, or the least, again and again: the first by key of equal ones.
+        // Selection sort. Ties stay in key order.
         let (mut sorted, number) = (Vec::new(), |number: u64| number.to_be_bytes().to_vec());
         let rank = |record: &Record| match query.sort {
             SortBy::Key => record.key.as_bytes().to_vec(),
@@ -202,7 +203,7 @@ impl<'a> Naive<'a> {
                     best = at;
                 }
             }
-            sorted.push(shown(records.remove(best), query.keys_only));
+            sorted.push(response_record(records.remove(best), query.keys_only));
         }
         let limit = query.limit as usize;
         let more = limit > 0 && sorted.len() > limit;
@@ -210,16 +211,16 @@ impl<'a> Naive<'a> {
         Ok(OpReply::Found { records: sorted, count, more, keys_only: query.keys_only })
     }
 
-    /// What the transaction sees of a selector.
+    /// The records that a selector matches, including the transaction's own changes.
     fn select(&mut self, selector: &Selector) -> Result<Vec<Record>, Rejection> {
         if let Selector::Range(range) = selector {
             let keys: BTreeSet<&Bytes> = self.work.keys().chain(&self.touched).collect();
-            self.pass(keys.into_iter().filter(|key| range.contains(key)).count())?;
+            self.count_keys(keys.into_iter().filter(|key| range.contains(key)).count())?;
         }
         Ok(select(&self.work, selector))
     }
 
-    fn pass(&mut self, keys: usize) -> Result<(), Rejection> {
+    fn count_keys(&mut self, keys: usize) -> Result<(), Rejection> {
         self.passed += keys;
         if self.passed > KEYS_MAX { Err(Rejection::TooManyKeys { limit: KEYS_MAX as u64 }) } else { Ok(()) }
     }
@@ -236,7 +237,7 @@ impl<'a> Naive<'a> {
             return Ok(meets(None, target, *operator));
         }
         for (_, record) in found {
-            self.pass(1)?;
+            self.count_keys(1)?;
             if !meets(Some(record), target, *operator) {
                 return Ok(false);
             }
@@ -256,7 +257,7 @@ fn meets(found: Option<&(RecordMeta, Bytes)>, target: &CompareTarget, operator: 
         CompareTarget::CreateRevision(operand) => meta.create_revision.cmp(operand),
         CompareTarget::ModRevision(operand) => meta.mod_revision.cmp(operand),
         CompareTarget::Lease(operand) => meta.lease.cmp(operand),
-        CompareTarget::Every { .. } => unreachable!("no range stands in another"),
+        CompareTarget::Every { .. } => unreachable!("range comparisons are not nested"),
     };
     match operator {
         CompareOperator::Equal => ordering.is_eq(),
@@ -268,7 +269,7 @@ fn meets(found: Option<&(RecordMeta, Bytes)>, target: &CompareTarget, operator: 
     }
 }
 
-fn shown(record: Record, keys_only: bool) -> Record {
+fn response_record(record: Record, keys_only: bool) -> Record {
     if keys_only { Record { value: Bytes::new(), ..record } } else { record }
 }
 

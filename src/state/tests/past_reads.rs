@@ -30,7 +30,7 @@ fn read(query: Query) -> TxnOp {
     TxnOp::Query(Box::new(query))
 }
 
-/// One of the branches runs, and the other is `unused`.
+/// A transaction that runs the branch `used`, and has `unused` as its other branch.
 fn choose(succeeds: bool, used: Vec<TxnOp>, unused: Vec<TxnOp>) -> Txn {
     let target = CompareTarget::Version(u64::from(!succeeds));
     let compares = vec![Compare { key: key("absent"), target, operator: CompareOperator::Equal }];
@@ -116,7 +116,7 @@ fn a_past_range_that_is_too_large_to_store_rejects_the_write_only_if_its_branch_
 }
 
 #[test]
-fn results_of_branches_that_do_not_run_leave_no_count_to_apply() {
+fn large_results_in_unused_branches_do_not_make_apply_count_a_past_range() {
     let (mut harness, past) = churned();
     harness.done(put("q/large", vec![0; RESPONSE_BYTES_MAX * 3 / 4]));
     let large = read(query(harness.machine.reader().applied().revision, 9));
@@ -197,7 +197,7 @@ fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
 }
 
 #[test]
-fn the_bytes_of_carried_results_stay_readable_and_mean_nothing_below_their_level() {
+fn carried_results_stay_readable_and_are_ignored_below_their_level() {
     // An applied operation, a count of 5, and a nested transaction with one applied operation in its second branch.
     let carrying = request("\0past reads\0AwABBAAFAAACAAEAAA==\0name").unwrap();
     let (sent, reads) = PastReads::detach(&carrying, Level::CARRIED_READS).unwrap();

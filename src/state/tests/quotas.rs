@@ -8,12 +8,12 @@ use proptest::prelude::*;
 
 use super::super::*;
 use super::harness::{Entry, Harness, command, operation};
-use super::model::{Model, keys, of_level, txns, wide_txns};
+use super::model::{Model, extended_txns, keys, of_level, txns};
 use super::naive::Map;
 use crate::storage::FaultPoint;
 use crate::types::Revision;
 
-/// What happens to the machine.
+/// One step of a random history.
 #[derive(Debug, Clone)]
 enum Step {
     Entry(Vec<Txn>),
@@ -27,16 +27,16 @@ enum Step {
     Compact,
 }
 
-/// A quota as one would keep it by hand.
-struct Own {
+/// A quota in the model.
+struct ModelQuota {
     limit_bytes: u64,
-    /// Until it was counted: since when, and whether it is forced.
+    /// Until the quota is counted: the revision to count at, and whether it is forced.
     counting: Option<(Revision, bool)>,
 }
 
-struct ByHand {
+struct QuotaModel {
     model: Model,
-    quotas: BTreeMap<Bytes, Own>,
+    quotas: BTreeMap<Bytes, ModelQuota>,
 }
 
 fn bytes_of(state: &Map, prefix: &[u8]) -> u64 {
@@ -44,7 +44,7 @@ fn bytes_of(state: &Map, prefix: &[u8]) -> u64 {
     held.map(|(key, (_, value))| (key.len() + value.len()) as u64).sum()
 }
 
-impl ByHand {
+impl QuotaModel {
     fn used(&self, prefix: &[u8]) -> u64 {
         bytes_of(self.model.states.last().unwrap(), prefix)
     }
@@ -54,10 +54,10 @@ impl ByHand {
         let leases = self.model.leases.clone();
         let outcome = self.model.apply(txn);
         let before = &self.model.states[states - 1];
-        for (prefix, own) in self.quotas.iter().filter(|(_, own)| own.counting.is_none()) {
+        for (prefix, rule) in self.quotas.iter().filter(|(_, rule)| rule.counting.is_none()) {
             let (used_bytes, wanted_bytes) = (bytes_of(before, prefix), self.used(prefix));
-            if wanted_bytes > used_bytes && wanted_bytes > own.limit_bytes {
-                let (prefix, limit_bytes) = (prefix.clone(), own.limit_bytes);
+            if wanted_bytes > used_bytes && wanted_bytes > rule.limit_bytes {
+                let (prefix, limit_bytes) = (prefix.clone(), rule.limit_bytes);
                 self.model.states.truncate(states);
                 self.model.records.truncate(records);
                 self.model.leases = leases;
@@ -75,16 +75,16 @@ impl ByHand {
                 let limit_bytes = QUOTA_PREFIXES_BYTES_MAX as u64;
                 return Err(Rejection::TooManyQuotas { limit: QUOTAS_MAX as u64, limit_bytes });
             }
-            None => drop(self.quotas.insert(prefix, Own { limit_bytes, counting: Some((revision, force)) })),
-            Some(own) if own.limit_bytes != limit_bytes && !force && own.counting.is_some() => {
+            None => drop(self.quotas.insert(prefix, ModelQuota { limit_bytes, counting: Some((revision, force)) })),
+            Some(rule) if rule.limit_bytes != limit_bytes && !force && rule.counting.is_some() => {
                 return Err(Rejection::QuotaUncounted { prefix });
             }
-            Some(own) if own.limit_bytes != limit_bytes && !force && used_bytes > limit_bytes => {
+            Some(rule) if rule.limit_bytes != limit_bytes && !force && used_bytes > limit_bytes => {
                 return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes });
             }
-            Some(own) => {
-                own.limit_bytes = limit_bytes;
-                own.counting = own.counting.map(|(since, before)| (since, before || force));
+            Some(rule) => {
+                rule.limit_bytes = limit_bytes;
+                rule.counting = rule.counting.map(|(since, before)| (since, before || force));
             }
         }
         Ok(Reply::Target)
@@ -93,13 +93,13 @@ impl ByHand {
     fn count(&mut self) -> Vec<Outcome> {
         let (oldest, newest) = (self.model.compacted, self.model.revision());
         let uncounted: Vec<_> =
-            self.quotas.iter().filter_map(|(prefix, own)| Some((prefix.clone(), own.counting?))).collect();
+            self.quotas.iter().filter_map(|(prefix, rule)| Some((prefix.clone(), rule.counting?))).collect();
         let count = |(prefix, (since, force)): (Bytes, (Revision, bool))| {
             let used_bytes = self.used(&prefix);
-            let own = self.quotas.get_mut(&prefix).unwrap();
-            own.counting = (since < oldest).then_some((newest, force));
-            let limit_bytes = own.limit_bytes;
-            if own.counting.is_none() && used_bytes > limit_bytes && !force {
+            let rule = self.quotas.get_mut(&prefix).unwrap();
+            rule.counting = (since < oldest).then_some((newest, force));
+            let limit_bytes = rule.limit_bytes;
+            if rule.counting.is_none() && used_bytes > limit_bytes && !force {
                 self.quotas.remove(&prefix);
                 return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes });
             }
@@ -109,10 +109,10 @@ impl ByHand {
     }
 
     fn check(&self, machine: &StateMachine) -> Result<(), TestCaseError> {
-        let quota = |(prefix, own): (&Bytes, &Own)| Quota {
+        let quota = |(prefix, rule): (&Bytes, &ModelQuota)| Quota {
             prefix: prefix.clone(),
-            limit_bytes: own.limit_bytes,
-            used_bytes: own.counting.is_none().then(|| self.used(prefix)),
+            limit_bytes: rule.limit_bytes,
+            used_bytes: rule.counting.is_none().then(|| self.used(prefix)),
         };
         let expected: Vec<_> = self.quotas.iter().map(quota).collect();
         prop_assert_eq!(machine.applied().quotas.iter().collect::<Vec<_>>(), expected);
@@ -126,7 +126,7 @@ fn prefixes() -> impl Strategy<Value = Bytes> {
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
-        12 => prop::collection::vec(prop_oneof![txns(), wide_txns()], 0..4).prop_map(Step::Entry),
+        12 => prop::collection::vec(prop_oneof![txns(), extended_txns()], 0..4).prop_map(Step::Entry),
         4 => (prefixes(), 1..400_u64, any::<bool>())
             .prop_map(|(prefix, limit_bytes, force)| Step::Set { prefix, limit_bytes, force }),
         1 => prefixes().prop_map(Step::Remove),
@@ -139,25 +139,25 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn run(harness: &mut Harness, hand: &mut ByHand, step: Step) -> Result<(), TestCaseError> {
+fn run(harness: &mut Harness, reference: &mut QuotaModel, step: Step) -> Result<(), TestCaseError> {
     match step {
         Step::Entry(txns) => {
-            let txns = of_level(txns, hand.model.level);
-            let expected: Vec<Outcome> = txns.iter().map(|txn| hand.write(txn)).collect();
+            let txns = of_level(txns, reference.model.level);
+            let expected: Vec<Outcome> = txns.iter().map(|txn| reference.write(txn)).collect();
             prop_assert_eq!(harness.enter(Entry::Commands(txns.into_iter().map(command).collect())), expected);
         }
         Step::Set { prefix, limit_bytes, force } => {
-            let expected = hand.set(&prefix, limit_bytes, force);
+            let expected = reference.set(&prefix, limit_bytes, force);
             let change = QuotaChange::Set { prefix, limit_bytes, force };
             prop_assert_eq!(harness.run(operation(Operation::Quota(change))), expected);
         }
         Step::Remove(prefix) => {
             let no_such = Rejection::NoSuchQuota { prefix: prefix.clone() };
-            let expected = hand.quotas.remove(&prefix).map(|_| Reply::Target).ok_or(no_such);
+            let expected = reference.quotas.remove(&prefix).map(|_| Reply::Target).ok_or(no_such);
             prop_assert_eq!(harness.run(operation(Operation::Quota(QuotaChange::Remove { prefix }))), expected);
         }
         Step::Count => {
-            let expected = hand.count();
+            let expected = reference.count();
             prop_assert_eq!(harness.count_quotas(), expected);
         }
         Step::Checkpoint => drop(harness.checkpoint().unwrap()),
@@ -169,29 +169,29 @@ fn run(harness: &mut Harness, hand: &mut ByHand, step: Step) -> Result<(), TestC
         Step::Crash => harness.crash_and_replay(0),
         Step::Restore => harness.restore(),
         Step::Compact => {
-            let newest = hand.model.revision();
-            prop_assert_eq!(harness.run(operation(Operation::Compact(newest))), hand.model.compact(newest));
+            let newest = reference.model.revision();
+            prop_assert_eq!(harness.run(operation(Operation::Compact(newest))), reference.model.compact(newest));
         }
     }
-    hand.check(&harness.machine)
+    reference.check(&harness.machine)
 }
 
 proptest! {
     #[test]
-    fn quotas_count_what_a_plain_map_holds_and_refuse_what_is_too_much(
-        // Written before there are quotas, with pointers that do not tell how long values are.
+    fn usage_matches_the_model_and_writes_over_a_quota_are_rejected(
+        // Written below the level of quotas, so their pointers lack the value length.
         older in prop::collection::vec(txns(), 0..6),
         level in 1..Level::QUOTAS.get(),
         script in prop::collection::vec(steps(), 1..50),
     ) {
-        let (mut harness, mut hand) = (Harness::new(), ByHand { model: Model::new(), quotas: BTreeMap::new() });
+        let (mut harness, mut reference) = (Harness::new(), QuotaModel { model: Model::new(), quotas: BTreeMap::new() });
         harness.done(operation(Operation::Raise(Level::new(level))));
-        run(&mut harness, &mut hand, Step::Entry(older))?;
-        run(&mut harness, &mut hand, Step::Checkpoint)?;
+        run(&mut harness, &mut reference, Step::Entry(older))?;
+        run(&mut harness, &mut reference, Step::Checkpoint)?;
         harness.done(operation(Operation::Raise(Level::NEWEST)));
-        hand.model.level = Level::NEWEST;
+        reference.model.level = Level::NEWEST;
         for step in script {
-            run(&mut harness, &mut hand, step)?;
+            run(&mut harness, &mut reference, step)?;
         }
     }
 }
@@ -211,7 +211,7 @@ fn number_and_length_of_quotas_are_bounded() {
     let before = harness.machine.applied().quotas.clone();
     assert!(matches!(harness.run(set(b"more".to_vec())), Err(Rejection::TooManyQuotas { .. })));
     assert_eq!(harness.machine.applied().quotas, before);
-    // All of them are in checkpoints and copies.
+    // All quotas survive a checkpoint and a restore.
     harness.checkpoint().unwrap();
     harness.crash(0);
     assert_eq!(harness.machine.applied().quotas, before);

@@ -1,5 +1,5 @@
-//! `apply` is total: at every format level it applies or rejects any decodable command, and the state that results can be
-//! checkpointed, compacted, written as a snapshot and opened again.
+//! `apply` is total: at every format level it applies or rejects any decodable command, and the state that results can
+//! be checkpointed, compacted, written as a snapshot and opened again.
 //!
 //! `QUORATE_TEST_APPLY_SEEDS=1000` runs more seeds, and `QUORATE_TEST_APPLY_FIRST_SEED` starts at another one.
 
@@ -38,7 +38,7 @@ fn at_level(level: u8) -> Harness {
     harness
 }
 
-/// What replicas must agree on. How far each has removed compacted records is its own matter.
+/// The state that replicas must agree on. It excludes the progress of physical compaction, which is local.
 fn replicated(applied: &Applied) -> impl PartialEq + std::fmt::Debug + use<> {
     let ExtendedState { level, quotas, users, mirrors, timeline, internal, .. } = ExtendedState::clone(applied);
     let counters = (applied.position, applied.revision, applied.compacted, applied.hash, internal.turn, level);

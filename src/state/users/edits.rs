@@ -55,14 +55,14 @@ pub enum UserEdit {
         /// The hash of the password.
         password: String,
     },
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     GrantRole {
         /// The user.
         user: String,
         /// The role.
         role: String,
     },
-    /// Takes a role from a user who has it.
+    /// Revokes a role from a user who has it.
     RevokeRole {
         /// The user.
         user: String,

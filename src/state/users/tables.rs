@@ -40,11 +40,11 @@ fn is_session(id: &str, level: Level) -> bool {
     level >= Level::CHECKED_APPLY && id.starts_with(SESSION_PREFIX)
 }
 
-fn check_number(kind: &str, number: usize, most: usize) -> Result<(), Denial> {
-    if number < most {
+fn check_limit(kind: &str, number: usize, limit: usize) -> Result<(), Denial> {
+    if number < limit {
         Ok(())
     } else {
-        Err(Denial::Conflict(format!("the limit of {most} {kind} is reached; remove some")))
+        Err(Denial::Conflict(format!("the limit of {limit} {kind} is reached; remove some")))
     }
 }
 
@@ -67,7 +67,7 @@ impl UserTables {
         }
         let name = valid_name("role", name)?;
         if !self.roles.contains_key(&name) {
-            check_number("roles", self.roles.len(), ROLES_MAX)?;
+            check_limit("roles", self.roles.len(), ROLES_MAX)?;
         }
         let normalized =
             |grant: &ScopedGrant| Some(ScopedGrant { right: grant.right, scope: grant.scope.clone().normalized()? });
@@ -107,7 +107,7 @@ impl UserTables {
             }
         }
         if !self.users.contains_key(&name) {
-            check_number("users", self.users.len(), USERS_MAX)?;
+            check_limit("users", self.users.len(), USERS_MAX)?;
         }
         if password.is_some_and(|password| password.len() > PASSWORD_CHARS_MAX) {
             return Err(Denial::Invalid(format!("the hash of a password has {PASSWORD_CHARS_MAX} characters at most")));
@@ -159,7 +159,7 @@ impl UserTables {
         if self.tokens.contains_key(&id) {
             return Err(Denial::Conflict(format!("the token {id} already exists")));
         }
-        check_number("tokens", self.tokens.len(), TOKENS_MAX)?;
+        check_limit("tokens", self.tokens.len(), TOKENS_MAX)?;
         // Session tokens have a limit of their own, so that no other sign-in evicts one.
         let own = self.tokens.iter().filter(|(id, other)| other.user == token.user && !is_session(id, level));
         if !is_session(&id, level) && own.clone().count() >= USER_TOKENS_MAX {

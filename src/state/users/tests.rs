@@ -12,7 +12,7 @@ use crate::storage::MemoryEngine;
 use crate::test_support::golden;
 use crate::types::{Key, LogIndex, LogPosition, NodeId, Selector, Term};
 
-/// A state machine with the log that it was given.
+/// A state machine with its engine, last log index and clock.
 struct Machine {
     machine: StateMachine,
     engine: Arc<MemoryEngine>,
@@ -45,7 +45,7 @@ impl Machine {
     }
 
     /// Whether a user may run one operation.
-    fn tries(&mut self, user: &str, op: TxnOp) -> Result<(), Denial> {
+    fn run_as(&mut self, user: &str, op: TxnOp) -> Result<(), Denial> {
         let principal = if user.is_empty() { Principal::Anonymous } else { Principal::User(user.into()) };
         let before = (self.machine.applied().revision, self.machine.applied().hash);
         match self.run(principal, Operation::Txn(Txn { success: vec![op], ..Txn::default() })) {
@@ -58,7 +58,7 @@ impl Machine {
         }
     }
 
-    fn turn_on(&mut self) {
+    fn enable_auth(&mut self) {
         self.change(UserChange::TurnOn { id: "t0".into(), token: token("root") }).unwrap();
     }
 
@@ -84,34 +84,34 @@ fn selector(key: &str) -> Selector {
 }
 
 #[test]
-fn everybody_is_served_until_users_are_asked_for_and_then_users_as_their_roles_say() {
+fn roles_are_enforced_only_while_authentication_is_enabled() {
     let mut machine = Machine::new();
-    machine.tries("", put("a", 0)).unwrap();
-    machine.turn_on();
-    assert_eq!(machine.tries("", put("a", 0)), Err(Denial::NotSignedIn));
-    assert_eq!(machine.tries("ada", put("a", 0)), Err(Denial::NotSignedIn), "there is no such user");
-    machine.tries("root", put("a", 0)).unwrap();
+    machine.run_as("", put("a", 0)).unwrap();
+    machine.enable_auth();
+    assert_eq!(machine.run_as("", put("a", 0)), Err(Denial::NotSignedIn));
+    assert_eq!(machine.run_as("ada", put("a", 0)), Err(Denial::NotSignedIn), "there is no such user");
+    machine.run_as("root", put("a", 0)).unwrap();
     machine.user("ada", &[(Permission::Write, "ada/"), (Permission::Read, "a")]);
-    machine.tries("ada", put("ada/x", 0)).unwrap();
-    let denied = machine.tries("ada", put("b", 0)).unwrap_err();
+    machine.run_as("ada", put("ada/x", 0)).unwrap();
+    let denied = machine.run_as("ada", put("b", 0)).unwrap_err();
     assert_eq!(denied.to_string(), "ada may not write the key 'b'; grant the user a role with this permission");
     machine.change(UserChange::SetRole { name: "ada".into(), grants: Vec::new() }).unwrap();
-    assert!(machine.tries("ada", put("ada/x", 0)).is_err(), "a right that was taken back is gone");
+    assert!(machine.run_as("ada", put("ada/x", 0)).is_err(), "the permission was revoked");
     machine.change(UserChange::TurnOff).unwrap();
-    machine.tries("", put("a", 0)).unwrap();
+    machine.run_as("", put("a", 0)).unwrap();
 }
 
 #[test]
-fn of_two_who_turn_it_on_one_is_refused_and_an_administrator_always_stays() {
+fn authentication_is_enabled_only_once_and_the_last_administrator_cannot_be_removed() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     let again = UserChange::TurnOn { id: "t1".into(), token: token("mallory") };
     assert!(matches!(machine.change(again), Err(Denial::Conflict(_))));
     assert!(machine.machine.applied().users.user("mallory").is_none());
     let again = UserChange::TurnOn { id: "t0".into(), token: token("root") };
-    machine.change(again).expect("the same again, because its answer was lost");
-    let ends = Token { expires: Some(WallTime::new(9_000)), ..token("root") };
-    machine.change(UserChange::AddToken { id: "t2".into(), token: ends }).unwrap();
+    machine.change(again).expect("a retry after a lost response succeeds");
+    let expiring = Token { expires: Some(WallTime::new(9_000)), ..token("root") };
+    machine.change(UserChange::AddToken { id: "t2".into(), token: expiring }).unwrap();
     for change in [
         UserChange::RemoveUser { name: "root".into() },
         UserChange::RemoveToken { id: "t0".into() },
@@ -125,20 +125,20 @@ fn of_two_who_turn_it_on_one_is_refused_and_an_administrator_always_stays() {
 }
 
 #[test]
-fn what_was_planted_under_the_name_of_the_first_administrator_counts_no_more() {
+fn enabling_authentication_drops_earlier_credentials_of_the_first_administrator() {
     let mut machine = Machine::new();
     let (name, password) = ("root".to_owned(), Some("known to somebody".to_owned()));
     machine.change(UserChange::SetUser { name, roles: None, password }).unwrap();
     machine.change(UserChange::AddToken { id: "planted".into(), token: token("root") }).unwrap();
-    machine.turn_on();
+    machine.enable_auth();
     let users = machine.machine.applied().users.clone();
     assert_eq!((users.user("root").unwrap().password.as_ref(), users.tokens().count()), (None, 1));
 }
 
 #[test]
-fn whoever_signs_in_again_and_again_takes_no_room_from_others() {
+fn repeated_sign_ins_stay_within_the_token_limit_of_the_user() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     machine.user("ada", &[]);
     for number in 0..2 * USER_TOKENS_MAX {
         let expires = Some(WallTime::new(5_000 + number as u64));
@@ -151,30 +151,30 @@ fn whoever_signs_in_again_and_again_takes_no_room_from_others() {
 }
 
 #[test]
-fn a_lease_is_of_whoever_has_made_it() {
+fn a_lease_belongs_to_the_user_who_granted_it() {
     let mut machine = Machine::new();
     let grant = |lease| TxnOp::Grant { lease: LeaseId::new(lease), ttl_ms: 1_000 };
-    machine.tries("", grant(1)).unwrap();
-    machine.turn_on();
+    machine.run_as("", grant(1)).unwrap();
+    machine.enable_auth();
     machine.user("ada", &[(Permission::Write, "")]);
     machine.user("bob", &[(Permission::Write, "")]);
-    machine.tries("ada", grant(2)).unwrap();
-    machine.tries("ada", put("a", 2)).unwrap();
+    machine.run_as("ada", grant(2)).unwrap();
+    machine.run_as("ada", put("a", 2)).unwrap();
     let other = Err(Denial::LeaseOfOther { lease: LeaseId::new(2) });
-    assert_eq!(machine.tries("bob", put("b", 2)), other);
-    assert_eq!(machine.tries("bob", TxnOp::Revoke { lease: LeaseId::new(2) }), other);
-    machine.tries("bob", put("b", 1)).expect("one from before belongs to nobody");
+    assert_eq!(machine.run_as("bob", put("b", 2)), other);
+    assert_eq!(machine.run_as("bob", TxnOp::Revoke { lease: LeaseId::new(2) }), other);
+    machine.run_as("bob", put("b", 1)).expect("a lease from before authentication has no owner");
     machine.user("eve", &[(Permission::Write, "e")]);
-    let denied = machine.tries("eve", TxnOp::Revoke { lease: LeaseId::new(1) });
-    assert_eq!(denied, Err(Denial::LeaseOfOther { lease: LeaseId::new(1) }), "it ends with a key that is not hers");
-    machine.tries("bob", TxnOp::Revoke { lease: LeaseId::new(1) }).unwrap();
-    machine.tries("root", TxnOp::Revoke { lease: LeaseId::new(2) }).unwrap();
+    let denied = machine.run_as("eve", TxnOp::Revoke { lease: LeaseId::new(1) });
+    assert_eq!(denied, Err(Denial::LeaseOfOther { lease: LeaseId::new(1) }), "eve may not delete its key");
+    machine.run_as("bob", TxnOp::Revoke { lease: LeaseId::new(1) }).unwrap();
+    machine.run_as("root", TxnOp::Revoke { lease: LeaseId::new(2) }).unwrap();
 }
 
 #[test]
-fn the_right_to_locks_is_that_to_claims_alone() {
+fn the_lock_permission_covers_only_lock_claims() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     machine.user("ada", &[(Permission::Lock, "locks/")]);
     let claim = TxnOp::PutFor {
         key: Key::new("locks/a/1f").unwrap(),
@@ -182,20 +182,20 @@ fn the_right_to_locks_is_that_to_claims_alone() {
         lease: LeaseId::new(31),
         ttl_ms: 1_000,
     };
-    machine.tries("ada", claim).unwrap();
-    machine.tries("ada", TxnOp::Get { selector: selector("locks/a/1f"), limit: 1, keys_only: false }).unwrap();
-    assert!(machine.tries("ada", put("locks/a/1f", 0)).is_err());
-    // It looks like one, and is none.
-    machine.tries("root", put("locks/a", 0)).unwrap();
-    assert!(machine.tries("ada", TxnOp::Delete { selector: selector("locks/a") }).is_err());
-    assert!(machine.tries("ada", TxnOp::Delete { selector: selector("locks/x") }).is_err());
-    machine.tries("ada", TxnOp::Delete { selector: selector("locks/a/1f") }).unwrap();
+    machine.run_as("ada", claim).unwrap();
+    machine.run_as("ada", TxnOp::Get { selector: selector("locks/a/1f"), limit: 1, keys_only: false }).unwrap();
+    assert!(machine.run_as("ada", put("locks/a/1f", 0)).is_err());
+    // A key with the name of a lock claim, but without its lease, is not a claim.
+    machine.run_as("root", put("locks/a", 0)).unwrap();
+    assert!(machine.run_as("ada", TxnOp::Delete { selector: selector("locks/a") }).is_err());
+    assert!(machine.run_as("ada", TxnOp::Delete { selector: selector("locks/x") }).is_err());
+    machine.run_as("ada", TxnOp::Delete { selector: selector("locks/a/1f") }).unwrap();
 }
 
 #[test]
-fn tokens_that_have_expired_are_forgotten_and_go_with_their_user() {
+fn tokens_are_removed_after_they_expire_and_with_their_user() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     machine.user("ada", &[]);
     let until = |expires| Token { expires: Some(WallTime::new(expires)), ..token("ada") };
     machine.change(UserChange::AddToken { id: "a".into(), token: until(1_500) }).unwrap();
@@ -207,14 +207,14 @@ fn tokens_that_have_expired_are_forgotten_and_go_with_their_user() {
     assert_eq!(ids(&machine), ["b", "c", "t0"]);
     machine.change(UserChange::RemoveUser { name: "ada".into() }).unwrap();
     assert_eq!(ids(&machine), ["t0"]);
-    let nobodys = UserChange::AddToken { id: "d".into(), token: token("ada") };
-    assert_eq!(machine.change(nobodys), Err(Denial::Unknown { kind: "user".into(), name: "ada".into() }));
+    let of_removed_user = UserChange::AddToken { id: "d".into(), token: token("ada") };
+    assert_eq!(machine.change(of_removed_user), Err(Denial::Unknown { kind: "user".into(), name: "ada".into() }));
 }
 
 #[test]
-fn users_come_back_from_checkpoints_and_copies() {
+fn users_survive_checkpoints_and_copies() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     machine.user("ada", &[(Permission::Read, "a"), (Permission::Write, "b")]);
     let after = machine.machine.applied().clone();
     let (pinned, copy) = (machine.machine.pin(), Arc::new(MemoryEngine::new()));
@@ -228,9 +228,9 @@ fn users_come_back_from_checkpoints_and_copies() {
 }
 
 #[test]
-fn what_is_none_or_too_much_is_refused() {
+fn invalid_unknown_and_surplus_roles_are_rejected() {
     let mut machine = Machine::new();
-    machine.turn_on();
+    machine.enable_auth();
     let role = |name: &str| UserChange::SetRole { name: name.into(), grants: Vec::new() };
     let user = |name: &str, role: &str| UserChange::SetUser {
         name: name.into(),
@@ -244,10 +244,10 @@ fn what_is_none_or_too_much_is_refused() {
         machine.change(role(&format!("r{number}"))).unwrap();
     }
     assert!(matches!(machine.change(role("more")), Err(Denial::Conflict(_))));
-    machine.change(role("r0")).expect("one that there is can be changed");
+    machine.change(role("r0")).expect("an existing role can be changed");
 }
 
-/// What looks like a claim to a lock is a key like others here.
+/// A state in which no key has a lease, so that no key is a lock claim.
 struct NoClaims;
 
 impl LeaseLookup for NoClaims {
@@ -264,7 +264,7 @@ impl LeaseLookup for NoClaims {
     }
 }
 
-/// A user, with or without claim mappings, and the numbers of all that may give it roles.
+/// A caller with or without claim mappings, and the numbers of its user and its mappings.
 fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec<usize>) {
     let subjects: Vec<usize> = (0..random.random_range(1..4)).map(|_| random.random_range(0..numbers)).collect();
     let user = format!("u{}", subjects[0]);
@@ -277,9 +277,9 @@ fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec
     (Principal::authenticated(user, Credential::MappedJwt { expires: WallTime::new(1), mappings }), subjects)
 }
 
-/// A million requests by callers with random permissions, against the plain meaning of prefixes, keys and ranges.
+/// Checks a million requests by callers with random permissions against a simple model of prefixes, keys and ranges.
 #[test]
-fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
+fn no_request_accesses_a_key_outside_the_callers_permissions() {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
@@ -289,7 +289,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     let text = |random: &mut SmallRng, least: usize| -> String {
         (0..random.random_range(least..4)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]).collect()
     };
-    // What each user was granted, as plainly as it can be told.
+    // The model: the grants of each user.
     let mut granted: Vec<Vec<(Permission, KeyScope)>> = Vec::new();
     let mut tables = UserTables { is_on: true, ..UserTables::default() };
     for user in 0..USERS {
@@ -341,7 +341,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         let (principal, subjects) = random_caller(&mut random, USERS + 5);
         let granted: Vec<_> = subjects.iter().filter_map(|number| granted.get(*number)).flatten().collect();
         let (one, other) = (text(&mut random, 1), text(&mut random, 1));
-        // What it is about, and keys that it could tell of or change: the first, one right behind it, and the last ones.
+        // The range of the request, and sample keys in it: the first, its successor, and keys near the end.
         let (rest, last) = other.split_at(other.len() - 1);
         let last = format!("{rest}{}~", char::from(last.as_bytes()[0] - 1));
         let end = random.random_bool(0.8).then(|| bytes::Bytes::from(other.clone()));
@@ -349,15 +349,18 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         let mut keys = vec![one.clone(), format!("{one}\0"), last, "~".into()];
         keys.retain(|key| *key >= one && (end.is_none() || *key < other));
         let (kind, key) = (random.random_range(0..7), Key::new(one.clone()).unwrap());
-        let (mut about, mut target) = (Selector::Range(range), CompareTarget::Version(0));
+        let (mut selected, mut target) = (Selector::Range(range), CompareTarget::Version(0));
         if kind < 2 || random.random() {
-            (about, keys) = (selector(&one), vec![one.clone()]);
+            (selected, keys) = (selector(&one), vec![one.clone()]);
         } else {
             target = CompareTarget::Every { end, target: Box::new(target) };
         }
         for right in [Permission::Watch, Permission::Lock] {
-            let is_allowed = users.check(&principal, right, (&about).into()).is_ok();
-            assert!(!is_allowed || keys.iter().all(|key| may(&granted, right, key)), "{right} {about:?} {granted:?}");
+            let is_allowed = users.check(&principal, right, (&selected).into()).is_ok();
+            assert!(
+                !is_allowed || keys.iter().all(|key| may(&granted, right, key)),
+                "{right} {selected:?} {granted:?}"
+            );
         }
         let of = |op| Txn { success: vec![op], ..Txn::default() };
         let (read, write, both) =
@@ -365,15 +368,15 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
         let (mut txn, rights) = match kind {
             0 => (of(put(&one, 0)), write),
             1 => (of(TxnOp::Update { key, value: Some("v".into()), lease: None, previous: true }), both),
-            2 | 3 => (of(TxnOp::Get { selector: about, limit: 1, keys_only: kind == 2 }), read),
-            4 => (of(TxnOp::Delete { selector: about }), write),
-            5 => (of(TxnOp::Take { selector: about }), both),
+            2 | 3 => (of(TxnOp::Get { selector: selected, limit: 1, keys_only: kind == 2 }), read),
+            4 => (of(TxnOp::Delete { selector: selected }), write),
+            5 => (of(TxnOp::Take { selector: selected }), both),
             _ => (
                 Txn { compares: vec![Compare { key, target, operator: CompareOperator::Equal }], ..Txn::default() },
                 read,
             ),
         };
-        // In whatever branch, and however deep.
+        // Nest the request in a random branch, to a random depth.
         for _ in 0..random.random_range(0..3) {
             let (inner, in_failure) = (TxnOp::Txn(Box::new(txn)), random.random());
             txn = if in_failure {
@@ -390,7 +393,7 @@ fn no_request_reaches_a_key_that_no_role_of_the_user_is_about() {
     assert!(allowed > REQUESTS / 20 && refused > REQUESTS / 20, "{allowed} {refused}");
 }
 
-/// Every variant and field, none of them zero.
+/// Changes that use every variant and field of format level 5, with non-zero values.
 fn changes() -> Vec<UserChange> {
     let token = || Token { expires: Some(WallTime::new(300)), note: "job".into(), ..token("ada") };
     let grants = Permission::ALL.map(|right| Grant { right, prefix: "p/".into() }).to_vec();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A file of all records: the first ones are taken over from a file of theirs, the others are added.
+/// Writes a draft that copies the snapshot `old`, and appends the records of `newer` that it lacks.
 fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &SnapshotMeta) -> (PathBuf, SnapshotSummary) {
     let (source, path) = (folder.join("old"), folder.join("new"));
     fs::write(&source, old).unwrap();
@@ -22,9 +22,9 @@ fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &Snapshot
 }
 
 #[test]
-fn a_draft_takes_a_snapshot_over_and_goes_on() {
+fn a_draft_copies_a_snapshot_and_appends_newer_records() {
     let (old, all) = (some_records(), [&some_records()[..], &[put("d", 7, "new"), delete("a", 9)]].concat());
-    // What is passed over in the old file is not in the new one, and the older order of records is put right.
+    // Skippable sections of the old file are not copied, and the records of version 1 are rewritten in revision order.
     let sources = [encoded(&old), fixture().1, FIXTURE_V1.to_vec(), encoded(&[]), encoded(&all)];
     for (at, source) in sources.iter().enumerate() {
         let folder = tempfile::tempdir().unwrap();
@@ -35,14 +35,14 @@ fn a_draft_takes_a_snapshot_over_and_goes_on() {
         assert_eq!((&summary.meta, summary.records, summary.keys), (&meta, 8, 3), "source {at}");
         let read: Vec<_> = SnapshotReader::open(&path).unwrap().collect::<Result<_, _>>().unwrap();
         assert_eq!(read, all, "source {at}");
-        // And it can be taken over like any other.
+        // The result can be the source of another draft.
         let again = drafted(folder.path(), &fs::read(&path).unwrap(), &[], &meta).1;
         assert_eq!((again.records, again.meta), (8, meta), "source {at}");
     }
 }
 
 #[test]
-fn a_draft_has_room_for_all_that_can_be_declared() {
+fn the_header_of_a_draft_fits_the_most_and_largest_backup_targets() {
     let mut targets = Targets::default();
     for number in 0..TARGETS_MAX {
         let (name, declaration) = (format!("{number:0>256}"), Bytes::from(vec![b'x'; TARGET_BYTES_MAX]));
@@ -68,14 +68,14 @@ fn a_draft_that_is_not_finished_leaves_no_file() {
     };
     drop(draft());
     assert_eq!(names(), 0);
-    // Of a file that was not read to its end nothing is taken over.
+    // A source that was not read to its end yields no draft.
     let source = encoded(&some_records());
     let mut reader = SnapshotReader::from_stream(&source[..source.len() - 1]).unwrap();
     reader.copy_to(Draft::create(&temporary(&path)).unwrap());
     assert!(reader.by_ref().any(|record| record.is_err()));
     assert!(reader.into_draft().is_none());
     assert_eq!(names(), 0);
-    // Records that are not those of the header.
+    // Records that do not match the header.
     let other = SnapshotMeta { hash: 1, ..meta_of(&some_records()) };
     let refused = draft().finish::<Infallible>(&path, &other, 3).unwrap_err();
     assert!(matches!(refused, WriteError::Mismatch(_)), "{refused}");
@@ -89,11 +89,11 @@ fn a_draft_that_is_not_finished_leaves_no_file() {
 }
 
 #[test]
-fn damage_to_what_a_draft_has_taken_over_is_found_when_it_is_read_back() {
+fn corruption_of_copied_blocks_is_detected_when_the_draft_is_read_back() {
     use rand::{Rng as _, SeedableRng as _};
 
     let (_folder, path) = folder_and_path();
-    // So much that most of it has left the buffer.
+    // Enough incompressible data that most of it has left the write buffer.
     let mut noise = rand::rngs::SmallRng::seed_from_u64(1).sample_iter(rand::distr::Alphanumeric);
     let records: Vec<_> = (1..=8).map(|at| put("k", at, noise.by_ref().take(300_000).collect::<Vec<u8>>())).collect();
     let source = encoded(&records);
@@ -113,9 +113,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_draft_has_any_records_behind_any_of_them(records in any_records(), at in any::<prop::sample::Index>()) {
+    fn a_draft_has_all_records_wherever_the_old_snapshot_ends(records in any_records(), at in any::<prop::sample::Index>()) {
         let cut = if records.is_empty() { 0 } else { at.index(records.len()) };
-        // A revision is taken over whole or not at all.
+        // The old file must end at a revision boundary.
         let cut = records.partition_point(|record| records.get(cut).is_some_and(|at| record.revision < at.revision));
         let folder = tempfile::tempdir().unwrap();
         let (path, _) = drafted(folder.path(), &encoded(&records[..cut]), &records, &meta_of(&records));

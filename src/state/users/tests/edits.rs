@@ -70,9 +70,9 @@ fn enabling_needs_an_administrator_who_can_sign_in() {
 }
 
 #[test]
-fn of_concurrent_sessions_one_is_added_and_their_number_is_bounded() {
+fn concurrent_sign_ins_add_one_session_and_sessions_are_limited() {
     let mut machine = Machine::at_level_nine();
-    machine.turn_on();
+    machine.enable_auth();
     machine.edit(UserEdit::AddUser { name: "ada".into(), password: Some("hash".into()) }).unwrap();
     let sessions = |machine: &Machine| machine.reloaded().tokens().filter(|(_, token)| token.user == "ada").count();
     let ada = Principal::authenticated("ada", Credential::password("hash"));

@@ -6,18 +6,18 @@
 
 use bytes::Bytes;
 
-use super::caller::Credential;
-use super::command::{Command, CompareOperator, CompareTarget, Operation, Principal, Txn, TxnOp};
+use super::caller::{Credential, Principal};
+use super::command::{Command, CompareOperator, CompareTarget, Operation, Txn, TxnOp};
 use super::leases::{KEYS_AT_ONCE, LeaseState};
 use super::level::Level;
-use super::mirrors::{MirrorChange, MirrorRejection};
-use super::permissions::{ClaimRead, KeySpan, Permission, claim_lease_of};
+use super::mirrors::MirrorChange;
+use super::permissions::{KeySpan, Permission, is_claim_at};
 use super::quotas::QuotaChange;
-use super::rejection::Rejection;
+use super::rejection::{Denial, MirrorRejection, Rejection, TxnAbort};
 use super::schema::Applied;
 use super::store::Store;
-use super::txn::TxnAbort;
-use super::users::{Denial, LeaseLookup, UserChange, UserEdit, Users};
+use super::txn_access::{ClaimRead, claim_lease_of};
+use super::users::{LeaseLookup, UserChange, UserEdit, Users};
 use super::view::StateView;
 use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
@@ -28,12 +28,6 @@ pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 /// How many keys of a lease are examined to decide who may use it. Bounds the cost of a put and of a keep-alive.
 const LEASE_SAMPLE_KEYS: usize = 16;
-
-impl From<Denial> for TxnAbort {
-    fn from(denial: Denial) -> Self {
-        Self::Rejected(denial.into())
-    }
-}
 
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
@@ -169,6 +163,59 @@ impl Users {
             | Operation::Expire { .. }
             | Operation::Mirror(_) => Ok(self.check_admin(principal, now)?),
         }
+    }
+
+    /// Checks that the caller is authorized to run a transaction.
+    pub(super) fn check_txn(
+        &self,
+        principal: &Principal,
+        txn: &Txn,
+        level: Level,
+        state: &impl LeaseLookup,
+    ) -> Result<(), TxnAbort> {
+        let denied = |denial: Denial| TxnAbort::from(Rejection::from(denial));
+        if self.restricted_user(principal).map_err(denied)?.is_none() {
+            return Ok(());
+        }
+        let use_lease = |lease| self.check_lease(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
+        txn.try_for_each_access(
+            &mut |right, keys, claim_lease| match (self.check(principal, right, keys), claim_lease) {
+                (Ok(()), _) => Ok(()),
+                // The `lock` permission covers only real lock keys. `check_claim_reads` limits their reads further.
+                (Err(denial), Some(claim_lease))
+                    if is_claim_at(level, claim_lease, keys.start())
+                        && state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
+                {
+                    self.check(principal, Permission::Lock, keys).map_err(|_| denied(denial))?;
+                    if right == Permission::Write { use_lease(claim_lease) } else { Ok(()) }
+                }
+                (Err(denial), _) => Err(denied(denial)),
+            },
+        )?;
+        let mut leases = Vec::new();
+        txn.leases_used(&mut leases);
+        leases.sort_unstable();
+        leases.dedup();
+        for (lease, is_ended) in leases.into_iter().filter(|(lease, _)| *lease != LeaseId::ZERO) {
+            use_lease(lease)?;
+            // A lease without an owner may hold other users' keys, which its revocation deletes.
+            if is_ended && state.owner(lease)?.is_none() {
+                let may_end = match state.keys(lease)? {
+                    Some(keys) => keys.iter().all(|key| self.may_write_leased(principal, level, lease, key)),
+                    None => self.check(principal, Permission::Write, KeySpan::ALL).is_ok(),
+                };
+                if !may_end {
+                    return Err(denied(Denial::LeaseOfOther { lease }));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the caller is authorized to delete a key of this lease.
+    fn may_write_leased(&self, principal: &Principal, level: Level, lease: LeaseId, key: &[u8]) -> bool {
+        let permission = if is_claim_at(level, lease, key) { Permission::Lock } else { Permission::Write };
+        self.check(principal, permission, KeySpan::one(key)).is_ok()
     }
 
     /// Limits the reads that only the `lock` permission allows; see [`ClaimRead`]. The key itself is not looked at, so

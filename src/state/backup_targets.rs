@@ -11,11 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::compaction::RemovedRecords;
-use super::internal::InternalMark;
+use super::internal_keys::InternalMark;
 use super::level::Level;
 use super::mirrors::Mirrors;
 use super::quotas::Quotas;
+use super::record::RemovedRecords;
 use super::rejection::Rejection;
 use super::timeline::Timeline;
 use super::users::Users;

@@ -8,7 +8,8 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Command, Operation, Principal};
+use super::caller::Principal;
+use super::command::{Command, Operation};
 use super::level::Level;
 use super::value_origins::ValueOrigins;
 use crate::codec::shared;

@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 
-use super::command::{Record, RecordMeta};
 use super::interval::{Interval, edge_before};
+use super::record::{Record, RecordMeta};
 use super::scan::{LiveScan, ScanStep};
 use super::schema::stored_key;
-use super::store::LiveValue;
+use super::space::LiveValue;
 use super::view::{RangeRead, StateView};
 use crate::storage::Error;
 use crate::types::{Key, KeyRange};

@@ -2,7 +2,7 @@
 //!
 //! An entry is a key's pointer together with its value. These rules keep entries current:
 //!
-//! 1. After the checkpointer has written a frozen layer's pointers, it advances the [generation](super::store). It
+//! 1. After the checkpointer has written a frozen layer's pointers, it advances the [generation](super::space). It
 //!    *then* updates the entry of every key in the layer, and only then drops the layer.
 //! 2. A reader that read from the engine offers the result with the generation that it saw *before* the read. The offer
 //!    is accepted under the lock that guards the generation, and only if the generation is unchanged. A stale offer is
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 
-use super::command::RecordMeta;
+use super::record::RecordMeta;
 use crate::storage::Spill;
 
 /// The size limit of the file, as a multiple of the memory limit.

@@ -6,12 +6,25 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::command::Principal;
 use super::level::Level;
 use crate::types::WallTime;
 
 /// The most claim mappings that one JWT may match. Bounds the size of a command and the cost of authorizing it.
 pub(crate) const CLAIM_MAPPINGS_MAX: usize = 32;
+
+/// The caller of a command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Principal {
+    /// An unauthenticated client, while authentication is disabled.
+    #[default]
+    Anonymous,
+    /// The cluster itself.
+    System,
+    /// An authenticated user, without the credential. The log holds this form below [`Level::CHECKED_APPLY`].
+    User(String),
+    /// A caller with its credential; see [`Principal::authenticated`]. From [`Level::CHECKED_APPLY`] on.
+    Caller(Box<Identity>),
+}
 
 /// A caller with the credential that it presented. Written to the log from [`Level::CHECKED_APPLY`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

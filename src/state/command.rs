@@ -9,12 +9,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::backup_targets::TargetChange;
-use super::caller::Identity;
+use super::caller::Principal;
 use super::level::Level;
 use super::mirrors::MirrorChange;
+use super::nesting;
 use super::quotas::QuotaChange;
+use super::record::{Record, RecordMeta};
 use super::rejection::Rejection;
-use super::txn_limits;
 use super::users::UserChange;
 use crate::codec::shared;
 use crate::types::{InternalRevision, Key, LeaseId, Revision, Selector, Term, WallTime};
@@ -30,20 +31,6 @@ pub struct Command {
     pub request: Option<RequestId>,
     /// What to do.
     pub operation: Operation,
-}
-
-/// The caller of a command.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Principal {
-    /// An unauthenticated client, while authentication is disabled.
-    #[default]
-    Anonymous,
-    /// The cluster itself.
-    System,
-    /// An authenticated user, without the credential. The log holds this form below [`Level::CHECKED_APPLY`].
-    User(String),
-    /// A caller with its credential; see [`Principal::authenticated`]. From [`Level::CHECKED_APPLY`] on.
-    Caller(Box<Identity>),
 }
 
 /// The idempotency key of a request.
@@ -125,7 +112,7 @@ pub enum CompareTarget {
         /// The exclusive end of the range; `None` for no end.
         end: Option<Bytes>,
         /// The field to compare, with the operand. It must not be another range.
-        #[serde(deserialize_with = "txn_limits::nested")]
+        #[serde(deserialize_with = "nesting::nested")]
         target: Box<CompareTarget>,
     },
 }
@@ -196,7 +183,7 @@ pub enum TxnOp {
     },
     /// A nested transaction. Its comparisons see the state before the outermost transaction. Its operations see the
     /// effects of earlier ones.
-    Txn(#[serde(deserialize_with = "txn_limits::nested")] Box<Txn>),
+    Txn(#[serde(deserialize_with = "nesting::nested")] Box<Txn>),
     /// Grants a lease. From [`Level::LEASES`] on, like all variants that follow.
     Grant {
         /// The id, which must be unused.
@@ -278,30 +265,6 @@ pub enum SortBy {
     Value,
 }
 
-/// A key with its value and metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    /// The key.
-    pub key: Key,
-    /// Its value.
-    pub value: Bytes,
-    /// Its revisions, version and lease.
-    pub meta: RecordMeta,
-}
-
-/// The metadata of a value, in etcd's terms.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordMeta {
-    /// The revision that created the key (the last time, if it was deleted in between).
-    pub create_revision: Revision,
-    /// The revision that wrote this value.
-    pub mod_revision: Revision,
-    /// How many revisions have written the key since it was created; 1 for the first.
-    pub version: u64,
-    /// The lease it is attached to; zero for none.
-    pub lease: LeaseId,
-}
-
 /// The replicated, deterministic result of applying a command. A disk failure is not an outcome.
 pub type Outcome = Result<Reply, Rejection>;
 
@@ -379,7 +342,7 @@ pub enum OpReply {
         /// Whether all of its comparisons held.
         succeeded: bool,
         /// One response per operation of the branch that was taken.
-        #[serde(deserialize_with = "txn_limits::nested")]
+        #[serde(deserialize_with = "nesting::nested")]
         responses: Vec<OpReply>,
     },
     /// The response to [`TxnOp::Grant`].

@@ -19,28 +19,28 @@
 //!   revision order, and holds back only the records that it has not reached.
 //! - The hashes of the remaining and the removed records always add up to the state hash.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+mod hold;
+mod progress;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
+pub(super) use self::hold::CompactionHold;
+pub(super) use self::progress::CompactionState;
+use self::progress::RemovalProgress;
 use super::checkpoint::Checkpointer;
 use super::history::{self, VersionToRemove};
 use super::level::Level;
-use super::long_values::{FileTable, UsageDeltas};
+use super::long_values::UsageDeltas;
 use super::reader::StateReader;
-use super::record::VersionedRecord;
+use super::record::{RemovedRecords, VersionedRecord};
 use super::rows::{FileRef, Pointer, decode_links, decode_meta, parts};
 use super::schema::{Applied, StorageKey, decode_record_key};
-use super::store::{RecordSpace, Store};
+use super::store::Store;
 use super::version_chain::RecordId;
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Values, Write};
 use crate::types::Revision;
-
-/// The format byte of the progress row.
-const PROGRESS_FORMAT: u8 = 1;
 
 /// The most writes in a batch, and the most records examined for one. Tests use tiny limits, so that they can interrupt
 /// compaction at many points.
@@ -70,208 +70,6 @@ const FLUSHES_TO_SHRINK: usize = 34;
 
 /// A removal is large if it exceeds the size of the store divided by this.
 const LARGE_REMOVAL_DIVISOR: u64 = 16;
-
-/// While there is something to remove, each record that a checkpoint writes adds this many to the backlog of records to
-/// examine. This keeps a store from growing under maximum write load.
-const BACKLOG_PER_RECORD: usize = 2;
-
-/// The larger the backlog, the less compaction pauses. From this size on it runs before checkpoints, and writes wait
-/// for both.
-const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
-
-/// Summarizes the records that compaction has removed from one replica.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemovedRecords {
-    /// The first record that was not examined yet.
-    pub(super) next: RecordId,
-    /// The wrapping sum of the hashes of the removed records.
-    pub(super) hash: u128,
-}
-
-impl RemovedRecords {
-    pub(super) fn is_nothing(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// The progress row for an engine that is loaded from such a replica.
-    pub(super) fn row(self) -> Bytes {
-        RemovalProgress { removed: self, ..RemovalProgress::default() }.encode()
-    }
-}
-
-/// The progress of compaction, as stored in the engine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct RemovalProgress {
-    removed: RemovedRecords,
-    /// A removed version whose value still has parts in the engine.
-    rest: Option<RecordId>,
-    /// No record up to this revision is left to examine. Recomputed after a restart.
-    #[serde(skip)]
-    examined: Revision,
-    /// No delete before this record was kept for watches. Recomputed after a restart.
-    #[serde(skip)]
-    kept_from: RecordId,
-}
-
-impl RemovalProgress {
-    fn encode(self) -> Bytes {
-        let row = postcard::to_io(&self, vec![PROGRESS_FORMAT]);
-        row.expect("plain data is always serialized").into()
-    }
-
-    fn row(self) -> Write {
-        Write::Put(StorageKey::Removed.encode().into(), self.encode())
-    }
-
-    fn decode(row: &[u8]) -> Result<Self, Error> {
-        let decoded = row.strip_prefix(&[PROGRESS_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
-        decoded.ok_or_else(|| Error::Damaged(format!("the progress of compaction: {}", row.escape_ascii())))
-    }
-}
-
-/// Each reader holds the epoch in which it started, and each compaction starts a new one. Once an ended epoch has no
-/// holders, no reader needs the history that was compacted at its end.
-pub(super) struct ReadEpoch(pub(super) Weak<Store>);
-
-impl Drop for ReadEpoch {
-    fn drop(&mut self) {
-        if let Some(store) = self.0.upgrade() {
-            store.wake();
-        }
-    }
-}
-
-/// The compaction state of one record space.
-struct SpaceCompaction {
-    progress: RemovalProgress,
-    /// The compacted revision that readers see, and the one in the engine's marker, where a replay starts.
-    published: Revision,
-    durable: Revision,
-}
-
-impl SpaceCompaction {
-    fn open(space: &RecordSpace, compacted_to: Revision) -> Result<Self, Error> {
-        let row = space.engine.get(&StorageKey::Removed.encode())?;
-        let mut progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
-        // A finished walk stops inside the compaction revision. It must not count as pending work after a restart.
-        let next = progress.removed.next;
-        if next.revision == compacted_to && !has_record_from(&*space.engine, next)? {
-            progress.examined = compacted_to;
-        }
-        Ok(Self { progress, published: compacted_to, durable: compacted_to })
-    }
-
-    /// The revision up to which records can be removed, given that everything from `held` on must stay.
-    fn due(&self, held: Revision) -> Option<Revision> {
-        let to = self.published.min(self.durable).min(Revision::new(held.get().checked_sub(1)?));
-        let RemovalProgress { removed, rest, examined, .. } = self.progress;
-        let is_due = removed.next.revision <= to && examined < to || rest.is_some() && removed.next.revision <= held;
-        (to > Revision::ZERO && is_due).then_some(to)
-    }
-}
-
-/// Whether the engine has a record at or after `first` in the same revision.
-fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> {
-    use std::ops::Bound::{Excluded, Included};
-    let [start, end] = [first, RecordId::first_of(first.revision.next())].map(|id| StorageKey::Record(id).encode());
-    let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
-    Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
-}
-
-/// The compaction state that the writer, readers and the checkpointer share.
-pub(super) struct CompactionState {
-    /// In the order of [`Store::spaces`].
-    removals: [SpaceCompaction; 2],
-    /// Copies of the state that are in progress.
-    copies: Vec<Arc<CopyProgress>>,
-    /// Ended epochs that readers may still hold.
-    ended: Vec<Weak<ReadEpoch>>,
-    /// The pages on which something was removed since the last flush.
-    unflushed: BTreeSet<u64>,
-    unflushed_bytes: usize,
-    /// The number of flushes that are still due.
-    flushes: usize,
-    /// Bytes removed since `flushes` was last zero, and the size of the store at the last check.
-    removed_bytes: u64,
-    disk_bytes: u64,
-    /// The backlog of records to examine, which checkpoints add to.
-    backlog: usize,
-    /// The usage of value files.
-    pub(super) files: FileTable,
-}
-
-impl CompactionState {
-    pub(super) fn open([users, internal]: &[RecordSpace; 2], applied: &Applied) -> Result<Self, Error> {
-        Ok(Self {
-            removals: [
-                SpaceCompaction::open(users, applied.removable_revision())?,
-                SpaceCompaction::open(internal, applied.internal.revision())?,
-            ],
-            copies: Vec::new(),
-            ended: Vec::new(),
-            unflushed: BTreeSet::new(),
-            unflushed_bytes: 0,
-            flushes: 0,
-            removed_bytes: 0,
-            disk_bytes: 0,
-            backlog: 0,
-            files: FileTable::open(&*users.engine)?,
-        })
-    }
-
-    /// Records that readers now see a new compacted revision.
-    pub(super) fn publish(&mut self, removable_revision: Revision, ended: &Arc<ReadEpoch>) {
-        self.removals[0].published = removable_revision;
-        self.ended.push(Arc::downgrade(ended));
-    }
-
-    pub(super) fn has_work(&mut self) -> bool {
-        self.due().is_some() || self.flushes > 0 || self.files.has_work()
-    }
-
-    /// Adds to the backlog for the records that a checkpoint wrote.
-    pub(super) fn note_written(&mut self, records: usize) {
-        let backlog = self.backlog.saturating_add(records.saturating_mul(BACKLOG_PER_RECORD));
-        self.backlog = if self.is_behind() { backlog } else { 0 };
-    }
-
-    /// The backlog in percent of its limit. From 100 on, compaction must not wait.
-    pub(super) fn compaction_lag_percent(&mut self) -> u32 {
-        let percent = if self.due().is_some() { self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX } else { 0 };
-        u32::try_from(percent).unwrap_or(u32::MAX)
-    }
-
-    /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
-    pub(super) fn backlog_percent(&self) -> usize {
-        self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX
-    }
-
-    /// Whether compacted versions of user keys are still to be removed.
-    pub(super) fn has_user_versions_to_remove(&self) -> bool {
-        self.removals[0].due(Revision::new(u64::MAX)).is_some()
-    }
-
-    /// Whether there is something to remove, now or once no reader needs it.
-    fn is_behind(&self) -> bool {
-        self.removals.iter().any(|removal| removal.due(Revision::new(u64::MAX)).is_some())
-    }
-
-    /// From which space something can be removed now, and up to which revision.
-    fn due(&mut self) -> Option<(usize, Revision)> {
-        self.ended.retain(|read_epoch| read_epoch.strong_count() > 0);
-        if !self.ended.is_empty() {
-            return None;
-        }
-        let removals = self.removals.iter().enumerate();
-        removals.filter_map(|(space, removal)| Some((space, removal.due(self.oldest_held_revision(space))?))).next()
-    }
-
-    /// The oldest revision of a space that a copy in progress may still need.
-    fn oldest_held_revision(&self, space: usize) -> Revision {
-        let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
-        Revision::new(copied.min().unwrap_or(u64::MAX))
-    }
-}
 
 impl Store {
     /// Whether `records`, read before this call, are all the changes of the compaction revision. They are not if the
@@ -323,41 +121,6 @@ impl StateReader {
             !compaction.has_user_versions_to_remove()
                 && compaction.removals[0].progress.removed.hash != copy.removed.hash
         })
-    }
-}
-
-/// For each space, the oldest revision that a copy may still need.
-#[derive(Debug, Default)]
-struct CopyProgress([AtomicU64; 2]);
-
-/// Prevents compaction from removing records until a copy of the state has read them.
-pub(super) struct CompactionHold {
-    store: Arc<Store>,
-    copied: Arc<CopyProgress>,
-}
-
-impl CompactionHold {
-    /// Also returns what compaction has already removed from each space.
-    pub(super) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
-        let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
-        let mut compaction = store.compaction.lock();
-        compaction.copies.push(Arc::clone(&copied));
-        let removed = compaction.removals.each_ref().map(|removal| removal.progress.removed);
-        drop(compaction);
-        (Self { store, copied }, removed)
-    }
-
-    /// Records that the copy has read all records of a space below `revision`, and will not read them again.
-    pub(super) fn release_before(&self, space: usize, revision: Revision) {
-        self.copied.0[space].store(revision.get(), Ordering::Release);
-        self.store.wake();
-    }
-}
-
-impl Drop for CompactionHold {
-    fn drop(&mut self) {
-        self.store.compaction.lock().copies.retain(|copy| !Arc::ptr_eq(copy, &self.copied));
-        self.store.wake();
     }
 }
 

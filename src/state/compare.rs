@@ -5,10 +5,11 @@
 
 use std::cmp::Ordering;
 
-use super::command::{Compare, CompareOperator, CompareTarget, RecordMeta};
-use super::rejection::Rejection;
+use super::command::{Compare, CompareOperator, CompareTarget};
+use super::record::RecordMeta;
+use super::rejection::{Rejection, TxnAbort};
 use super::scan::LiveScan;
-use super::txn::{TxnAbort, TxnContext};
+use super::txn::TxnContext;
 use crate::storage::Order;
 use crate::types::KeyRange;
 

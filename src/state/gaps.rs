@@ -7,7 +7,7 @@
 //! (`recent`).
 //!
 //! The index only lets a scan skip keys, so no result depends on it. It is in memory only, and takes
-//! at most [`BYTES_MAX`]. `sweep` finds gaps before a request needs them. Locking is in `store`.
+//! at most [`BYTES_MAX`]. `sweep` finds gaps before a request needs them. Locking is in `space`.
 
 mod recent;
 mod run;
@@ -22,7 +22,7 @@ use self::recent::RecentDeletes;
 pub(super) use self::run::DeletedRun;
 use super::interval::{Interval, successor};
 use super::record::Change;
-use super::sweep::SweepPlan;
+use super::sweep_plan::SweepPlan;
 use crate::storage::Order;
 use crate::types::Revision;
 

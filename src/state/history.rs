@@ -5,8 +5,7 @@
 
 use bytes::Bytes;
 
-use super::command::RecordMeta;
-use super::record::VersionedRecord;
+use super::record::{RecordMeta, VersionedRecord};
 use super::rows::{
     ExternalValue, FileRef, Pointer, StoredRecord, decode_file_ref, decode_links, decode_meta, decode_record,
     decode_value_len,

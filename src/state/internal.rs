@@ -8,160 +8,20 @@
 //! A client cannot address an [`InternalKey`]. One applied marker covers both spaces, so a replay never sees a record
 //! from its future. Old versions are removed as soon as they have no reader (`compaction`).
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::backup_targets::Targets;
-use super::compaction::RemovedRecords;
+use super::internal_keys::{InternalChanges, InternalKey, RecordKey, TARGET, revision_of};
 use super::record::{Change, VersionedRecord};
 use super::scan::{ChangeScan, LiveScan};
 use super::schema::{Applied, stored_key};
-use super::store::RecordSpace;
+use super::space::RecordSpace;
 use crate::storage::{Error, Order};
-use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId, Revision};
+use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId};
 
 /// The key prefix of internal records in the engine.
 pub(super) const SECTION: &[u8] = &[0, 0];
-
-/// Internal revisions are stored as offsets from the highest possible revision. A record and its hash thus show whether
-/// it is internal, and internal records sort after user records.
-const REVISION_OFFSET: u64 = JSON_INTEGER_MAX;
-
-/// The kinds of internal records: the first byte of their keys on disk.
-const TARGET: u8 = 1;
-pub(super) const LEASE: u8 = 2;
-const ATTACHED: u8 = 3;
-const RESPONSE: u8 = 4;
-pub(super) const RESPONSE_NUMBER: u8 = 5;
-const RESPONSE_INDEX: u8 = 6;
-const AUTH_ENABLED: u8 = 7;
-pub(super) const ROLE: u8 = 8;
-pub(super) const USER: u8 = 9;
-pub(super) const TOKEN: u8 = 10;
-pub(super) const MIRROR: u8 = 11;
-const RESPONSE_SHARE: u8 = 12;
-
-/// The key of an internal record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InternalKey<'a> {
-    /// The backup target with this name.
-    Target(&'a str),
-    /// A lease.
-    Lease(LeaseId),
-    /// The attachment of a key to a lease. It holds the key's digest, because the key itself may be too long.
-    Attached(LeaseId, u128),
-    /// The stored response for an idempotency key.
-    Answer(&'a str),
-    /// The index entry of the stored response with this sequence number.
-    AnswerNumber(u64),
-    /// The head of the index of stored responses.
-    Answers,
-    /// Whether authentication is enabled.
-    UsersAsked,
-    /// The permissions of a role.
-    Role(&'a str),
-    /// A user.
-    User(&'a str),
-    /// A token, by its id.
-    Token(&'a str),
-    /// A mirror of another cluster.
-    Mirror(&'a str),
-}
-
-impl InternalKey<'_> {
-    pub(super) fn encode(self) -> Bytes {
-        match self {
-            Self::Target(name) => [&[TARGET], name.as_bytes()].concat(),
-            Self::Lease(lease) => [&[LEASE], &lease.get().to_be_bytes()[..]].concat(),
-            Self::Attached(lease, digest) => {
-                [&[ATTACHED], &lease.get().to_be_bytes()[..], &digest.to_be_bytes()].concat()
-            }
-            Self::Answer(name) => [&[RESPONSE], name.as_bytes()].concat(),
-            Self::AnswerNumber(number) => [&[RESPONSE_NUMBER], &number.to_be_bytes()[..]].concat(),
-            Self::Answers => vec![RESPONSE_INDEX],
-            Self::UsersAsked => vec![AUTH_ENABLED],
-            Self::Role(name) => [&[ROLE], name.as_bytes()].concat(),
-            Self::User(name) => [&[USER], name.as_bytes()].concat(),
-            Self::Token(id) => [&[TOKEN], id.as_bytes()].concat(),
-            Self::Mirror(name) => [&[MIRROR], name.as_bytes()].concat(),
-        }
-        .into()
-    }
-}
-
-/// The key of an internal record. Kinds that no other crate reads have a type of their own instead of an
-/// [`InternalKey`].
-pub(super) trait RecordKey {
-    fn into_bytes(self) -> Bytes;
-}
-
-impl RecordKey for InternalKey<'_> {
-    fn into_bytes(self) -> Bytes {
-        self.encode()
-    }
-}
-
-/// The number and size of one user's stored responses. From level 9 on.
-pub(super) struct ResponseShareKey<'a>(pub(super) &'a str);
-
-impl RecordKey for ResponseShareKey<'_> {
-    fn into_bytes(self) -> Bytes {
-        [&[RESPONSE_SHARE], self.0.as_bytes()].concat().into()
-    }
-}
-
-/// New values of internal records. `None` deletes a record.
-#[derive(Debug, Default)]
-pub(super) struct InternalChanges(BTreeMap<Bytes, Option<Bytes>>);
-
-impl InternalChanges {
-    pub(super) fn set(&mut self, key: impl RecordKey, value: Option<Bytes>) {
-        self.0.insert(key.into_bytes(), value);
-    }
-
-    /// Sets a record to the postcard encoding of a value.
-    pub(super) fn put(&mut self, key: impl RecordKey, value: &impl Serialize) {
-        let value = postcard::to_stdvec(value).expect("plain data is always serialized");
-        self.set(key, Some(value.into()));
-    }
-}
-
-/// The revision and compaction progress of a state's internal records.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InternalMark {
-    /// The internal revision of the last change.
-    pub turn: InternalRevision,
-    /// The internal records that compaction has removed.
-    pub(super) removed: RemovedRecords,
-}
-
-impl InternalMark {
-    /// The revision under which a [`RecordSpace`] stores this internal revision.
-    pub(super) fn revision(&self) -> Revision {
-        revision_of(self.turn)
-    }
-}
-
-pub(super) fn revision_of(internal_revision: InternalRevision) -> Revision {
-    if internal_revision == InternalRevision::ZERO {
-        Revision::ZERO
-    } else {
-        Revision::new(REVISION_OFFSET.saturating_add(internal_revision.get()))
-    }
-}
-
-impl VersionedRecord {
-    /// Whether this is an internal record. If so, its revision encodes an internal revision, and no client can address
-    /// its key.
-    #[must_use]
-    pub fn is_internal(&self) -> bool {
-        self.revision.get() > REVISION_OFFSET
-    }
-}
 
 /// Applies changes to internal records, all at one internal revision.
 pub(super) fn change(space: &RecordSpace, applied: &mut Applied, changes: InternalChanges) -> Result<(), Error> {

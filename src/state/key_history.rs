@@ -7,11 +7,11 @@
 use bytes::Bytes;
 
 use super::browse::EntrySize;
-use super::command::RecordMeta;
 use super::history;
+use super::record::RecordMeta;
 use super::rows::Pointer;
 use super::schema::StorageKey;
-use super::store::RecordSpace;
+use super::space::RecordSpace;
 use super::timeline::TimeBounds;
 use super::view::StateView;
 use crate::storage::Error;

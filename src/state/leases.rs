@@ -4,20 +4,25 @@
 //! again, and ends with the key. From [`Level::LEASES`] on, no key refers to a lease that does not exist. The keys of a
 //! lease that one command deletes share one revision. The leader detects expiry (`node::kv::leases`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod revoke;
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::command::{OpReply, Principal, Txn, TxnOp};
-use super::internal::{self, InternalChanges, InternalKey};
+pub(super) use self::revoke::expire;
+use super::caller::Principal;
+use super::command::{Txn, TxnOp};
+use super::internal;
+use super::internal_keys::{self, InternalChanges, InternalKey};
 use super::level::Level;
 use super::record::Change;
-use super::rejection::Rejection;
+use super::rejection::{Rejection, TxnAbort};
 use super::schema::{Applied, stored_key};
-use super::store::{RecordSpace, Store};
-use super::txn::{TxnAbort, TxnContext, TxnEffects};
+use super::space::RecordSpace;
+use super::store::Store;
 use super::users::LeaseLookup;
 use super::view::StateView;
 use crate::storage::Error;
@@ -27,9 +32,6 @@ use crate::types::{InternalRevision, Key, LeaseId, Revision};
 /// The most keys of a lease that one command deletes. A lease with more keys stays until the next command. Tests use a
 /// small limit.
 pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
-
-/// An expiry command takes no further leases once it has deleted this many keys.
-const EXPIRED_KEYS: usize = if cfg!(test) { 3 } else { 1_000 };
 
 /// A lease in the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -261,67 +263,6 @@ fn keys_of(
     Ok(internal::page(space, prefix, None, at, limit)?.into_iter().map(|(_, key)| key).collect())
 }
 
-impl TxnContext<'_> {
-    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<OpReply, TxnAbort> {
-        if self.leases.find(lease)?.is_none() {
-            return Err(Rejection::NoSuchLease { lease }.into());
-        }
-        self.count_reply_bytes(0)?;
-        let (deleted, more) = self.end(lease)?;
-        Ok(OpReply::Revoked { deleted, more })
-    }
-
-    /// Deletes the keys of a lease, and the lease with the last of them. Returns the number deleted, and whether more
-    /// remain.
-    fn end(&mut self, id: LeaseId) -> Result<(u64, bool), TxnAbort> {
-        let Some(lease) = self.leases.find(id)? else { return Ok((0, false)) };
-        let stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, KEYS_AT_ONCE + 1)?;
-        let more = stored.len() > KEYS_AT_ONCE;
-        let own = self.changes.iter().filter(|(_, change)| matches!(change, Change::Put { lease, .. } if *lease == id));
-        let keys: BTreeSet<Bytes> =
-            stored.into_iter().take(KEYS_AT_ONCE).chain(own.map(|(key, _)| key.clone())).collect();
-        let mut deleted = 0;
-        for key in keys {
-            // Skips the keys that this transaction has already detached.
-            if let Some(live) = self.find(&key)?.filter(|live| live.meta.lease == id) {
-                self.remove(key, &live)?;
-                deleted += 1;
-            }
-        }
-        // A lease with remaining keys gets TTL 0, so that it accepts no new keys and no keep-alives.
-        self.leases.changed.insert(id, more.then_some(Lease { ttl_ms: 0, ..lease }));
-        Ok((deleted, more))
-    }
-
-    fn expire(mut self, leases: &[LeaseId], expired_at: InternalRevision) -> Result<TxnEffects, TxnAbort> {
-        for lease in leases {
-            if self.changes.len() >= EXPIRED_KEYS {
-                break;
-            }
-            if !internal::changed_after(
-                self.leases.internal,
-                InternalKey::Lease(*lease),
-                expired_at,
-                self.leases.internal_revision,
-            )? {
-                self.end(*lease)?;
-            }
-        }
-        self.finish(true, Vec::new())
-    }
-}
-
-/// Computes the removal of leases that had expired at `expired_at`. Leases that were renewed since, or that exceed the
-/// limit for one command, stay. Changes nothing.
-pub(super) fn expire(
-    store: &Store,
-    applied: &Applied,
-    leases: &[LeaseId],
-    expired_at: InternalRevision,
-) -> Result<Result<TxnEffects, Rejection>, Error> {
-    TxnAbort::split(TxnContext::new(store, applied).expire(leases, expired_at))
-}
-
 impl Txn {
     /// Whether the transaction attaches a key to a lease.
     #[must_use]
@@ -362,7 +303,8 @@ impl StateView {
     /// The local disk failed.
     pub fn leases(&self, after: LeaseId, limit: usize) -> Result<Vec<(LeaseId, Lease)>, Error> {
         let after = Some(InternalKey::Lease(after));
-        let found = internal::page(&self.store.internal, &[internal::LEASE], after, self.internal_revision, limit)?;
+        let found =
+            internal::page(&self.store.internal, &[internal_keys::LEASE], after, self.internal_revision, limit)?;
         found.into_iter().map(|(key, lease)| Ok((lease_id(&key)?, Lease::decode(&lease)?))).collect()
     }
 }
@@ -374,7 +316,7 @@ pub(super) fn changes(
     after: InternalRevision,
     to: InternalRevision,
 ) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
-    let changed = internal::changes(&store.internal, internal::LEASE, after, to)?;
+    let changed = internal::changes(&store.internal, internal_keys::LEASE, after, to)?;
     let lease = |change| match change {
         Change::Put { value, .. } => Lease::decode(&value).map(Some),
         Change::Delete => Ok(None),

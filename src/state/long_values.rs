@@ -13,6 +13,8 @@
 //! Every record that the marker covers has its complete value, even after a power loss. The counts are exact, so a file
 //! that still has live bytes after all its values were moved is corrupt.
 
+mod garbage;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -21,14 +23,12 @@ use serde::{Deserialize, Serialize};
 use super::disk_budget::DiskBudget;
 use super::level::Level;
 use super::overlay::LongValue;
-use super::rows::{FileRef, decode_file_ref, relocate};
-use super::schema::{StorageKey, decode_file_key, decode_owner, owner, rows_between};
-use super::store::Store;
+use super::rows::FileRef;
+use super::schema::{StorageKey, decode_file_key, owner, rows_between};
 use super::version_chain::RecordId;
 use crate::storage::{
     BATCH_OPERATIONS_MAX, Engine, Error, LinkedFile, Location, LoggedValue, ValueOwner, Values, Write,
 };
-use crate::types::Revision;
 
 /// The most chunks that one checkpoint links: each file takes a write in the batch of the marker.
 const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
@@ -41,11 +41,6 @@ const USAGE_FORMAT: u8 = 1;
 
 /// Garbage is collected from a file only if that frees this many bytes, because it costs a flush.
 const WASTE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1024 * 1024 };
-
-/// The most values examined, and bytes moved, in one step. The last value may exceed the byte limit. Each value may add
-/// a file's usage record to the batch.
-const STEP_VALUES: usize = if cfg!(test) { 3 } else { 250 };
-const STEP_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The usage of one value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,102 +262,4 @@ fn link(values: &dyn Values, long: &[LongValue]) -> Result<BTreeMap<RecordId, Fi
         file_refs.extend(run.iter().map(|(long, _)| *long).zip(locations).map(file_ref_at));
     }
     Ok(file_refs)
-}
-
-impl Store {
-    fn refresh_linked_files(&self) -> Result<(), Error> {
-        let linked = self.engine.values().map(Values::linked).transpose()?.unwrap_or_default();
-        let files = &mut self.compaction.lock().files;
-        files.linked = linked;
-        *self.log_only_bytes.lock() = files.log_only_bytes();
-        Ok(())
-    }
-
-    /// Flushes the engine, then removes the files without live bytes, which nothing on disk refers to any more. The
-    /// caller holds the `durable` lock.
-    pub(super) fn flush(&self) -> Result<(), Error> {
-        self.engine.flush()?;
-        let empty = self.compaction.lock().files.take_empty();
-        if let Some(values) = self.engine.values() {
-            empty.into_iter().try_for_each(|file| values.remove(file))?;
-        }
-        self.refresh_linked_files()
-    }
-
-    /// Moves a few values out of a file that is mostly garbage. `durable` is the revision of the engine's marker, whose
-    /// lock the caller holds. Returns `false` if its live values exceed `bytes_max`: moving only some frees nothing.
-    pub(super) fn collect_file_garbage(
-        &self,
-        durable: Revision,
-        values_max: usize,
-        bytes_max: u64,
-    ) -> Result<bool, Error> {
-        if std::mem::take(&mut self.signal.lock().is_link_check_due) {
-            self.refresh_linked_files()?;
-        }
-        let engine = &*self.engine;
-        let (file, from) = {
-            let compaction = self.compaction.lock();
-            let Some(file) = compaction.files.mostly_garbage() else { return Ok(true) };
-            if compaction.files.files[&file].live > bytes_max {
-                return Ok(false);
-            }
-            (file, compaction.files.walk.filter(|walk| walk.0 == file).map_or(0, |walk| walk.1))
-        };
-        let Some(values) = engine.values() else { return Ok(true) };
-        let (mut next, mut found, mut moved, mut bytes) = (from, Vec::new(), Vec::new(), 0);
-        let listed = values.list(file, from, STEP_VALUES.min(values_max))?;
-        for (owner, location) in &listed {
-            if bytes >= STEP_BYTES {
-                break;
-            }
-            if let Some((key, body)) = record_at(engine, owner, *location, durable)? {
-                let value = values.read(owner, *location)?;
-                let value = value.ok_or_else(|| Error::Damaged(format!("value file {file} is missing")))?;
-                bytes += location.stored_bytes();
-                moved.push((*owner, value));
-                found.push((key, body, *location));
-            }
-            next = location.end();
-        }
-        let added = if moved.is_empty() { Vec::new() } else { values.append(&moved)? };
-        let mut changes = UsageDeltas::default();
-        added.iter().for_each(|location| changes.add(location));
-        found.iter().for_each(|(.., location)| changes.free(location));
-        let rows = found.into_iter().zip(&added);
-        let rows = rows.map(|((key, body, _), location)| Ok::<_, Error>(Write::Put(key, relocate(&body, *location)?)));
-        let mut batch = rows.collect::<Result<Vec<_>, _>>()?;
-        let usage = self.compaction.lock().files.with(&changes)?;
-        if !batch.is_empty() {
-            batch.extend(usage.rows());
-            engine.commit(batch)?;
-        }
-        let mut compaction = self.compaction.lock();
-        let files = &mut compaction.files;
-        files.note(usage);
-        files.walk = Some((file, next));
-        let left = files.files.get(&file).map_or(0, |used| used.live);
-        if listed.is_empty() && left > 0 {
-            return Err(Error::Damaged(format!("{left} live bytes are missing from value file {file}")));
-        }
-        Ok(true)
-    }
-}
-
-/// The row of the record whose value is at `location`. `None` if the record is gone, or is above the marker and will be
-/// rewritten by a replay.
-fn record_at(
-    engine: &dyn Engine,
-    owner: &ValueOwner,
-    location: Location,
-    durable: Revision,
-) -> Result<Option<(Bytes, Bytes)>, Error> {
-    let record_id = decode_owner(*owner);
-    if record_id.revision > durable {
-        return Ok(None);
-    }
-    let key = Bytes::from(StorageKey::Record(record_id).encode());
-    let Some(body) = engine.get(&key)? else { return Ok(None) };
-    let is_referenced = decode_file_ref(&body)?.is_some_and(|file_ref| file_ref.location == location);
-    Ok(is_referenced.then_some((key, body)))
 }

@@ -10,63 +10,28 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::authorize;
+use super::caller::Principal;
 use super::checkpoint::Checkpointer;
-use super::command::{Command, Operation, Outcome, Principal, Reply, Txn, TxnReply};
+use super::command::{Command, Operation, Outcome, Reply, Txn};
 use super::compaction::CompactionState;
-use super::internal::{self, InternalChanges, InternalKey};
-use super::leases;
+use super::config::StateConfig;
+use super::internal_keys::{InternalChanges, InternalKey};
 use super::level::Level;
-use super::mirrors;
 use super::past_reads::PastReads;
 use super::pinned::PinnedState;
 use super::reader::StateReader;
-use super::record::VersionedRecord;
-use super::rejection::Rejection;
-use super::responses;
+use super::rejection::{Rejection, TxnAbort};
 use super::schema::Applied;
-use super::store::{RecordSpace, Store};
-use super::txn::{self, TxnAbort, TxnEffects};
-use super::users;
+use super::space::RecordSpace;
+use super::store::Store;
+use super::txn::{self, commit_effects};
 use super::value_origins::ValueOrigins;
+use super::{authorize, internal, leases, mirrors, responses, users};
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term, WallTime};
 
-/// The memory limits of the state. They affect no result.
-#[derive(Clone, Debug)]
-pub struct StateConfig {
-    /// A checkpoint starts once the changes since the last one reach this many bytes.
-    pub overlay_bytes_soft: usize,
-    /// Nothing more should be applied once the overlay takes this much, in bytes. At least the soft limit.
-    pub overlay_bytes_hard: usize,
-    /// The size of the cache of newest values, in bytes; 0 disables it. Internal records have a separate cache, an
-    /// eighth as large.
-    pub cache_bytes: usize,
-}
-
 /// The cache of internal records is that of user records divided by this.
 const INTERNAL_CACHE_DIVISOR: usize = 8;
-
-/// A checkpoint starts at the overlay's limit divided by this. A later start would write less in total, because a
-/// checkpoint writes every page with a changed pointer. But the overlay needs capacity for the writes that arrive
-/// meanwhile.
-const CHECKPOINT_DIVISOR: usize = 4;
-
-impl StateConfig {
-    /// A configuration with the given sizes of the overlay and the cache.
-    #[must_use]
-    pub fn new(overlay_bytes: usize, cache_bytes: usize) -> Self {
-        Self { overlay_bytes_soft: overlay_bytes / CHECKPOINT_DIVISOR, overlay_bytes_hard: overlay_bytes, cache_bytes }
-    }
-}
-
-impl Default for StateConfig {
-    /// 256 MiB for the overlay, 64 MiB for newest values.
-    fn default() -> Self {
-        const MIB: usize = 1024 * 1024;
-        Self::new(256 * MIB, 64 * MIB)
-    }
-}
 
 impl Applied {
     /// Raises the format level. A level that is not higher changes nothing.
@@ -216,27 +181,6 @@ fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> 
     }
     store.count_copies(command, &effects);
     commit_effects(store, applied, effects, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
-}
-
-/// Adds the computed effects of a transaction to the state.
-pub(super) fn commit_effects(
-    store: &Store,
-    applied: &mut Applied,
-    effects: TxnEffects,
-    at: WallTime,
-) -> Result<TxnReply, Error> {
-    let TxnEffects { reply, records, replaced, internal, usage } = effects;
-    applied.revision = reply.revision;
-    applied.quotas.note(&usage);
-    if applied.level >= Level::COMPACTION && !records.is_empty() {
-        let bytes = records.iter().map(VersionedRecord::payload_len).sum();
-        applied.timeline.note(at, reply.revision, bytes);
-    }
-    if !records.is_empty() {
-        applied.hash = applied.hash.wrapping_add(store.users.insert_replacing(records, Some(&replaced)));
-    }
-    internal::change(&store.internal, applied, internal)?;
-    Ok(reply)
 }
 
 /// The replicated state machine.

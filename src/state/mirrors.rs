@@ -17,25 +17,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{apply, load, pause_all, record_fault, set_revision_floor};
-pub use self::leases::{LeasedStep, SourceLease};
 use super::level::Level;
 use super::record::Change;
-use super::rejection::Rejection;
-use super::schema::Applied;
-use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{ClusterId, Key, Revision, WallTime};
+use super::rejection::{MirrorRejection, Rejection};
+use crate::types::{ClusterId, Key, LeaseId, Revision, WallTime};
 
 /// The most mirrors that can be declared.
 pub const MIRRORS_MAX: usize = 16;
-
-/// The longest declaration, in bytes.
-const DECLARATION_BYTES_MAX: usize = 16 * 1024;
-
-/// The most prefixes of one mirror.
-const PREFIXES_MAX: usize = 64;
-
-/// The longest name, in bytes.
-const NAME_BYTES_MAX: usize = 64;
 
 /// The replication progress of a mirror.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +86,28 @@ pub struct MirrorStep {
     pub now: MirrorProgress,
     /// New values by key. `None` deletes a key.
     pub writes: Vec<(Bytes, Option<Bytes>)>,
+}
+
+/// The lease that a mirrored key has at its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceLease {
+    /// Its id at the source.
+    pub id: LeaseId,
+    /// Its TTL in milliseconds; 0 if the source did not reveal it.
+    pub ttl_ms: u64,
+    /// The revision that created the key at the source: the fencing token of a lock claim.
+    pub create_revision: Revision,
+    /// The revision that last wrote the key at the source.
+    pub mod_revision: Revision,
+}
+
+/// A step of a mirror, with leases.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeasedStep {
+    /// The writes and the progress.
+    pub step: MirrorStep,
+    /// The leases by local key; `None` for a key that has none any more. A written key that is not listed has none.
+    pub leases: Vec<(Bytes, Option<SourceLease>)>,
 }
 
 /// A command that configures or advances a mirror.
@@ -275,78 +285,6 @@ impl MirrorStep {
     }
 }
 
-/// Why a mirror command, or a write to mirrored keys, was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum MirrorRejection {
-    /// A client wrote to a mirrored prefix.
-    #[error(
-        "'{}' is read-only because the sync {name} mirrors it from another cluster: write to that cluster, or promote the mirror with 'quorate sync promote {name}'",
-        .prefix.escape_ascii()
-    )]
-    ReadOnly {
-        /// The name of the mirror.
-        name: String,
-        /// The mirrored prefix.
-        prefix: Bytes,
-    },
-    /// The name is taken.
-    #[error(
-        "a sync named {name} already exists with other settings; choose another name, remove that sync, or replace it \
-         (overwrite=true, --overwrite), which is possible if both write the same keys"
-    )]
-    Exists {
-        /// The name of the sync.
-        name: String,
-    },
-    /// No sync has this name.
-    #[error("there is no sync {name}")]
-    Unknown {
-        /// The name.
-        name: String,
-    },
-    /// Two syncs would write the same keys.
-    #[error("the sync {name} writes to '{}' already; two syncs cannot write the same keys", .prefix.escape_ascii())]
-    Overlaps {
-        /// The name of the other sync.
-        name: String,
-        /// Its prefix.
-        prefix: Bytes,
-    },
-    /// A prefix already has keys.
-    #[error(
-        "there are keys under '{}' already, which the sync would delete or overwrite; allow that (overwrite=true, --overwrite), or \
-         choose another prefix", .prefix.escape_ascii()
-    )]
-    NotEmpty {
-        /// The prefix.
-        prefix: Bytes,
-    },
-    /// The limit of syncs is reached.
-    #[error("the limit of {limit} syncs is reached; remove one")]
-    TooMany {
-        /// The limit.
-        limit: u64,
-    },
-    /// The progress differs from what the proposer saw.
-    #[error("the progress of the sync {name} was changed concurrently")]
-    Moved {
-        /// The name of the sync.
-        name: String,
-    },
-    /// The declaration is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// The checks before a switchover failed. Never the result of a command.
-    #[error("{0}")]
-    CannotSwitch(String),
-}
-
-impl From<MirrorRejection> for Rejection {
-    fn from(refusal: MirrorRejection) -> Self {
-        Self::Mirror(refusal)
-    }
-}
-
 /// All mirrors, by name. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirrors(Arc<Registry>);
@@ -421,89 +359,6 @@ impl Mirrors {
         self.get(name).ok_or_else(|| MirrorRejection::Unknown { name: name.to_owned() })
     }
 
-    /// The mirror after a configuration change; `None` if the change removes it. Not for changes that carry data.
-    fn changed(&self, change: &MirrorChange, applied: &Applied) -> Result<(String, Option<Mirror>), MirrorRejection> {
-        let (name, mirror) = match change {
-            MirrorChange::Add { name, declaration, prefixes, is_paused, .. } => {
-                let mirror = self.added(name, declaration, prefixes, *is_paused)?;
-                if mirror.is_feed() && applied.level < Level::FEEDS {
-                    return Err(no_prefixes());
-                }
-                // A feed delivers every change after this command, whenever it starts running.
-                let is_new = mirror.is_feed() && self.get(name).is_none();
-                let revision = if is_new { applied.revision } else { mirror.progress.revision };
-                (name, Some(Mirror { progress: MirrorProgress { revision, ..mirror.progress }, ..mirror }))
-            }
-            MirrorChange::Remove { name } => {
-                self.known(name)?;
-                (name, None)
-            }
-            MirrorChange::Pause { name, is_paused } => {
-                let known = self.known(name)?.clone();
-                // Pausing cancels a switchover, because the source may have changed by the time the mirror resumes.
-                (name, Some(Mirror { is_paused: *is_paused, is_switching: known.is_switching && !is_paused, ..known }))
-            }
-            MirrorChange::Switch { name } => (name, Some(Mirror { is_switching: true, ..self.known(name)?.clone() })),
-            MirrorChange::Compare { name } => {
-                let mut mirror = self.known(name)?.clone();
-                mirror.progress.comparing = Some(ComparisonProgress::default());
-                (name, Some(mirror))
-            }
-            MirrorChange::Declare { name, declaration, prefixes } => {
-                let known = self.known(name)?.clone();
-                if known.prefixes != *prefixes || declaration.len() > DECLARATION_BYTES_MAX {
-                    return Err(MirrorRejection::Exists { name: name.clone() });
-                }
-                let progress = MirrorProgress { comparing: Some(ComparisonProgress::default()), ..known.progress };
-                (name, Some(Mirror { declaration: declaration.clone(), progress, ..known }))
-            }
-            MirrorChange::Take { name, .. }
-            | MirrorChange::TakeLeased { name, .. }
-            | MirrorChange::CompleteSwitch { name }
-            | MirrorChange::RemovePaused { name } => return Err(MirrorRejection::Moved { name: name.clone() }),
-        };
-        Ok((name.clone(), mirror))
-    }
-
-    fn added(
-        &self,
-        name: &str,
-        declaration: &Bytes,
-        prefixes: &[Bytes],
-        is_paused: bool,
-    ) -> Result<Mirror, MirrorRejection> {
-        if let Some(known) = self.get(name) {
-            let is_same = known.declaration == *declaration && known.prefixes == prefixes;
-            return is_same.then(|| known.clone()).ok_or_else(|| MirrorRejection::Exists { name: name.to_owned() });
-        }
-        if self.0.by_name.len() >= MIRRORS_MAX {
-            return Err(MirrorRejection::TooMany { limit: MIRRORS_MAX as u64 });
-        }
-        let invalid = |why: &str| Err(MirrorRejection::Invalid(why.to_owned()));
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || declaration.len() > DECLARATION_BYTES_MAX {
-            return invalid("the name of a sync has 1 to 64 bytes, and its declaration at most 16 KiB");
-        }
-        if prefixes.len() > PREFIXES_MAX || prefixes.iter().any(|one| one.len() > KEY_BYTES_MAX) {
-            return Err(no_prefixes());
-        }
-        for (at, prefix) in prefixes.iter().enumerate() {
-            let own = prefixes[..at].iter().map(|other| (name, other));
-            let others = self.iter().flat_map(|(name, other)| other.prefixes.iter().map(move |prefix| (name, prefix)));
-            let overlaps = |(_, other): &(&str, &Bytes)| other.starts_with(prefix) || prefix.starts_with(other);
-            if let Some((name, prefix)) = own.chain(others).find(overlaps) {
-                return Err(MirrorRejection::Overlaps { name: name.to_owned(), prefix: prefix.clone() });
-            }
-        }
-        Ok(Mirror {
-            declaration: declaration.clone(),
-            prefixes: prefixes.to_vec(),
-            is_paused,
-            is_switching: false,
-            progress: MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() },
-            compared: None,
-        })
-    }
-
     fn set(&mut self, name: String, mirror: Option<Mirror>) {
         let all = &mut Arc::make_mut(&mut self.0).by_name;
         match mirror {
@@ -511,10 +366,6 @@ impl Mirrors {
             None => drop(all.remove(&name)),
         }
     }
-}
-
-fn no_prefixes() -> MirrorRejection {
-    MirrorRejection::Invalid("a sync must have 1 to 64 prefixes".to_owned())
 }
 
 impl Mirror {

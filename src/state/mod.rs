@@ -16,6 +16,7 @@ mod command;
 mod compaction;
 mod compare;
 mod compat;
+mod config;
 mod copies;
 mod cost;
 mod counts;
@@ -24,6 +25,7 @@ mod gaps;
 mod history;
 mod history_hold;
 mod internal;
+mod internal_keys;
 mod interval;
 mod key_history;
 mod leases;
@@ -33,6 +35,7 @@ mod log_entry;
 mod long_values;
 mod machine;
 mod mirrors;
+mod nesting;
 mod overlay;
 mod past_reads;
 mod permissions;
@@ -53,12 +56,15 @@ mod scopes;
 mod scrub;
 mod slice;
 pub mod snapshot;
+mod space;
 mod store;
 mod sweep;
+mod sweep_plan;
 #[cfg(test)]
 mod tests;
 mod timeline;
 mod txn;
+mod txn_access;
 mod txn_limits;
 mod users;
 mod value_origins;
@@ -70,45 +76,46 @@ pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetCha
 pub use batch::{Batch, BatchError};
 pub(crate) use browse::{BrowsePage, subtree_of};
 pub(crate) use caller::CLAIM_MAPPINGS_MAX;
-pub use caller::{Credential, Identity};
+pub use caller::{Credential, Identity, Principal};
 pub use checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use command::{
-    Command, Compare, CompareOperator, CompareTarget, OpReply, Operation, Outcome, Principal, Query, Record,
-    RecordMeta, Reply, RequestId, SortBy, Span, Txn, TxnOp, TxnReply,
+    Command, Compare, CompareOperator, CompareTarget, OpReply, Operation, Outcome, Query, Reply, RequestId, SortBy,
+    Span, Txn, TxnOp, TxnReply,
 };
-pub use compaction::{CompactionReport, RemovedRecords};
+pub use compaction::CompactionReport;
+pub use config::StateConfig;
 pub(crate) use copies::CopyEstimate;
 pub(crate) use cost::INLINE_COST_MAX;
 pub(crate) use history_hold::HistoryHold;
-pub use internal::{InternalKey, InternalMark};
+pub use internal_keys::{InternalKey, InternalMark};
 pub(crate) use key_history::{HistoryRead, KeyHistory, KeyVersion, OlderVersions};
 pub use leases::Lease;
 pub use level::Level;
 pub(crate) use load::fill_from;
 pub use load::{LoadError, fill, load};
 pub use log_entry::{LogContent, LogEntry};
-pub use machine::{StateConfig, StateMachine};
+pub use machine::StateMachine;
 pub use mirrors::{
-    ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress,
-    MirrorRejection, MirrorStep, Mirrors, SourceLease,
+    ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress, MirrorStep,
+    Mirrors, SourceLease,
 };
 pub(crate) use past_reads::PastReads;
-pub use permissions::{Grant, KeySpan, Permission};
+pub use permissions::{Grant, KeySpan, Permission, ScopedGrant};
 pub use pinned::PinnedState;
 pub use quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};
 pub use reader::StateReader;
-pub use record::{Change, VersionedRecord};
-pub use rejection::Rejection;
+pub use record::{Change, Record, RecordMeta, RemovedRecords, VersionedRecord};
+pub use rejection::{Denial, MirrorRejection, Rejection};
 pub(crate) use reply_size::{SizeLimits, put_replies_bytes};
 pub(crate) use responses::ResponseUsage;
 pub use schema::Applied;
-pub use scopes::{KeyScope, ScopedGrant};
+pub use scopes::KeyScope;
 pub(crate) use slice::{Slice, SliceContents, SliceEntry};
 pub use timeline::Timeline;
 pub use txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 pub use txn_limits::TxnSize;
 pub(crate) use users::SESSION_PREFIX;
-pub use users::{ADMIN_ROLE, Denial, Token, User, UserChange, UserEdit, Users, swap_root_role};
+pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
 pub(crate) use view_query::{QueryBudget, QueryError, QueryResult};
 

@@ -1,7 +1,7 @@
 //! The overlay: applied records that are not in the engine yet.
 //!
 //! One [`Layer`] receives new records. At most one more is frozen while the checkpointer writes it. A layer finds
-//! records by key at any revision, and by revision. An insert costs one tree descent. Locking is in `store`.
+//! records by key at any revision, and by revision. An insert costs one tree descent. Locking is in `space`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -17,13 +17,14 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::command::{OpReply, Principal, Query, RequestId, SortBy, Span, Txn, TxnOp, TxnReply};
+use super::caller::Principal;
+use super::command::{OpReply, Query, RequestId, SortBy, Span, Txn, TxnOp, TxnReply};
 use super::level::Level;
+use super::nesting;
 use super::reader::StateReader;
 use super::rejection::Rejection;
 use super::responses::RESPONSE_BYTES_MAX;
 use super::txn::{KEYS_MAX, REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
-use super::txn_limits;
 use super::view::StateView;
 use super::view_query::{QueryError, QueryResult};
 use crate::types::{Revision, Selector, WallTime};
@@ -58,7 +59,7 @@ pub(crate) struct PastReads {
 enum Slot {
     Applied,
     Read(OpReply),
-    Txn(#[serde(deserialize_with = "txn_limits::nested")] PastReads),
+    Txn(#[serde(deserialize_with = "nesting::nested")] PastReads),
 }
 
 impl PastReads {

@@ -8,7 +8,7 @@
 //! | `lock` | acquiring and releasing locks, and campaigning in elections |
 //! | `admin` | everything; if granted on all keys, also cluster administration |
 //!
-//! `write` and `lock` never allow reading. The one exception is the caller's own lock claim ([`ClaimRead`]).
+//! `write` and `lock` never allow reading. The one exception is the caller's own lock claim (`txn_access`).
 //!
 //! A range is allowed if the user's roles together cover every key that it could contain. A transaction is allowed if
 //! both branches are, including nested transactions, so a denial does not reveal the result of a comparison.
@@ -19,10 +19,9 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{CompareTarget, Txn, TxnOp};
 use super::level::Level;
-use super::scopes::ScopedGrant;
-use crate::types::{Key, KeyRange, LeaseId, Selector};
+use super::scopes::KeyScope;
+use crate::types::{KeyRange, LeaseId, Selector};
 
 /// An RBAC permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -105,6 +104,29 @@ impl Grant {
     }
 }
 
+/// A permission on a prefix, a key or a range.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ScopedGrant {
+    /// The permission.
+    pub right: Permission,
+    /// Its keys.
+    pub scope: KeyScope,
+}
+
+impl ScopedGrant {
+    /// The same as a [`Grant`], if it is on a prefix.
+    pub(crate) fn on_prefix(&self) -> Option<Grant> {
+        let KeyScope::Prefix(prefix) = &self.scope else { return None };
+        Some(Grant { right: self.right, prefix: prefix.clone() })
+    }
+}
+
+impl From<&Grant> for ScopedGrant {
+    fn from(grant: &Grant) -> Self {
+        Self { right: grant.right, scope: KeyScope::Prefix(grant.prefix.clone()) }
+    }
+}
+
 /// The keys that a request accesses: one key, or a half-open range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpan<'a> {
@@ -147,7 +169,7 @@ impl<'a> KeySpan<'a> {
         self.start
     }
 
-    fn between(start: &'a [u8], end: Option<&'a [u8]>) -> Self {
+    pub(super) fn between(start: &'a [u8], end: Option<&'a [u8]>) -> Self {
         Self { start, end: end.map_or(End::Open, End::Before) }
     }
 
@@ -250,135 +272,6 @@ pub(super) fn is_claim_at(level: Level, lease: LeaseId, key: &[u8]) -> bool {
     lease.is_claim(key) && (level >= Level::OWN_CLAIMS || key.ends_with(format!("/{:x}", lease.get()).as_bytes()))
 }
 
-pub(super) fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
-    if let Selector::Key(key) = selector { LeaseId::of_claim(key.as_ref()) } else { None }
-}
-
-/// Authorizes one access, given the permission that it needs, its keys, and the lease if the key looks like a lock
-/// claim.
-pub(super) type AccessCheck<'a, E> = &'a mut dyn FnMut(Permission, KeySpan<'_>, Option<LeaseId>) -> Result<(), E>;
-
-/// A get or a comparison of one key that has the form of a lock claim.
-///
-/// The `lock` permission allows it if the caller owns the lease. If the lease has no owner or does not exist, it allows
-/// only a guard: every operation on a claim needs one.
-pub(super) struct ClaimRead<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) lease: LeaseId,
-    /// Whether it only compares the revision that created the key.
-    pub(super) is_guard: bool,
-}
-
-impl Txn {
-    /// The reads of lock claims in both branches, including nested transactions.
-    pub(super) fn claim_reads(&self) -> Vec<ClaimRead<'_>> {
-        fn read(key: &Key, is_guard: bool) -> Option<ClaimRead<'_>> {
-            LeaseId::of_claim(key.as_ref()).map(|lease| ClaimRead { key: key.as_ref(), lease, is_guard })
-        }
-        let mut reads = Vec::new();
-        for compare in &self.compares {
-            match compare.target {
-                CompareTarget::Every { .. } => {}
-                CompareTarget::CreateRevision(_) => reads.extend(read(&compare.key, true)),
-                _ => reads.extend(read(&compare.key, false)),
-            }
-        }
-        for op in self.success.iter().chain(&self.failure) {
-            match op {
-                TxnOp::Get { selector: Selector::Key(key), .. } => reads.extend(read(key, false)),
-                TxnOp::Txn(inner) => reads.extend(inner.claim_reads()),
-                // Whatever these read needs the `read` permission.
-                TxnOp::Get { selector: Selector::Range(_), .. }
-                | TxnOp::Query(_)
-                | TxnOp::Update { .. }
-                | TxnOp::Take { .. }
-                | TxnOp::Put { .. }
-                | TxnOp::PutFor { .. }
-                | TxnOp::Delete { .. }
-                | TxnOp::Grant { .. }
-                | TxnOp::Revoke { .. } => {}
-            }
-        }
-        reads
-    }
-
-    /// Visits each access that the transaction may make. The keys that a revocation deletes are unknown, so they count
-    /// as any key.
-    pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
-        let visited: Result<(), std::convert::Infallible> = self.try_for_each_access(&mut |right, keys, _| {
-            visit(right, keys);
-            Ok(())
-        });
-        let mut leases = Vec::new();
-        self.leases_used(&mut leases);
-        if visited.is_ok() && leases.iter().any(|(_, is_revoked)| *is_revoked) {
-            visit(Permission::Write, KeySpan::ALL);
-        }
-    }
-
-    /// Authorizes each access that the transaction may make, and stops at the first denial.
-    pub(super) fn try_for_each_access<E>(&self, check: AccessCheck<'_, E>) -> Result<(), E> {
-        for compare in &self.compares {
-            let key = &compare.key.as_bytes()[..];
-            match &compare.target {
-                CompareTarget::Every { end, .. } => {
-                    check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?;
-                }
-                _ => check(Permission::Read, KeySpan::one(key), LeaseId::of_claim(key))?,
-            }
-        }
-        for op in self.success.iter().chain(&self.failure) {
-            match op {
-                TxnOp::Put { key, lease, .. } | TxnOp::PutFor { key, lease, .. } => {
-                    let key = &key.as_bytes()[..];
-                    check(
-                        Permission::Write,
-                        KeySpan::one(key),
-                        LeaseId::of_claim(key).filter(|claim_lease| claim_lease == lease),
-                    )?;
-                }
-                TxnOp::Update { key, value, previous, .. } => {
-                    let key = KeySpan::one(key.as_ref());
-                    check(Permission::Write, key, None)?;
-                    // An update that keeps the value reveals, by its rejection, whether the key exists.
-                    if *previous || value.is_none() {
-                        check(Permission::Read, key, None)?;
-                    }
-                }
-                TxnOp::Get { selector, .. } => check(Permission::Read, selector.into(), claim_lease_of(selector))?,
-                TxnOp::Query(query) => check(Permission::Read, (&query.selector).into(), None)?,
-                TxnOp::Delete { selector } => check(Permission::Write, selector.into(), claim_lease_of(selector))?,
-                TxnOp::Take { selector } => {
-                    check(Permission::Write, selector.into(), None)?;
-                    check(Permission::Read, selector.into(), None)?;
-                }
-                TxnOp::Txn(inner) => inner.try_for_each_access(check)?,
-                // The owners of leases are checked where the leases are looked up.
-                TxnOp::Grant { .. } | TxnOp::Revoke { .. } => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Collects the existing leases that the transaction attaches keys to or revokes, each with whether it is revoked.
-    pub(super) fn leases_used(&self, found: &mut Vec<(LeaseId, bool)>) {
-        for op in self.success.iter().chain(&self.failure) {
-            match op {
-                TxnOp::Put { lease, .. } | TxnOp::Update { lease: Some(lease), .. } => found.push((*lease, false)),
-                TxnOp::Revoke { lease } => found.push((*lease, true)),
-                TxnOp::Txn(inner) => inner.leases_used(found),
-                TxnOp::Update { .. }
-                | TxnOp::Get { .. }
-                | TxnOp::Query(_)
-                | TxnOp::Delete { .. }
-                | TxnOp::Take { .. }
-                | TxnOp::Grant { .. }
-                | TxnOp::PutFor { .. } => {}
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -462,27 +355,5 @@ mod tests {
             let every = inside.all(|key| is_allowed(key));
             prop_assert_eq!(covers(&coverages, Permission::Read, KeySpan::between(start.as_bytes(), Some(end.as_bytes()))), every);
         }
-    }
-
-    #[test]
-    fn a_transaction_needs_the_permissions_of_both_branches_and_of_nested_ones() {
-        let key = |text: &'static str| Key::new(text).unwrap();
-        let put = |name| TxnOp::Put { key: key(name), value: Bytes::new(), lease: LeaseId::ZERO };
-        let inner = Txn {
-            success: vec![put("c")],
-            failure: vec![TxnOp::Take { selector: Selector::Key(key("d")) }],
-            ..Txn::default()
-        };
-        let txn =
-            Txn { success: vec![put("a")], failure: vec![put("b"), TxnOp::Txn(Box::new(inner))], ..Txn::default() };
-        let mut accesses = Vec::new();
-        let all: Result<(), ()> = txn.try_for_each_access(&mut |right, keys, _| {
-            accesses.push(format!("{right} {}", keys.describe()));
-            Ok(())
-        });
-        all.unwrap();
-        let expected =
-            ["write the key 'a'", "write the key 'b'", "write the key 'c'", "write the key 'd'", "read the key 'd'"];
-        assert_eq!(accesses, expected);
     }
 }

@@ -5,13 +5,14 @@
 
 use bytes::Bytes;
 
-use super::command::{OpReply, Query, RecordMeta, SortBy};
-use super::rejection::Rejection;
+use super::command::{OpReply, Query, SortBy};
+use super::record::RecordMeta;
+use super::rejection::{Rejection, TxnAbort};
 use super::scan::LiveScan;
-use super::store::LiveValue;
-use super::txn::{TxnAbort, TxnContext};
+use super::space::LiveValue;
+use super::txn::{PastRange, TxnContext};
 use crate::storage::Order;
-use crate::types::{KeyRange, Revision, Selector};
+use crate::types::{Revision, Selector};
 
 /// The sort key of a record. All records of one query have the same variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -43,14 +44,6 @@ impl Rank {
             Self::Bytes(bytes) => bytes.len(),
         }
     }
-}
-
-/// A range that a transaction has read at a past revision. Cached, because a second read would scan its deleted keys
-/// again.
-pub(super) struct PastRange {
-    range: KeyRange,
-    at: Revision,
-    found: Vec<(Bytes, LiveValue)>,
 }
 
 impl TxnContext<'_> {

@@ -9,18 +9,16 @@
 //! among the prefixes, or nothing if there are no quotas. Quotas affect neither revisions nor the state hash, and are
 //! bounded in number and size.
 
+mod apply;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::level::Level;
-use super::record::Change;
+pub(super) use self::apply::UsageTracker;
 use super::rejection::Rejection;
-use super::schema::Applied;
-use super::store::{LiveValue, RecordSpace};
-use crate::storage::Error;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Revision, prefixes_of};
 
@@ -283,66 +281,4 @@ impl Quotas {
 /// Converts a usage, which can't be negative.
 fn non_negative(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or_default()
-}
-
-/// Describes the scope of a quota for a message.
-pub(super) fn subject(prefix: &[u8]) -> String {
-    if prefix.is_empty() { "the whole store".to_owned() } else { format!("'{}'", prefix.escape_ascii()) }
-}
-
-impl Applied {
-    /// Applies or rejects a quota command.
-    pub(super) fn change_quotas(&mut self, change: &QuotaChange) -> Result<(), Rejection> {
-        if self.level < Level::QUOTAS {
-            return Err(Rejection::LevelTooLow { level: self.level, needed: Level::QUOTAS });
-        }
-        let revision = self.revision;
-        self.quotas.apply(change, revision)
-    }
-}
-
-/// Tracks a transaction's change in quota usage while it is executed.
-pub(super) struct UsageTracker<'a> {
-    store: &'a RecordSpace,
-    quotas: &'a Quotas,
-    usage: UsageDelta,
-}
-
-impl<'a> UsageTracker<'a> {
-    pub(super) fn new(store: &'a RecordSpace, quotas: &'a Quotas) -> Self {
-        Self { store, quotas, usage: UsageDelta::new() }
-    }
-
-    /// Subtracts the stored size of a key. Call it once, before the transaction changes the key.
-    pub(super) fn replaces(&mut self, key: &[u8], live: &LiveValue) -> Result<(), Error> {
-        if self.quotas.of(key).next().is_some() {
-            let bytes = key.len() as u64 + self.store.value_len(key, live)?;
-            self.add(key, -signed(bytes));
-        }
-        Ok(())
-    }
-
-    /// Returns the total change in usage, or rejects it.
-    pub(super) fn finish(mut self, changes: &BTreeMap<Bytes, Change>) -> Result<UsageDelta, Rejection> {
-        if self.quotas.is_empty() {
-            return Ok(UsageDelta::new());
-        }
-        for (key, change) in changes {
-            if let Change::Put { value, .. } = change {
-                self.add(key, signed((key.len() + value.len()) as u64));
-            }
-        }
-        self.usage.iter().try_for_each(|(at, change)| self.quotas.check(*at, *change))?;
-        Ok(self.usage)
-    }
-
-    fn add(&mut self, key: &[u8], bytes: i64) {
-        for at in self.quotas.of(key) {
-            *self.usage.entry(at).or_default() += bytes;
-        }
-    }
-}
-
-fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
 }

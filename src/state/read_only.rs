@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use super::command::{Command, Operation, Principal, Txn, TxnOp, TxnReply};
+use super::caller::Principal;
+use super::command::{Command, Operation, Txn, TxnOp, TxnReply};
 use super::reader::StateReader;
 use super::rejection::Rejection;
 use super::scan::LiveScan;

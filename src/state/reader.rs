@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::cost::INLINE_COST_MAX;
-use super::internal::InternalMark;
+use super::internal_keys::InternalMark;
 use super::leases::{self, Lease};
 use super::pinned::PinnedState;
 use super::record::VersionedRecord;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::command::RecordMeta;
+use super::version_chain::RecordId;
 use crate::types::{Key, LeaseId, Revision};
 
 /// A record up to this size is copied to a buffer and hashed at once. That is faster than field by field, and gives the
@@ -16,6 +16,30 @@ const HASHED_AT_ONCE_BYTES: usize = 1_536;
 
 /// The most bytes that are hashed in addition to key and value.
 const HASHED_OVERHEAD_BYTES: usize = 45;
+
+/// A key with its value and metadata.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The key.
+    pub key: Key,
+    /// Its value.
+    pub value: Bytes,
+    /// Its revisions, version and lease.
+    pub meta: RecordMeta,
+}
+
+/// The metadata of a value, in etcd's terms.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordMeta {
+    /// The revision that created the key (the last time, if it was deleted in between).
+    pub create_revision: Revision,
+    /// The revision that wrote this value.
+    pub mod_revision: Revision,
+    /// How many revisions have written the key since it was created; 1 for the first.
+    pub version: u64,
+    /// The lease it is attached to; zero for none.
+    pub lease: LeaseId,
+}
 
 /// The change of a key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +133,15 @@ impl VersionedRecord {
             Change::Delete => 0,
         }
     }
+}
+
+/// Summarizes the records that compaction has removed from one replica.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedRecords {
+    /// The first record that was not examined yet.
+    pub(super) next: RecordId,
+    /// The wrapping sum of the hashes of the removed records.
+    pub(super) hash: u128,
 }
 
 #[cfg(test)]

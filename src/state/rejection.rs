@@ -7,9 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::level::Level;
-use super::mirrors::MirrorRejection;
-use super::quotas::subject;
-use super::users::Denial;
+use super::permissions::Permission;
+use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision};
 
 /// Why the state machine rejected a command. Nothing changed.
@@ -197,6 +196,11 @@ pub enum Rejection {
     Mirror(MirrorRejection),
 }
 
+/// Describes the scope of a quota for a message.
+fn subject(prefix: &[u8]) -> String {
+    if prefix.is_empty() { "the whole store".to_owned() } else { format!("'{}'", prefix.escape_ascii()) }
+}
+
 fn quota_usage(used_bytes: u64, wanted_bytes: u64) -> String {
     match wanted_bytes {
         0 => "this write would exceed it".to_owned(),
@@ -212,5 +216,156 @@ fn mirror_refusal(refusal: &MirrorRejection) -> String {
                 .to_owned()
         }
         _ => refusal.to_string(),
+    }
+}
+
+/// Why a caller is denied, or a change of users is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Denial {
+    /// Authentication is enabled, and the caller has no valid credential.
+    #[error("authentication required: send a valid token or password")]
+    NotSignedIn,
+    /// The user lacks a permission.
+    #[error("{user} may not {right} {what}; grant the user a role with this permission")]
+    NotAllowed {
+        /// The user.
+        user: String,
+        /// The permission that is missing.
+        right: Permission,
+        /// A description of the keys.
+        what: String,
+    },
+    /// The lease belongs to another user.
+    #[error("the lease {lease} belongs to another user")]
+    LeaseOfOther {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// There is no such user, role or token.
+    #[error("there is no {kind} {name}")]
+    Unknown {
+        /// `user`, `role` or `token`.
+        kind: String,
+        /// The name or id that was not found.
+        name: String,
+    },
+    /// The change conflicts with the current state.
+    #[error("{0}")]
+    Conflict(String),
+    /// The change is invalid in any state.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<Denial> for Rejection {
+    fn from(denial: Denial) -> Self {
+        Self::Denied(denial)
+    }
+}
+
+/// Why a mirror command, or a write to mirrored keys, was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum MirrorRejection {
+    /// A client wrote to a mirrored prefix.
+    #[error(
+        "'{}' is read-only because the sync {name} mirrors it from another cluster: write to that cluster, or promote the mirror with 'quorate sync promote {name}'",
+        .prefix.escape_ascii()
+    )]
+    ReadOnly {
+        /// The name of the mirror.
+        name: String,
+        /// The mirrored prefix.
+        prefix: Bytes,
+    },
+    /// The name is taken.
+    #[error(
+        "a sync named {name} already exists with other settings; choose another name, remove that sync, or replace it \
+         (overwrite=true, --overwrite), which is possible if both write the same keys"
+    )]
+    Exists {
+        /// The name of the sync.
+        name: String,
+    },
+    /// No sync has this name.
+    #[error("there is no sync {name}")]
+    Unknown {
+        /// The name.
+        name: String,
+    },
+    /// Two syncs would write the same keys.
+    #[error("the sync {name} writes to '{}' already; two syncs cannot write the same keys", .prefix.escape_ascii())]
+    Overlaps {
+        /// The name of the other sync.
+        name: String,
+        /// Its prefix.
+        prefix: Bytes,
+    },
+    /// A prefix already has keys.
+    #[error(
+        "there are keys under '{}' already, which the sync would delete or overwrite; allow that (overwrite=true, --overwrite), or \
+         choose another prefix", .prefix.escape_ascii()
+    )]
+    NotEmpty {
+        /// The prefix.
+        prefix: Bytes,
+    },
+    /// The limit of syncs is reached.
+    #[error("the limit of {limit} syncs is reached; remove one")]
+    TooMany {
+        /// The limit.
+        limit: u64,
+    },
+    /// The progress differs from what the proposer saw.
+    #[error("the progress of the sync {name} was changed concurrently")]
+    Moved {
+        /// The name of the sync.
+        name: String,
+    },
+    /// The declaration is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The checks before a switchover failed. Never the result of a command.
+    #[error("{0}")]
+    CannotSwitch(String),
+}
+
+impl From<MirrorRejection> for Rejection {
+    fn from(refusal: MirrorRejection) -> Self {
+        Self::Mirror(refusal)
+    }
+}
+
+/// Why a transaction was aborted: a rejection, or a failure of the local disk.
+pub(super) enum TxnAbort {
+    Rejected(Rejection),
+    Failed(Error),
+}
+
+impl TxnAbort {
+    /// Separates a rejection, which is replicated, from a local failure.
+    pub(super) fn split<T>(result: Result<T, Self>) -> Result<Result<T, Rejection>, Error> {
+        match result {
+            Ok(done) => Ok(Ok(done)),
+            Err(TxnAbort::Rejected(rejection)) => Ok(Err(rejection)),
+            Err(TxnAbort::Failed(error)) => Err(error),
+        }
+    }
+}
+
+impl From<Rejection> for TxnAbort {
+    fn from(rejection: Rejection) -> Self {
+        TxnAbort::Rejected(rejection)
+    }
+}
+
+impl From<Error> for TxnAbort {
+    fn from(error: Error) -> Self {
+        TxnAbort::Failed(error)
+    }
+}
+
+impl From<Denial> for TxnAbort {
+    fn from(denial: Denial) -> Self {
+        Self::Rejected(denial.into())
     }
 }

@@ -8,7 +8,8 @@
 //! [`Operation`] can't get a variant. So the command is a transaction of the cluster itself, with only a comparison of
 //! a reserved key. Below [`Level::REPLICA_FAULTS`] it changes nothing.
 
-use super::command::{Command, Compare, CompareOperator, CompareTarget, Operation, Principal, Txn};
+use super::caller::Principal;
+use super::command::{Command, Compare, CompareOperator, CompareTarget, Operation, Txn};
 use super::level::Level;
 use super::schema::Applied;
 use crate::types::fencing::UNSEEN_REVISIONS;

@@ -4,9 +4,10 @@
 //! For a query it is an upper bound. For a write it is an estimate, because the state can change until the write is
 //! applied.
 
-use super::command::{OpReply, Query, Record, SortBy, Txn, TxnOp};
+use super::command::{OpReply, Query, SortBy, Txn, TxnOp};
+use super::record::Record;
 use super::scan::{LiveScan, ScanStep};
-use super::store::LiveValue;
+use super::space::LiveValue;
 use super::view::StateView;
 use super::view_query::{QueryError, RECORD_OVERHEAD_BYTES};
 use crate::storage::Order;

@@ -10,9 +10,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::RecordMeta;
 use super::level::Level;
-use super::record::{Change, VersionedRecord};
+use super::record::{Change, RecordMeta, VersionedRecord};
 use super::schema::stored_key;
 use super::version_chain::{RecordId, VersionChain, VersionLinks};
 use crate::storage::{Error, Location};

@@ -18,7 +18,7 @@ use super::interval::{Interval, edge_after};
 use super::record::VersionedRecord;
 use super::rows::{Pointer, decode_links, decode_record};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
-use super::store::{LiveValue, Overlay, RecordSpace};
+use super::space::{LiveValue, Overlay, RecordSpace};
 use super::version_chain::RecordId;
 use crate::storage::{Error, Order, Scan};
 use crate::types::{KeyRange, Revision};

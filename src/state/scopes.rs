@@ -1,9 +1,8 @@
-//! Permissions on a prefix, a single key or a range of keys. Format levels below 9 have only prefixes ([`Grant`]).
+//! The keys of a permission: a prefix, a single key or a range. Format levels below 9 have only prefixes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::permissions::{Grant, Permission};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{Key, KeyRange};
 
@@ -87,29 +86,6 @@ impl KeyScope {
             Self::Prefix(bytes) | Self::Key(bytes) => bytes.len(),
             Self::Range { start, end } => start.len() + end.as_ref().map_or(0, Bytes::len),
         }
-    }
-}
-
-/// A permission on a prefix, a key or a range.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ScopedGrant {
-    /// The permission.
-    pub right: Permission,
-    /// Its keys.
-    pub scope: KeyScope,
-}
-
-impl ScopedGrant {
-    /// The same as a [`Grant`], if it is on a prefix.
-    pub(crate) fn on_prefix(&self) -> Option<Grant> {
-        let KeyScope::Prefix(prefix) = &self.scope else { return None };
-        Some(Grant { right: self.right, prefix: prefix.clone() })
-    }
-}
-
-impl From<&Grant> for ScopedGrant {
-    fn from(grant: &Grant) -> Self {
-        Self { right: grant.right, scope: KeyScope::Prefix(grant.prefix.clone()) }
     }
 }
 

@@ -8,13 +8,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
-use super::command::RecordMeta;
 use super::history;
 use super::interval::Interval;
 use super::reader::StateReader;
-use super::record::Change;
+use super::record::{Change, RecordMeta};
 use super::scan::{ChangeScan, LiveScan};
-use super::store::{LiveValue, RecordSpace, ValueSource};
+use super::space::{LiveValue, RecordSpace, ValueSource};
 use super::version_chain::RecordId;
 use super::view::ViewError;
 use crate::storage::{Error, Order};

@@ -9,28 +9,29 @@
 //! - Invalid input is a [`Rejection`], never a panic.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
-use std::collections::btree_map;
+use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::command::{OpReply, Principal, Record, RecordMeta, Txn, TxnOp, TxnReply};
-use super::internal::InternalChanges;
+use super::caller::Principal;
+use super::command::{OpReply, Txn, TxnOp, TxnReply};
+use super::internal;
+use super::internal_keys::InternalChanges;
 use super::leases::LeaseChanges;
 use super::level::Level;
 use super::overlay::as_slices;
-use super::query::PastRange;
 use super::quotas::{UsageDelta, UsageTracker};
-use super::record::{Change, VersionedRecord};
-use super::rejection::Rejection;
+use super::record::{Change, Record, RecordMeta, VersionedRecord};
+use super::rejection::{Rejection, TxnAbort};
 use super::scan::LiveScan;
 use super::schema::{Applied, stored_key};
-use super::store::{LiveValue, RecordSpace, Store};
+use super::space::{LiveValue, RecordSpace};
+use super::store::Store;
 use crate::storage::{Error, Order};
 use crate::types::limits::TXN_KEYS_MAX;
-use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
+use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, WallTime};
 
 /// The most bytes of keys and values in a transaction's response, counting [`REPLY_OVERHEAD_BYTES`] for each key. This
 /// is replicated behaviour: every replica must reject the same transactions.
@@ -60,35 +61,6 @@ pub(super) struct TxnEffects {
     pub(super) usage: UsageDelta,
 }
 
-/// Why a transaction was aborted: a rejection, or a failure of the local disk.
-pub(super) enum TxnAbort {
-    Rejected(Rejection),
-    Failed(Error),
-}
-
-impl TxnAbort {
-    /// Separates a rejection, which is replicated, from a local failure.
-    pub(super) fn split<T>(result: Result<T, Self>) -> Result<Result<T, Rejection>, Error> {
-        match result {
-            Ok(done) => Ok(Ok(done)),
-            Err(TxnAbort::Rejected(rejection)) => Ok(Err(rejection)),
-            Err(TxnAbort::Failed(error)) => Err(error),
-        }
-    }
-}
-
-impl From<Rejection> for TxnAbort {
-    fn from(rejection: Rejection) -> Self {
-        TxnAbort::Rejected(rejection)
-    }
-}
-
-impl From<Error> for TxnAbort {
-    fn from(error: Error) -> Self {
-        TxnAbort::Failed(error)
-    }
-}
-
 /// Executes a transaction on the applied state, and returns its effects. Changes nothing.
 pub(super) fn execute(
     store: &Store,
@@ -110,6 +82,35 @@ fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Re
     let (succeeded, responses) = context.run_branch(txn)?;
     applied.mirrors.check(&context.changes).map_err(Rejection::from)?;
     context.finish(succeeded, responses)
+}
+
+/// Adds the computed effects of a transaction to the state.
+pub(super) fn commit_effects(
+    store: &Store,
+    applied: &mut Applied,
+    effects: TxnEffects,
+    at: WallTime,
+) -> Result<TxnReply, Error> {
+    let TxnEffects { reply, records, replaced, internal, usage } = effects;
+    applied.revision = reply.revision;
+    applied.quotas.note(&usage);
+    if applied.level >= Level::COMPACTION && !records.is_empty() {
+        let bytes = records.iter().map(VersionedRecord::payload_len).sum();
+        applied.timeline.note(at, reply.revision, bytes);
+    }
+    if !records.is_empty() {
+        applied.hash = applied.hash.wrapping_add(store.users.insert_replacing(records, Some(&replaced)));
+    }
+    internal::change(&store.internal, applied, internal)?;
+    Ok(reply)
+}
+
+/// A range that a transaction has read at a past revision. Cached, because a second read would scan its deleted keys
+/// again.
+pub(super) struct PastRange {
+    pub(super) range: KeyRange,
+    pub(super) at: Revision,
+    pub(super) found: Vec<(Bytes, LiveValue)>,
 }
 
 /// A transaction in progress: the store at `current`, plus the transaction's own changes.

@@ -1,12 +1,9 @@
 //! Limits on the size and nesting depth of a transaction.
 //!
-//! The checks depend only on the transaction, so every replica rejects the same ones. No input makes a decoder recurse
-//! deeper than [`DECODED_DEPTH_MAX`].
-
-use std::cell::Cell;
+//! The checks depend only on the transaction, so every replica rejects the same ones. `nesting` limits the depth
+//! while a transaction is decoded.
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer};
 
 use super::command::{Compare, CompareTarget, Operation, Txn, TxnOp};
 use super::level::Level;
@@ -15,22 +12,6 @@ use super::rejection::Rejection;
 use super::snapshot::BLOCK_BYTES_MAX;
 use crate::types::limits::{KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
 use crate::types::{KeyRange, Selector};
-
-/// The deepest nesting that is decoded. It is above the limit of [`Txn::check`], so that this check reports the error.
-const DECODED_DEPTH_MAX: usize = 4 * TXN_DEPTH_MAX;
-
-/// Decodes a recursive field, and limits the depth of the recursion.
-pub(super) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
-    thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
-    let depth = DEPTH.get();
-    if depth >= DECODED_DEPTH_MAX {
-        return Err(serde::de::Error::custom("the nesting is too deep"));
-    }
-    DEPTH.set(depth + 1);
-    let value = T::deserialize(from);
-    DEPTH.set(depth);
-    value
-}
 
 /// The longest value whose record fits into a block of a snapshot with any key. Clients are limited to half of it.
 pub(super) const STORABLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;

@@ -10,6 +10,7 @@
 //!
 //! A claim mapping is stored as a user with a reserved name (see [`UserName`]), and has only roles.
 
+mod apply;
 mod edits;
 mod tables;
 
@@ -20,21 +21,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::apply::{apply, load};
 use self::edits::RoleRangesKey;
 pub(crate) use self::edits::SESSION_PREFIX;
 pub use self::edits::{UserEdit, swap_root_role};
-use super::caller::CLAIM_MAPPINGS_MAX;
-use super::command::{Principal, Txn};
-use super::internal::{self, InternalChanges, InternalKey};
+use super::caller::{CLAIM_MAPPINGS_MAX, Principal};
+use super::internal_keys::{InternalChanges, InternalKey};
 use super::level::Level;
-use super::permissions::{Coverage, Grant, KeySpan, Permission, covers, is_claim_at};
-use super::rejection::Rejection;
-use super::schema::Applied;
-use super::scopes::ScopedGrant;
-use super::store::RecordSpace;
-use super::txn::TxnAbort;
+use super::permissions::{Coverage, Grant, KeySpan, Permission, ScopedGrant, covers};
+use super::rejection::Denial;
 use crate::storage::Error;
-use crate::types::{InternalRevision, LeaseId, Name, UserName, WallTime};
+use crate::types::{LeaseId, Name, UserName, WallTime};
 
 /// The role with every permission. It always exists and can't be changed.
 pub const ADMIN_ROLE: &str = "admin";
@@ -157,50 +154,6 @@ impl UserChange {
             }
             Self::RemoveRole { name } | Self::RemoveUser { name } | Self::RemoveToken { id: name } => name.len(),
         }
-    }
-}
-
-/// Why a caller is denied, or a change of users is rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Denial {
-    /// Authentication is enabled, and the caller has no valid credential.
-    #[error("authentication required: send a valid token or password")]
-    NotSignedIn,
-    /// The user lacks a permission.
-    #[error("{user} may not {right} {what}; grant the user a role with this permission")]
-    NotAllowed {
-        /// The user.
-        user: String,
-        /// The permission that is missing.
-        right: Permission,
-        /// A description of the keys.
-        what: String,
-    },
-    /// The lease belongs to another user.
-    #[error("the lease {lease} belongs to another user")]
-    LeaseOfOther {
-        /// The lease.
-        lease: LeaseId,
-    },
-    /// There is no such user, role or token.
-    #[error("there is no {kind} {name}")]
-    Unknown {
-        /// `user`, `role` or `token`.
-        kind: String,
-        /// The name or id that was not found.
-        name: String,
-    },
-    /// The change conflicts with the current state.
-    #[error("{0}")]
-    Conflict(String),
-    /// The change is invalid in any state.
-    #[error("{0}")]
-    Invalid(String),
-}
-
-impl From<Denial> for Rejection {
-    fn from(denial: Denial) -> Self {
-        Self::Denied(denial)
     }
 }
 
@@ -383,7 +336,7 @@ impl Users {
     }
 
     /// The user whose permissions apply; `None` if the caller is unrestricted.
-    fn restricted_user<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, Denial> {
+    pub(super) fn restricted_user<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, Denial> {
         if !self.0.is_on || *principal == Principal::System {
             return Ok(None);
         }
@@ -400,59 +353,6 @@ impl Users {
             return Ok(());
         }
         Err(Denial::LeaseOfOther { lease })
-    }
-
-    /// Checks that the caller is authorized to run a transaction.
-    pub(super) fn check_txn(
-        &self,
-        principal: &Principal,
-        txn: &Txn,
-        level: Level,
-        state: &impl LeaseLookup,
-    ) -> Result<(), TxnAbort> {
-        let denied = |denial: Denial| TxnAbort::from(Rejection::from(denial));
-        if self.restricted_user(principal).map_err(denied)?.is_none() {
-            return Ok(());
-        }
-        let use_lease = |lease| self.check_lease(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
-        txn.try_for_each_access(
-            &mut |right, keys, claim_lease| match (self.check(principal, right, keys), claim_lease) {
-                (Ok(()), _) => Ok(()),
-                // The `lock` permission covers only real lock keys. `authorize` limits their reads further.
-                (Err(denial), Some(claim_lease))
-                    if is_claim_at(level, claim_lease, keys.start())
-                        && state.lease_of(keys.start())?.is_none_or(|lease| lease == claim_lease) =>
-                {
-                    self.check(principal, Permission::Lock, keys).map_err(|_| denied(denial))?;
-                    if right == Permission::Write { use_lease(claim_lease) } else { Ok(()) }
-                }
-                (Err(denial), _) => Err(denied(denial)),
-            },
-        )?;
-        let mut leases = Vec::new();
-        txn.leases_used(&mut leases);
-        leases.sort_unstable();
-        leases.dedup();
-        for (lease, is_ended) in leases.into_iter().filter(|(lease, _)| *lease != LeaseId::ZERO) {
-            use_lease(lease)?;
-            // A lease without an owner may hold other users' keys, which its revocation deletes.
-            if is_ended && state.owner(lease)?.is_none() {
-                let may_end = match state.keys(lease)? {
-                    Some(keys) => keys.iter().all(|key| self.may_write_leased(principal, level, lease, key)),
-                    None => self.check(principal, Permission::Write, KeySpan::ALL).is_ok(),
-                };
-                if !may_end {
-                    return Err(denied(Denial::LeaseOfOther { lease }));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the caller is authorized to delete a key of this lease.
-    pub(super) fn may_write_leased(&self, principal: &Principal, level: Level, lease: LeaseId, key: &[u8]) -> bool {
-        let permission = if is_claim_at(level, lease, key) { Permission::Lock } else { Permission::Write };
-        self.check(principal, permission, KeySpan::one(key)).is_ok()
     }
 
     /// The administrators that can sign in at any time.
@@ -554,54 +454,6 @@ fn valid_user_name(name: &str, level: Level) -> Result<String, Denial> {
         return valid_name("user", name);
     }
     name.parse::<UserName>().map(|name| name.to_string()).map_err(|error| Denial::Invalid(error.to_string()))
-}
-
-/// Applies a change, or rejects it and changes nothing.
-pub(super) fn apply(
-    internal: &RecordSpace,
-    applied: &mut Applied,
-    change: &UserChange,
-    at: WallTime,
-) -> Result<Result<(), Rejection>, Error> {
-    let needed = if matches!(change, UserChange::Edit(_)) { Level::CHECKED_APPLY } else { Level::USERS };
-    if applied.level < needed {
-        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
-    }
-    let (mut changes, level) = (InternalChanges::default(), applied.level);
-    if let Err(denial) = applied.users.apply(change, level, at, &mut changes) {
-        return Ok(Err(denial.into()));
-    }
-    internal::change(internal, applied, changes)?;
-    Ok(Ok(()))
-}
-
-/// Loads all users, roles and tokens at an internal revision.
-pub(super) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Users, Error> {
-    fn all<T: serde::de::DeserializeOwned>(
-        space: &RecordSpace,
-        kind: u8,
-        at: InternalRevision,
-    ) -> Result<BTreeMap<String, T>, Error> {
-        let found = internal::page(space, &[kind], None, at, usize::MAX)?;
-        let named = |(key, value): (Bytes, Bytes)| {
-            let name = String::from_utf8(key[1..].to_vec());
-            let name = name.map_err(|error| Error::Damaged(format!("the name of a user, role or token: {error}")))?;
-            Ok((name, internal::decode(&value)?))
-        };
-        found.into_iter().map(named).collect()
-    }
-    let roles: BTreeMap<String, Vec<Grant>> = all(space, internal::ROLE, at)?;
-    let mut ranges: BTreeMap<String, Vec<ScopedGrant>> = all(space, RoleRangesKey::KIND, at)?;
-    let role = |(name, grants): (String, _)| {
-        let role = Role::new(grants, ranges.remove(&name).unwrap_or_default());
-        (name, role)
-    };
-    Ok(Users(Arc::new(UserTables {
-        is_on: internal::get_as(space, InternalKey::UsersAsked, at)?.unwrap_or(false),
-        roles: roles.into_iter().map(role).collect(),
-        users: Arc::new(all(space, internal::USER, at)?),
-        tokens: all(space, internal::TOKEN, at)?,
-    })))
 }
 
 #[cfg(test)]

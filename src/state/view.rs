@@ -9,12 +9,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::command::Record;
-use super::compaction::ReadEpoch;
-use super::internal::{self, InternalKey};
+use super::internal;
+use super::internal_keys::InternalKey;
+use super::record::Record;
 use super::scan::LiveScan;
 use super::schema::stored_key;
-use super::store::{LiveValue, Store};
+use super::space::LiveValue;
+use super::store::{ReadEpoch, Store};
 use crate::storage::{Error, Order};
 use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision};
 

@@ -7,12 +7,13 @@
 
 use bytes::Bytes;
 
-use super::command::{Compare, CompareTarget, OpReply, Query, Record, SortBy, Span, Txn, TxnOp};
+use super::command::{Compare, CompareTarget, OpReply, Query, SortBy, Span, Txn, TxnOp};
 use super::interval::{Interval, successor};
 use super::query::Rank;
+use super::record::Record;
 use super::scan::LiveScan;
 use super::schema::stored_key;
-use super::store::LiveValue;
+use super::space::LiveValue;
 use super::view::{StateView, ViewError};
 use crate::storage::{Error, Order};
 use crate::types::{Revision, Selector};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::DELETED_MIN;
 use crate::state::interval::{edge_after, edge_before};
-use crate::state::store::RecordSpace;
+use crate::state::space::RecordSpace;
 use crate::storage::Order;
 use crate::types::Revision;
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use super::StateMachine;
-use crate::state::internal::{self, InternalChanges, InternalKey};
+use crate::state::internal_keys::{InternalChanges, InternalKey};
 use crate::state::leases::{Lease, attached};
-use crate::state::mirrors;
 use crate::state::record::{Change, VersionedRecord};
+use crate::state::{internal, mirrors};
 use crate::storage::Error;
 use crate::types::{Key, LeaseId, Revision};
 

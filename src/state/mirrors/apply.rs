@@ -8,19 +8,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::leases::{self, MetaKey, Promotion, SourceLease};
-use super::{Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Registry, written_key};
-use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
+use super::leases::{self, MetaKey, Promotion};
+use super::{
+    ComparisonProgress, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress, MirrorStep, Mirrors, Registry, SourceLease,
+    written_key,
+};
+use crate::state::internal;
+use crate::state::internal_keys::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
-use crate::state::machine::commit_effects;
 use crate::state::record::{Change, VersionedRecord};
-use crate::state::rejection::Rejection;
+use crate::state::rejection::{MirrorRejection, Rejection, TxnAbort};
 use crate::state::scan::LiveScan;
 use crate::state::schema::Applied;
-use crate::state::store::{RecordSpace, Store};
-use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
+use crate::state::space::RecordSpace;
+use crate::state::store::Store;
+use crate::state::txn::{TxnContext, TxnEffects, commit_effects};
 use crate::storage::{Error, Order};
+use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{ClusterId, InternalRevision, KeyRange, LeaseId, Revision, WallTime};
+
+/// The longest declaration, in bytes.
+const DECLARATION_BYTES_MAX: usize = 16 * 1024;
+
+/// The most prefixes of one mirror.
+const PREFIXES_MAX: usize = 64;
+
+/// The longest name, in bytes.
+const NAME_BYTES_MAX: usize = 64;
 
 /// A step, and the leases that come with it.
 type Step<'a> = (&'a MirrorStep, &'a [(Bytes, Option<SourceLease>)]);
@@ -93,6 +107,95 @@ fn configure(store: &Store, applied: &mut Applied, change: &MirrorChange) -> Res
     }
     applied.mirrors.set(name, mirror);
     Ok(internal::change(&store.internal, applied, changes)?)
+}
+
+impl Mirrors {
+    /// The mirror after a configuration change; `None` if the change removes it. Not for changes that carry data.
+    fn changed(&self, change: &MirrorChange, applied: &Applied) -> Result<(String, Option<Mirror>), MirrorRejection> {
+        let (name, mirror) = match change {
+            MirrorChange::Add { name, declaration, prefixes, is_paused, .. } => {
+                let mirror = self.added(name, declaration, prefixes, *is_paused)?;
+                if mirror.is_feed() && applied.level < Level::FEEDS {
+                    return Err(no_prefixes());
+                }
+                // A feed delivers every change after this command, whenever it starts running.
+                let is_new = mirror.is_feed() && self.get(name).is_none();
+                let revision = if is_new { applied.revision } else { mirror.progress.revision };
+                (name, Some(Mirror { progress: MirrorProgress { revision, ..mirror.progress }, ..mirror }))
+            }
+            MirrorChange::Remove { name } => {
+                self.known(name)?;
+                (name, None)
+            }
+            MirrorChange::Pause { name, is_paused } => {
+                let known = self.known(name)?.clone();
+                // Pausing cancels a switchover, because the source may have changed by the time the mirror resumes.
+                (name, Some(Mirror { is_paused: *is_paused, is_switching: known.is_switching && !is_paused, ..known }))
+            }
+            MirrorChange::Switch { name } => (name, Some(Mirror { is_switching: true, ..self.known(name)?.clone() })),
+            MirrorChange::Compare { name } => {
+                let mut mirror = self.known(name)?.clone();
+                mirror.progress.comparing = Some(ComparisonProgress::default());
+                (name, Some(mirror))
+            }
+            MirrorChange::Declare { name, declaration, prefixes } => {
+                let known = self.known(name)?.clone();
+                if known.prefixes != *prefixes || declaration.len() > DECLARATION_BYTES_MAX {
+                    return Err(MirrorRejection::Exists { name: name.clone() });
+                }
+                let progress = MirrorProgress { comparing: Some(ComparisonProgress::default()), ..known.progress };
+                (name, Some(Mirror { declaration: declaration.clone(), progress, ..known }))
+            }
+            MirrorChange::Take { name, .. }
+            | MirrorChange::TakeLeased { name, .. }
+            | MirrorChange::CompleteSwitch { name }
+            | MirrorChange::RemovePaused { name } => return Err(MirrorRejection::Moved { name: name.clone() }),
+        };
+        Ok((name.clone(), mirror))
+    }
+
+    fn added(
+        &self,
+        name: &str,
+        declaration: &Bytes,
+        prefixes: &[Bytes],
+        is_paused: bool,
+    ) -> Result<Mirror, MirrorRejection> {
+        if let Some(known) = self.get(name) {
+            let is_same = known.declaration == *declaration && known.prefixes == prefixes;
+            return is_same.then(|| known.clone()).ok_or_else(|| MirrorRejection::Exists { name: name.to_owned() });
+        }
+        if self.0.by_name.len() >= MIRRORS_MAX {
+            return Err(MirrorRejection::TooMany { limit: MIRRORS_MAX as u64 });
+        }
+        let invalid = |why: &str| Err(MirrorRejection::Invalid(why.to_owned()));
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || declaration.len() > DECLARATION_BYTES_MAX {
+            return invalid("the name of a sync has 1 to 64 bytes, and its declaration at most 16 KiB");
+        }
+        if prefixes.len() > PREFIXES_MAX || prefixes.iter().any(|one| one.len() > KEY_BYTES_MAX) {
+            return Err(no_prefixes());
+        }
+        for (at, prefix) in prefixes.iter().enumerate() {
+            let own = prefixes[..at].iter().map(|other| (name, other));
+            let others = self.iter().flat_map(|(name, other)| other.prefixes.iter().map(move |prefix| (name, prefix)));
+            let overlaps = |(_, other): &(&str, &Bytes)| other.starts_with(prefix) || prefix.starts_with(other);
+            if let Some((name, prefix)) = own.chain(others).find(overlaps) {
+                return Err(MirrorRejection::Overlaps { name: name.to_owned(), prefix: prefix.clone() });
+            }
+        }
+        Ok(Mirror {
+            declaration: declaration.clone(),
+            prefixes: prefixes.to_vec(),
+            is_paused,
+            is_switching: false,
+            progress: MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() },
+            compared: None,
+        })
+    }
+}
+
+fn no_prefixes() -> MirrorRejection {
+    MirrorRejection::Invalid("a sync must have 1 to 64 prefixes".to_owned())
 }
 
 /// Pauses all syncs, so that a restored or recovered cluster does not act in place of the original.
@@ -228,7 +331,7 @@ fn check_owned(prefixes: &[Bytes], key: &[u8]) -> Result<(), Rejection> {
 /// Reads all mirrors at an internal revision.
 pub(in crate::state) fn load(space: &RecordSpace, at: InternalRevision) -> Result<Mirrors, Error> {
     let mut by_name = BTreeMap::new();
-    for (key, mirror) in internal::page(space, &[internal::MIRROR], None, at, usize::MAX)? {
+    for (key, mirror) in internal::page(space, &[internal_keys::MIRROR], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());
         let name = name.map_err(|error| Error::Damaged(format!("the name of a sync: {error}")))?;
         by_name.insert(name, internal::decode(&mirror)?);

@@ -6,20 +6,19 @@
 //! the last one removes the mirror.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::{ComparisonProgress, Mirror, MirrorStep};
-use crate::state::internal::{self, InternalChanges, InternalKey, RecordKey};
+use super::{ComparisonProgress, Mirror, SourceLease};
+use crate::state::internal;
+use crate::state::internal_keys::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
-use crate::state::machine::commit_effects;
 use crate::state::permissions::{KeySpan, Permission};
 use crate::state::record::Change;
-use crate::state::rejection::Rejection;
+use crate::state::rejection::{Rejection, TxnAbort};
 use crate::state::scan::LiveScan;
 use crate::state::schema::Applied;
 use crate::state::store::Store;
-use crate::state::txn::{TxnAbort, TxnContext, TxnEffects};
+use crate::state::txn::{TxnContext, TxnEffects, commit_effects};
 use crate::state::view::StateView;
 use crate::storage::{Error, Order};
 use crate::types::fencing::UNSEEN_REVISIONS;
@@ -46,28 +45,6 @@ const CLAIM_TTL_MS: u64 = 60_000;
 
 /// How many ids are tried for a lease whose own id is taken.
 const ID_ATTEMPTS: usize = 64;
-
-/// The lease that a mirrored key has at its source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceLease {
-    /// Its id at the source.
-    pub id: LeaseId,
-    /// Its TTL in milliseconds; 0 if the source did not reveal it.
-    pub ttl_ms: u64,
-    /// The revision that created the key at the source: the fencing token of a lock claim.
-    pub create_revision: Revision,
-    /// The revision that last wrote the key at the source.
-    pub mod_revision: Revision,
-}
-
-/// A step of a mirror, with leases.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeasedStep {
-    /// The writes and the progress.
-    pub step: MirrorStep,
-    /// The leases by local key; `None` for a key that has none any more. A written key that is not listed has none.
-    pub leases: Vec<(Bytes, Option<SourceLease>)>,
-}
 
 /// The key of the record that all mirrors share.
 pub(super) struct MetaKey;
@@ -128,7 +105,7 @@ impl StateView {
     /// Whether a key of a mirror has a lease that a promotion at level 9 would shorten. Blocks on the disk.
     pub(crate) fn has_long_source_lease(&self, mirror: &str) -> Result<bool, Error> {
         let range = KeyRange::prefix(lease_prefix(mirror)).map_err(|error| Error::Damaged(error.to_string()))?;
-        let (space, at) = (&self.store.internal, internal::revision_of(self.internal_revision));
+        let (space, at) = (&self.store.internal, internal_keys::revision_of(self.internal_revision));
         let mut scan = LiveScan::new(space, &range, at, Order::Ascending, KEYS_AT_ONCE);
         while let Some((key, live)) = scan.next()? {
             let (_, lease): (Key, SourceLease) = internal::decode(&space.value(&key, live)?)?;

@@ -5,14 +5,16 @@
 //! tries the other form. It never returns one user's response to another user.
 
 use super::{NAME_BYTES_MAX, StoredResponse};
-use crate::state::command::{OpReply, Principal, RequestId, TxnReply};
-use crate::state::internal::{self, InternalKey};
+use crate::state::caller::Principal;
+use crate::state::command::{OpReply, RequestId, TxnReply};
+use crate::state::internal;
+use crate::state::internal_keys::InternalKey;
 use crate::state::level::Level;
 use crate::state::permissions::{KeySpan, Permission};
-use crate::state::rejection::Rejection;
+use crate::state::rejection::{Denial, Rejection};
 use crate::state::schema::Applied;
-use crate::state::store::RecordSpace;
-use crate::state::users::{Denial, Users};
+use crate::state::space::RecordSpace;
+use crate::state::users::Users;
 use crate::state::view::StateView;
 use crate::storage::Error;
 use crate::types::{InternalRevision, WallTime};

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::{IndexEntry, RESPONSES_BYTES_MAX, RESPONSES_MAX, RETENTION_MS, ResponseIndex, ResponseShare};
-use crate::state::internal::{self, InternalKey};
+use crate::state::internal;
+use crate::state::internal_keys::{self, InternalKey};
 use crate::state::rejection::Rejection;
 use crate::state::view::StateView;
 use crate::storage::Error;
@@ -63,7 +64,7 @@ impl ResponseUsage {
             let after = self.next.checked_sub(1).map(InternalKey::AnswerNumber);
             let page = internal::page(
                 &view.store.internal,
-                &[internal::RESPONSE_NUMBER],
+                &[internal_keys::RESPONSE_NUMBER],
                 after,
                 view.internal_revision,
                 PAGE,

@@ -5,11 +5,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ADMIN_ROLE, Denial, Token, User, UserTables, Users, unknown, valid_user_name};
-use crate::state::internal::{InternalChanges, InternalKey, RecordKey};
+use super::{ADMIN_ROLE, Token, User, UserTables, Users, unknown, valid_user_name};
+use crate::state::internal_keys::{InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
-use crate::state::permissions::Permission;
-use crate::state::scopes::{KeyScope, ScopedGrant};
+use crate::state::permissions::{Permission, ScopedGrant};
+use crate::state::rejection::Denial;
+use crate::state::scopes::KeyScope;
 use crate::types::WallTime;
 
 /// The ids of session tokens begin with this. All sign-ins of one user through etcd's API share a session token.

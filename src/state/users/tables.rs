@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use super::edits::{RoleRangesKey, SESSION_PREFIX};
-use super::{ADMIN_ROLE, Denial, Role, Token, UserTables, unknown, valid_name};
-use crate::state::internal::{InternalChanges, InternalKey};
+use super::{ADMIN_ROLE, Role, Token, UserTables, unknown, valid_name};
+use crate::state::internal_keys::{InternalChanges, InternalKey};
 use crate::state::level::Level;
-use crate::state::scopes::{KeyScope, ScopedGrant};
+use crate::state::permissions::ScopedGrant;
+use crate::state::rejection::Denial;
+use crate::state::scopes::KeyScope;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{UserName, WallTime};
 

@@ -5,8 +5,8 @@ mod edits;
 use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
 use crate::state::{
-    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Operation, Outcome, Reply,
-    StateConfig, StateMachine, TxnOp, load,
+    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Operation, Outcome, Rejection,
+    Reply, StateConfig, StateMachine, Txn, TxnOp, load,
 };
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;

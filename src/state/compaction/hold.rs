@@ -1,0 +1,40 @@
+//! Holds compaction back for a snapshot, a scrub or a watch that still has to read old records.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::progress::CopyProgress;
+use crate::state::record::RemovedRecords;
+use crate::state::store::Store;
+use crate::types::Revision;
+
+/// Prevents compaction from removing records until a copy of the state has read them.
+pub(in crate::state) struct CompactionHold {
+    store: Arc<Store>,
+    copied: Arc<CopyProgress>,
+}
+
+impl CompactionHold {
+    /// Also returns what compaction has already removed from each space.
+    pub(in crate::state) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
+        let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
+        let mut compaction = store.compaction.lock();
+        compaction.copies.push(Arc::clone(&copied));
+        let removed = compaction.removals.each_ref().map(|removal| removal.progress.removed);
+        drop(compaction);
+        (Self { store, copied }, removed)
+    }
+
+    /// Records that the copy has read all records of a space below `revision`, and will not read them again.
+    pub(in crate::state) fn release_before(&self, space: usize, revision: Revision) {
+        self.copied.0[space].store(revision.get(), Ordering::Release);
+        self.store.wake();
+    }
+}
+
+impl Drop for CompactionHold {
+    fn drop(&mut self) {
+        self.store.compaction.lock().copies.retain(|copy| !Arc::ptr_eq(copy, &self.copied));
+        self.store.wake();
+    }
+}

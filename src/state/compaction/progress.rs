@@ -1,0 +1,206 @@
+//! The progress of physical compaction: what is removed, what is due, and which readers it waits for.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::RECORD_BYTES_MAX;
+use crate::state::long_values::FileTable;
+use crate::state::record::RemovedRecords;
+use crate::state::schema::{Applied, StorageKey};
+use crate::state::space::RecordSpace;
+use crate::state::store::ReadEpoch;
+use crate::state::version_chain::RecordId;
+use crate::storage::{Engine, Error, Order, Scan, Write};
+use crate::types::Revision;
+
+/// The format byte of the progress row.
+const PROGRESS_FORMAT: u8 = 1;
+
+/// While there is something to remove, each record that a checkpoint writes adds this many to the backlog of records to
+/// examine. This keeps a store from growing under maximum write load.
+const BACKLOG_PER_RECORD: usize = 2;
+
+/// The larger the backlog, the less compaction pauses. From this size on it runs before checkpoints, and writes wait
+/// for both.
+const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
+
+impl RemovedRecords {
+    pub(in crate::state) fn is_nothing(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The progress row for an engine that is loaded from such a replica.
+    pub(in crate::state) fn row(self) -> Bytes {
+        RemovalProgress { removed: self, ..RemovalProgress::default() }.encode()
+    }
+}
+
+/// The progress of compaction, as stored in the engine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RemovalProgress {
+    pub(super) removed: RemovedRecords,
+    /// A removed version whose value still has parts in the engine.
+    pub(super) rest: Option<RecordId>,
+    /// No record up to this revision is left to examine. Recomputed after a restart.
+    #[serde(skip)]
+    pub(super) examined: Revision,
+    /// No delete before this record was kept for watches. Recomputed after a restart.
+    #[serde(skip)]
+    pub(super) kept_from: RecordId,
+}
+
+impl RemovalProgress {
+    fn encode(self) -> Bytes {
+        let row = postcard::to_io(&self, vec![PROGRESS_FORMAT]);
+        row.expect("plain data is always serialized").into()
+    }
+
+    pub(super) fn row(self) -> Write {
+        Write::Put(StorageKey::Removed.encode().into(), self.encode())
+    }
+
+    fn decode(row: &[u8]) -> Result<Self, Error> {
+        let decoded = row.strip_prefix(&[PROGRESS_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
+        decoded.ok_or_else(|| Error::Damaged(format!("the progress of compaction: {}", row.escape_ascii())))
+    }
+}
+
+/// The compaction state of one record space.
+pub(super) struct SpaceCompaction {
+    pub(super) progress: RemovalProgress,
+    /// The compacted revision that readers see, and the one in the engine's marker, where a replay starts.
+    pub(super) published: Revision,
+    pub(super) durable: Revision,
+}
+
+impl SpaceCompaction {
+    fn open(space: &RecordSpace, compacted_to: Revision) -> Result<Self, Error> {
+        let row = space.engine.get(&StorageKey::Removed.encode())?;
+        let mut progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
+        // A finished walk stops inside the compaction revision. It must not count as pending work after a restart.
+        let next = progress.removed.next;
+        if next.revision == compacted_to && !has_record_from(&*space.engine, next)? {
+            progress.examined = compacted_to;
+        }
+        Ok(Self { progress, published: compacted_to, durable: compacted_to })
+    }
+
+    /// The revision up to which records can be removed, given that everything from `held` on must stay.
+    fn due(&self, held: Revision) -> Option<Revision> {
+        let to = self.published.min(self.durable).min(Revision::new(held.get().checked_sub(1)?));
+        let RemovalProgress { removed, rest, examined, .. } = self.progress;
+        let is_due = removed.next.revision <= to && examined < to || rest.is_some() && removed.next.revision <= held;
+        (to > Revision::ZERO && is_due).then_some(to)
+    }
+}
+
+/// Whether the engine has a record at or after `first` in the same revision.
+fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> {
+    use std::ops::Bound::{Excluded, Included};
+    let [start, end] = [first, RecordId::first_of(first.revision.next())].map(|id| StorageKey::Record(id).encode());
+    let (start, end, order) = (Included(&start[..]), Excluded(&end[..]), Order::Ascending);
+    Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
+}
+
+/// For each space, the oldest revision that a copy may still need.
+#[derive(Debug, Default)]
+pub(super) struct CopyProgress(pub(super) [AtomicU64; 2]);
+
+/// The compaction state that the writer, readers and the checkpointer share.
+pub(in crate::state) struct CompactionState {
+    /// In the order of `Store::spaces`.
+    pub(super) removals: [SpaceCompaction; 2],
+    /// Copies of the state that are in progress.
+    pub(super) copies: Vec<Arc<CopyProgress>>,
+    /// Ended epochs that readers may still hold.
+    pub(super) ended: Vec<Weak<ReadEpoch>>,
+    /// The pages on which something was removed since the last flush.
+    pub(super) unflushed: BTreeSet<u64>,
+    pub(super) unflushed_bytes: usize,
+    /// The number of flushes that are still due.
+    pub(super) flushes: usize,
+    /// Bytes removed since `flushes` was last zero, and the size of the store at the last check.
+    pub(super) removed_bytes: u64,
+    pub(super) disk_bytes: u64,
+    /// The backlog of records to examine, which checkpoints add to.
+    pub(super) backlog: usize,
+    /// The usage of value files.
+    pub(in crate::state) files: FileTable,
+}
+
+impl CompactionState {
+    pub(in crate::state) fn open([users, internal]: &[RecordSpace; 2], applied: &Applied) -> Result<Self, Error> {
+        Ok(Self {
+            removals: [
+                SpaceCompaction::open(users, applied.removable_revision())?,
+                SpaceCompaction::open(internal, applied.internal.revision())?,
+            ],
+            copies: Vec::new(),
+            ended: Vec::new(),
+            unflushed: BTreeSet::new(),
+            unflushed_bytes: 0,
+            flushes: 0,
+            removed_bytes: 0,
+            disk_bytes: 0,
+            backlog: 0,
+            files: FileTable::open(&*users.engine)?,
+        })
+    }
+
+    /// Records that readers now see a new compacted revision.
+    pub(in crate::state) fn publish(&mut self, removable_revision: Revision, ended: &Arc<ReadEpoch>) {
+        self.removals[0].published = removable_revision;
+        self.ended.push(Arc::downgrade(ended));
+    }
+
+    pub(in crate::state) fn has_work(&mut self) -> bool {
+        self.due().is_some() || self.flushes > 0 || self.files.has_work()
+    }
+
+    /// Adds to the backlog for the records that a checkpoint wrote.
+    pub(in crate::state) fn note_written(&mut self, records: usize) {
+        let backlog = self.backlog.saturating_add(records.saturating_mul(BACKLOG_PER_RECORD));
+        self.backlog = if self.is_behind() { backlog } else { 0 };
+    }
+
+    /// The backlog in percent of its limit. From 100 on, compaction must not wait.
+    pub(in crate::state) fn compaction_lag_percent(&mut self) -> u32 {
+        let percent = if self.due().is_some() { self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX } else { 0 };
+        u32::try_from(percent).unwrap_or(u32::MAX)
+    }
+
+    /// Like [`Self::compaction_lag_percent`], but also while a reader holds compaction back.
+    pub(in crate::state) fn backlog_percent(&self) -> usize {
+        self.backlog.saturating_mul(100) / BACKLOG_RECORDS_MAX
+    }
+
+    /// Whether compacted versions of user keys are still to be removed.
+    pub(in crate::state) fn has_user_versions_to_remove(&self) -> bool {
+        self.removals[0].due(Revision::new(u64::MAX)).is_some()
+    }
+
+    /// Whether there is something to remove, now or once no reader needs it.
+    pub(super) fn is_behind(&self) -> bool {
+        self.removals.iter().any(|removal| removal.due(Revision::new(u64::MAX)).is_some())
+    }
+
+    /// From which space something can be removed now, and up to which revision.
+    pub(super) fn due(&mut self) -> Option<(usize, Revision)> {
+        self.ended.retain(|read_epoch| read_epoch.strong_count() > 0);
+        if !self.ended.is_empty() {
+            return None;
+        }
+        let removals = self.removals.iter().enumerate();
+        removals.filter_map(|(space, removal)| Some((space, removal.due(self.oldest_held_revision(space))?))).next()
+    }
+
+    /// The oldest revision of a space that a copy in progress may still need.
+    pub(super) fn oldest_held_revision(&self, space: usize) -> Revision {
+        let copied = self.copies.iter().map(|copy| copy.0[space].load(Ordering::Acquire));
+        Revision::new(copied.min().unwrap_or(u64::MAX))
+    }
+}

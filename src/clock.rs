@@ -32,7 +32,7 @@ impl Uptime {
         Self { monotonic: now(), since_boot: since_boot() }
     }
 
-    /// The longer of the two, because tests and simulations move only one clock.
+    /// The longer elapsed time of the two clocks, because tests and simulations advance only one of them.
     pub(crate) fn elapsed(&self) -> Duration {
         self.monotonic.elapsed().max(since_boot().saturating_sub(self.since_boot))
     }
@@ -41,13 +41,13 @@ impl Uptime {
 fn since_boot() -> Duration {
     #[cfg(target_os = "linux")]
     const CLOCK: ClockId = ClockId::Boottime;
-    // On macOS this one continues during sleep.
+    // On macOS the monotonic clock continues during sleep.
     #[cfg(not(target_os = "linux"))]
     const CLOCK: ClockId = ClockId::Monotonic;
     host::simulated_uptime().unwrap_or_else(|| Duration::try_from(clock_gettime(CLOCK)).unwrap_or_default())
 }
 
-/// Now, on the wall clock; the epoch if the clock stands before it.
+/// The current wall time; the Unix epoch if the clock is set to an earlier time.
 #[must_use]
 pub fn wall() -> WallTime {
     if let Some(simulated) = host::simulated_wall() {
@@ -58,13 +58,13 @@ pub fn wall() -> WallTime {
     WallTime::new(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The calling thread, as [`thread_cpu`] knows it; `None` where the system does not tell.
+/// The id of the calling thread, for [`thread_cpu`]; `None` without `/proc`.
 #[must_use]
 pub fn own_thread() -> Option<u32> {
     std::fs::read_link("/proc/thread-self").ok()?.file_name()?.to_str()?.parse().ok()
 }
 
-/// How much time of processors a thread of this process has taken; `None` if it is gone, or the system does not tell.
+/// The CPU time that a thread of this process has used; `None` if the thread has exited, or without `/proc`.
 #[must_use]
 pub fn thread_cpu(thread: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).ok()?;
@@ -74,7 +74,7 @@ pub fn thread_cpu(thread: u32) -> Option<Duration> {
     Some(Duration::from_millis((user + system) * MILLISECONDS_PER_TICK))
 }
 
-/// Linux counts these times in hundredths of a second on every architecture it shows to programs (`USER_HZ`, proc(5)).
+/// Linux reports CPU times in hundredths of a second on every architecture (`USER_HZ`, proc(5)).
 const MILLISECONDS_PER_TICK: u64 = 10;
 
 #[cfg(all(test, target_os = "linux"))]
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_waits_takes_no_time_and_one_that_counts_does() {
+    fn cpu_time_advances_while_a_thread_spins_but_not_while_it_sleeps() {
         let own = own_thread().unwrap();
         let before = thread_cpu(own).unwrap();
         std::thread::sleep(Duration::from_millis(50));

@@ -33,11 +33,11 @@ thread_local! {
     static SIMULATED: RefCell<Option<SimulatedHost>> = const { RefCell::new(None) };
 }
 
-/// A machine that a simulation makes up. Clones are the same one.
+/// A simulated machine. Clones share its state.
 #[derive(Debug, Clone)]
 pub struct SimulatedHost(Arc<Mutex<Machine>>);
 
-/// What has a thread of its own on a real machine: makes the task that a simulation runs in its place.
+/// Creates the task that a simulation runs instead of a dedicated thread.
 pub type Thread = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
 #[derive(Default)]
@@ -54,22 +54,21 @@ struct Machine {
     wall: WallTime,
     uptime: Duration,
     random: SmallRng,
-    /// The longest pause before blocking work is done.
+    /// The longest delay before blocking work starts.
     pause_max: Duration,
-    /// Those that nobody runs yet.
+    /// The threads that the simulator has not started yet.
     threads: Threads,
 }
 
-/// Puts back what was there before, when dropped. Not sent to other threads.
+/// Restores the thread's previous host when dropped. It is not `Send`.
 #[must_use = "the simulated host is active only while this guard lives"]
 pub struct HostGuard {
     before: Option<SimulatedHost>,
-    _here: std::marker::PhantomData<*const ()>,
+    _not_send: std::marker::PhantomData<*const ()>,
 }
 
 impl SimulatedHost {
-    /// A machine whose chance follows from `seed`, whose wall clock stands at the epoch, and which does blocking work at
-    /// once.
+    /// A machine with randomness seeded by `seed`, its wall clock at the epoch, and no delay before blocking work.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let random = SmallRng::seed_from_u64(seed);
@@ -82,7 +81,7 @@ impl SimulatedHost {
         })))
     }
 
-    /// Sets its wall clock, which moves only so.
+    /// Sets the wall clock, which does not advance by itself.
     pub fn set_wall(&self, wall: WallTime) {
         self.0.lock().wall = wall;
     }
@@ -92,21 +91,21 @@ impl SimulatedHost {
         self.0.lock().uptime = uptime;
     }
 
-    /// From now on blocking work begins after a pause, drawn from none to `max`, in whole milliseconds.
+    /// Delays all later blocking work by a random number of whole milliseconds, up to `max`.
     pub fn set_pause(&self, max: Duration) {
         self.0.lock().pause_max = max;
     }
 
-    /// The threads that were begun since the last call. Whoever simulates runs each as a task of its own.
+    /// The threads that were spawned since the last call. The simulator must run each as a task.
     #[must_use]
     pub fn take_threads(&self) -> Vec<Thread> {
         std::mem::take(&mut self.0.lock().threads.0)
     }
 
-    /// Makes it the machine of what this thread does until the guard is dropped.
+    /// Installs this host for the current thread, until the guard is dropped.
     pub fn enter(&self) -> HostGuard {
         let before = SIMULATED.with(|simulated| simulated.replace(Some(self.clone())));
-        HostGuard { before, _here: std::marker::PhantomData }
+        HostGuard { before, _not_send: std::marker::PhantomData }
     }
 
     fn draw(&self) -> u64 {
@@ -130,13 +129,13 @@ fn simulated() -> Option<SimulatedHost> {
     SIMULATED.with(|simulated| simulated.borrow().clone())
 }
 
-/// Whether the caller runs on a machine that was made up: then it must start no thread.
+/// Whether the caller runs in a simulation, where it must not start threads.
 #[must_use]
 pub fn is_simulated() -> bool {
     SIMULATED.with(|simulated| simulated.borrow().is_some())
 }
 
-/// The wall clock of the made-up machine; `None` on a real one.
+/// The wall clock of the simulated machine; `None` on a real one.
 pub(crate) fn simulated_wall() -> Option<WallTime> {
     simulated().map(|host| host.0.lock().wall)
 }
@@ -152,21 +151,21 @@ pub fn random() -> u64 {
     simulated().map_or_else(rand::random, |host| host.draw())
 }
 
-/// Begins a thread of a made-up machine: whoever simulates it runs it as a task. `false` on a real one, where nothing is done.
+/// Queues a thread for the simulator to run as a task. On a real machine, does nothing and returns `false`.
 pub(crate) fn begin_simulated_thread(begin: Thread) -> bool {
     simulated().inspect(|host| host.0.lock().threads.0.push(begin)).is_some()
 }
 
-/// What a file system holds, in bytes.
+/// The space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What this process may still write.
+    /// The space that is available to this process.
     pub free: u64,
-    /// That and what is written already: what is set aside for others is no part of it, as in `df`.
+    /// The available plus the used space. As in `df`'s usage percentage, blocks reserved for root do not count.
     pub size: u64,
 }
 
-/// How full the disk is on which a path lies; `None` where nobody knows, as on a made-up machine.
+/// The space of the file system that contains `path`; `None` on an error, or in a simulation.
 #[must_use]
 pub fn disk_space(path: &Path) -> Option<DiskSpace> {
     let disk = if is_simulated() { None } else { rustix::fs::statvfs(path).ok() }?;
@@ -185,7 +184,7 @@ pub(crate) fn is_waiting_for_disk() -> bool {
     stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('D')))
 }
 
-/// Writes a small file, or another one in its place, by way of `<name>.tmp`; on return it is on disk.
+/// Atomically creates or replaces a small file through `<name>.tmp`. It is fsynced on return.
 pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = folder.join(format!("{name}.tmp"));
     let mut file = File::create(&temporary)?;
@@ -195,7 +194,7 @@ pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> io::Resul
     File::open(folder)?.sync_all()
 }
 
-/// Does work that may block, beside the tasks of the runtime; a task among them on a made-up machine.
+/// Runs blocking work on Tokio's blocking pool, or as an ordinary task in a simulation.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let Some(host) = simulated() else { return tokio::task::spawn_blocking(work) };
     let pause = host.draw_pause();
@@ -208,7 +207,8 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     })
 }
 
-/// As [`spawn_blocking`], begun at once, but with one type for all work: Tokio's machinery is compiled three times for each.
+/// Like [`spawn_blocking`], and also starts at once, but erases the closure's type: Tokio's task code is compiled three
+/// times for each type.
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Unpin {
@@ -220,7 +220,7 @@ fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
     *done.downcast().expect("the task has stored its result")
 }
 
-/// Begins a task that `tasks` waits for, with one type for all of them, as [`blocking`] does.
+/// Spawns a task on `tasks`. It erases the future's type to save compile time, like [`blocking`].
 pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output: Send> + Send + 'static) {
     tasks.spawn(task.map(drop).boxed());
 }
@@ -235,15 +235,15 @@ mod tests {
 
     #[tokio::test]
     async fn blocking_work_begins_before_it_is_awaited_and_gives_its_result_or_its_panic() {
-        let (begun, told) = tokio::sync::oneshot::channel();
+        let (begun, has_begun) = tokio::sync::oneshot::channel();
         let work = blocking(|| begun.send(()).map(|()| "done"));
-        told.await.unwrap();
+        has_begun.await.unwrap();
         assert_eq!(work.await.unwrap(), Ok("done"));
-        assert!(blocking::<()>(|| panic!("as it should")).await.unwrap_err().is_panic());
+        assert!(blocking::<()>(|| panic!("intentional panic")).await.unwrap_err().is_panic());
     }
 
     #[test]
-    fn a_seed_draws_the_same_numbers_again_and_leaving_brings_the_real_machine_back() {
+    fn randomness_is_seeded_only_while_the_guard_lives() {
         let draws = |seed| {
             let _entered = SimulatedHost::new(seed).enter();
             [random(), random(), random()]
@@ -255,19 +255,19 @@ mod tests {
     }
 
     #[test]
-    fn the_wall_clock_of_a_made_up_machine_moves_only_when_set() {
+    fn a_simulated_wall_clock_moves_only_when_set() {
         let host = SimulatedHost::new(1);
         let entered = host.enter();
         host.set_wall(WallTime::new(1_000));
         assert_eq!(simulated_wall(), Some(WallTime::new(1_000)));
         drop(entered);
-        assert_eq!(simulated_wall(), None, "the real one is in its place");
+        assert_eq!(simulated_wall(), None, "the real clock is restored");
     }
 
     #[test]
-    fn a_thread_of_a_made_up_machine_waits_for_who_simulates_it() {
+    fn simulated_threads_are_queued_for_the_simulator() {
         let begin = || begin_simulated_thread(Box::new(|| Box::pin(async {})));
-        assert!(!begin(), "a real machine begins its threads itself");
+        assert!(!begin(), "nothing is queued on a real machine");
         let host = SimulatedHost::new(1);
         let entered = host.enter();
         assert!(begin() && begin());
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn blocking_work_stays_on_the_thread_of_a_made_up_machine() {
+    async fn blocking_work_stays_on_the_simulation_thread() {
         let host = SimulatedHost::new(1);
         host.set_pause(Duration::from_millis(50));
         let _entered = host.enter();

@@ -73,7 +73,7 @@ impl<T> Sender<T> {
         Receiver { values: self.values.subscribe(), changed: Arc::clone(&self.notifier.0) }
     }
 
-    /// The latest value, locked: not to be held over an await.
+    /// Locks and borrows the latest value. Do not hold it across an await.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.values.borrow()
     }
@@ -81,27 +81,27 @@ impl<T> Sender<T> {
     /// Sends a value.
     ///
     /// # Errors
-    /// Nobody receives; the value comes back and the channel keeps the one before.
+    /// There is no receiver. The error returns the value, and the channel keeps the previous one.
     pub fn send(&self, value: T) -> Result<(), SendError<T>> {
         let sent = self.values.send(value);
         self.notifier.0.notify_waiters();
         sent
     }
 
-    /// Puts a value in the place of the latest, whether anybody receives or not.
+    /// Replaces the value, even if there is no receiver, and returns the previous one.
     pub fn send_replace(&self, value: T) -> T {
         let before = self.values.send_replace(value);
         self.notifier.0.notify_waiters();
         before
     }
 
-    /// Changes the value; it counts as sent.
+    /// Modifies the value in place, and notifies the receivers.
     pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         self.values.send_modify(modify);
         self.notifier.0.notify_waiters();
     }
 
-    /// Changes the value; it counts as sent if `modify` says so, which is also what is returned.
+    /// Modifies the value in place, and notifies the receivers if `modify` returns `true`. Returns that result.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = self.values.send_if_modified(modify);
         if modified {
@@ -112,12 +112,12 @@ impl<T> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The latest value, locked: not to be held over an await.
+    /// Locks and borrows the latest value. Do not hold it across an await.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.values.borrow()
     }
 
-    /// Whether there is a value that was not looked at yet.
+    /// Whether there is an unseen value; `false` once the channel is closed.
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.values.has_changed().unwrap_or(false)
@@ -131,12 +131,12 @@ impl<T> Receiver<T> {
     /// Waits for a value that was not seen yet, and marks it as seen. Dropping the future loses nothing.
     ///
     /// # Errors
-    /// There is none, and nobody can send one any more.
+    /// All senders were dropped, and there is no unseen value.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
-            // Made before looking: it hears of all that is sent from here on.
+            // Register before checking, so that a send in between is not missed.
             let changed = self.changed.notified();
-            // In this order: what was sent before the last sender went is news still.
+            // Check for closing first, so that a value sent just before the last sender was dropped is still reported.
             let ended = self.values.has_changed().is_err();
             if self.values.borrow_and_update().has_changed() {
                 return Ok(());
@@ -158,10 +158,10 @@ impl<T> Receiver<T> {
 }
 
 impl<T: Clone> Receiver<T> {
-    /// Waits until the value is one that is wanted, and returns it.
+    /// Waits until the value satisfies `wanted`, and returns it.
     ///
     /// # Errors
-    /// It is not, and nobody can send another one any more.
+    /// All senders were dropped, and the last value does not satisfy `wanted`.
     pub async fn wait_for(&mut self, mut wanted: impl FnMut(&T) -> bool) -> Result<T, RecvError> {
         loop {
             {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_that_nobody_has_seen_is_news_even_after_the_last_sender_went() {
+    async fn an_unseen_value_is_reported_after_the_last_sender_is_dropped() {
         let (sender, mut receiver) = channel(0);
         sender.send(1).unwrap();
         drop(sender);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_hears_that_the_last_sender_went() {
+    async fn dropping_the_last_sender_wakes_a_waiter() {
         let (sender, mut receiver) = channel(0);
         let other = sender.clone();
         let waiting = tokio::spawn(async move { receiver.changed().await });

@@ -1,10 +1,10 @@
-//! The program `quorate`: the command line over the library.
+//! The `quorate` binary, which runs the library's command line.
 
 #![warn(clippy::disallowed_methods)]
 
 use std::process::ExitCode;
 
-// Reads gain 11 to 27 % over the system's allocator.
+// With mimalloc, reads are 11 to 27 % faster than with the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

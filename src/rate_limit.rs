@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_is_taken_and_then_as_many_as_the_rate_says() {
+    async fn a_key_gets_one_burst_and_then_the_steady_rate() {
         let rates = KeyedRateLimiter::new(Duration::from_millis(100), 10);
         let taken = |who: &'static str| (0..100).take_while(|_| rates.take(who)).count();
         assert_eq!((taken("a"), taken("a"), taken("b")), (10, 0, 10));
@@ -181,11 +181,11 @@ mod tests {
         assert!(rates.allows(&"a"));
         assert_eq!(taken("a"), 2);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(taken("a"), 10, "time that nobody used is not saved up");
+        assert_eq!(taken("a"), 10, "idle time does not raise the burst");
     }
 
     #[test]
-    fn a_network_of_ipv6_counts_as_one_address() {
+    fn an_ipv6_network_counts_as_one_address() {
         let of = |ip: &str| client_network(ip.parse().unwrap()).to_string();
         assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
         assert_eq!((of("::ffff:10.0.0.7").as_str(), of("10.0.0.7").as_str()), ("10.0.0.7", "10.0.0.7"));

@@ -24,14 +24,14 @@ pub(crate) mod stages;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
-/// The upper bounds, in seconds, of every latency histogram: from a loopback call to what a person would give up on. The
-/// same for all, so that they can be laid over each other.
+/// The bucket bounds of every latency histogram, in seconds, from a loopback call to a timeout. They are the same for
+/// all, so that histograms can be compared.
 const LATENCY_BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1.0, 2.5,
     10.0,
 ];
 
-/// The upper bounds, in bytes, of every size histogram: 64 B to 64 MiB by fours.
+/// The bucket bounds of every size histogram, in bytes: powers of four from 64 B to 64 MiB.
 const SIZE_BUCKETS: [f64; 11] = [
     64.0,
     256.0,
@@ -65,8 +65,8 @@ pub fn count_buckets() -> impl Iterator<Item = f64> {
     COUNT_BUCKETS.into_iter()
 }
 
-/// A label value that may hold anything. prometheus-client 0.24 writes label values as they are, so that one quotation
-/// mark in a member's address would make a scraper refuse all of the text; this escapes what the format has escaped.
+/// An escaped label value. prometheus-client 0.24 does not escape label values, so one quotation mark in a member's
+/// address would make a scraper reject the whole response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LabelText(String);
 
@@ -87,45 +87,45 @@ impl EncodeLabelValue for LabelText {
     }
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
     /// For people: time, level, module, message, fields. Coloured on a terminal.
     #[default]
     Text,
-    /// For machines: a JSON object a line, the event's fields beside the message.
+    /// For machines: one JSON object per line, with the event's fields beside the message.
     Json,
 }
 
 /// Why logging was not set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The environment variable can't be read as directives.
+    /// `RUST_LOG` is not a valid filter.
     #[error("RUST_LOG={value:?} is invalid: {source}; write it like \"info,quorate::raft=debug\"")]
     EnvironmentDirectives {
-        /// What the variable holds.
+        /// The value of the variable.
         value: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: ParseError,
     },
-    /// The default directives can't be read as such.
+    /// The default filter is invalid.
     #[error("the log level {value:?} is invalid: {source}; write it like \"info\" or \"info,quorate::raft=debug\"")]
     Directives {
-        /// What was given.
+        /// The filter as it was given.
         value: String,
-        /// What is wrong with it.
+        /// The parse error.
         source: ParseError,
     },
-    /// The process logs already.
+    /// Logging is already initialized.
     #[error("logging is already initialized: {0}")]
     Twice(#[from] TryInitError),
 }
 
-/// Sends the process's logs to standard error. `default_directive` (`info`, or `info,quorate::raft=debug`) says what is
-/// logged unless the environment variable `RUST_LOG` does. Colours on a terminal only, and not if `NO_COLOR` is set.
+/// Sends the process's logs to standard error. The filter is `RUST_LOG` if set, and otherwise `default_directive`, such
+/// as `info,quorate::raft=debug`. Colours are used only on a terminal, and not if `NO_COLOR` is set.
 ///
 /// # Errors
-/// [`TelemetryError`] if the directives can't be read or the process logs already.
+/// [`TelemetryError`] if the filter is invalid, or logging is already initialized.
 #[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
 pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryError> {
     let filter = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok(), default_directive)?;
@@ -139,7 +139,7 @@ pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryE
     Ok(())
 }
 
-/// What is logged. An empty variable is as good as none.
+/// Builds the log filter. An empty variable counts as unset.
 fn filter(environment: Option<String>, default_directive: &str) -> Result<EnvFilter, TelemetryError> {
     let builder = EnvFilter::builder();
     match environment.filter(|value| !value.trim().is_empty()) {
@@ -150,7 +150,7 @@ fn filter(environment: Option<String>, default_directive: &str) -> Result<EnvFil
     }
 }
 
-/// The series of this process. Clones show the same.
+/// The metrics registry of this process. Clones share it.
 #[derive(Clone)]
 pub struct Metrics {
     registries: Arc<Mutex<Registries>>,
@@ -159,7 +159,7 @@ pub struct Metrics {
 struct Registries {
     /// Names begin with `quorate_`.
     ours: Registry,
-    /// Names as every Prometheus client has them.
+    /// The standard `process_` metrics.
     process: Registry,
 }
 
@@ -176,8 +176,8 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// The content type of [`Metrics::encode`]. Prometheus reads the text by it; as `text/plain` it would stumble over
-    /// the `info` type.
+    /// The content type of [`Metrics::encode`]. Prometheus chooses its parser by it, and the `text/plain` parser
+    /// rejects the `info` type.
     pub const CONTENT_TYPE: &'static str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
     /// A registry with the series of the process (memory, CPU, descriptors, start; on Linux) and `quorate_build_info`.
@@ -208,7 +208,7 @@ impl Metrics {
             .and_then(|()| encode_registry(&mut text, &registries.ours))
             .and_then(|()| encode_eof(&mut text));
         if result.is_err() {
-            // Without its end mark the text is refused by a scraper, which is right: something is missing from it.
+            // The text lacks `# EOF`, so a scraper correctly rejects it as incomplete.
             tracing::error!("a metric could not be encoded");
         }
         text

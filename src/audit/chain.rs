@@ -14,7 +14,7 @@ pub enum ChainError {
     /// Records are missing before it.
     #[error("{count} records are missing before this one: {first} to {last}")]
     Missing {
-        /// How many.
+        /// The number of missing records.
         count: u64,
         /// The number of the first missing record.
         first: u64,
@@ -42,7 +42,7 @@ impl ChainVerifier {
     pub fn read(&mut self, line: &str) -> Result<Record, ChainError> {
         self.records += 1;
         let Some((record, hash)) = Record::open(line) else {
-            // The next record is compared with the hash in this line, which may well be correct.
+            // This line's hash can't be trusted, so only the number of the next record is checked.
             self.last = self.last.take().map(|(seq, _)| (seq + 1, String::new()));
             return Err(ChainError::Changed);
         };
@@ -52,7 +52,7 @@ impl ChainVerifier {
                 Err(ChainError::Missing { count: record.seq - seq - 1, first: seq + 1, last: record.seq - 1 })
             }
             Some((seq, _)) if record.seq <= seq => Err(ChainError::Foreign),
-            // Nothing is known of the one before if that one was changed.
+            // The hash is empty if the previous line was corrupt.
             Some((_, hash)) if !hash.is_empty() && hash != record.after => Err(ChainError::Foreign),
             _ => Ok(record),
         }
@@ -85,14 +85,14 @@ mod tests {
         (1..=9).map(line).collect()
     }
 
-    /// What is found, by line from 1.
+    /// The errors, each with its line number, counted from 1.
     fn faults(lines: &[String]) -> Vec<(usize, ChainError)> {
         let mut chain = ChainVerifier::default();
         (1..).zip(lines).filter_map(|(at, line)| chain.read(line).err().map(|fault| (at, fault))).collect()
     }
 
     #[test]
-    fn a_change_is_told_at_its_line() {
+    fn a_changed_record_is_reported_at_its_line() {
         assert_eq!(faults(&lines()), []);
         assert_eq!(faults(&lines()[4..]), [], "older files may be gone");
         let mut changed = lines();
@@ -101,14 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn records_that_are_left_out_put_in_or_replaced_are_found() {
+    fn removed_inserted_and_replaced_records_are_detected() {
         let mut cut = lines();
         cut.drain(3..5);
         assert_eq!(faults(&cut), [(4, ChainError::Missing { count: 2, first: 4, last: 5 })]);
         let mut twice = lines();
         twice.insert(3, twice[1].clone());
         assert_eq!(faults(&twice)[0], (4, ChainError::Foreign));
-        // Whoever knows how hashes are made must change all that follow.
+        // A forged record with a valid hash still breaks the link to the next record.
         let mut forged = lines();
         let (record, _) = Record::open(&forged[3]).unwrap();
         forged[3] = Record { request: "nothing".into(), ..record }.line().0;

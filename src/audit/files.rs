@@ -14,7 +14,7 @@ const EXTENSION: &str = ".jsonl";
 pub(super) struct LogFile {
     pub(super) first: u64,
     pub(super) log: u64,
-    /// Bytes of whole lines.
+    /// The length of the file's complete lines.
     pub(super) bytes: u64,
 }
 
@@ -24,7 +24,7 @@ impl LogFile {
     }
 
     /// Parses a file name; `None` for other files.
-    fn named(name: &str, bytes: u64) -> Option<Self> {
+    fn from_name(name: &str, bytes: u64) -> Option<Self> {
         let (first, log) = name.strip_suffix(EXTENSION)?.split_once('-')?;
         let part = Self { first: first.parse().ok()?, log: u64::from_str_radix(log, 16).ok()?, bytes };
         (part.path(Path::new("")).to_str() == Some(name)).then_some(part)
@@ -34,7 +34,7 @@ impl LogFile {
 /// Whether a path is named like a file of an audit log.
 #[must_use]
 pub fn is_log(path: &Path) -> bool {
-    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| LogFile::named(name, 0).is_some())
+    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| LogFile::from_name(name, 0).is_some())
 }
 
 /// The files of a folder, oldest first.
@@ -42,7 +42,7 @@ pub(super) fn list(folder: &Path) -> io::Result<Vec<LogFile>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        parts.extend(LogFile::named(&entry.file_name().to_string_lossy(), entry.metadata()?.len()));
+        parts.extend(LogFile::from_name(&entry.file_name().to_string_lossy(), entry.metadata()?.len()));
     }
     parts.sort_unstable();
     Ok(parts)

@@ -27,7 +27,7 @@ use crate::types::WallTime;
 /// The folder of the log in the directory of a node.
 pub const FOLDER: &str = "audit";
 
-/// Records that may wait to be written.
+/// The capacity of the writer's queue, in records.
 const WAITING_MAX: usize = 4_096;
 
 /// Records that no caller waits for are fsynced within this time.
@@ -44,7 +44,7 @@ const IDLE: Duration = Duration::from_secs(1);
 const FILES: u64 = 8;
 const FILE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// The bytes of a page that is read.
+/// The approximate size of a page for readers.
 const PAGE_BYTES: usize = 256 * 1024;
 
 /// A request to the writer thread.
@@ -165,9 +165,9 @@ impl AuditLog {
 
     /// Queues a record without waiting. If the queue is full, the record is dropped and counted.
     pub fn try_append(&self, record: Record) {
-        let place = Arc::clone(&self.slots).try_acquire_owned().ok();
-        let order = place.map(|place| WriteRequest { record: Some(Box::new(record)), done: None, _slot: place });
-        if order.is_none_or(|order| self.requests.try_send(order).is_err()) {
+        let slot = Arc::clone(&self.slots).try_acquire_owned().ok();
+        let request = slot.map(|slot| WriteRequest { record: Some(Box::new(record)), done: None, _slot: slot });
+        if request.is_none_or(|request| self.requests.try_send(request).is_err()) {
             self.writer_status.missed.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -188,8 +188,8 @@ impl AuditLog {
 
     /// Waits for a free slot, then queues a request.
     async fn enqueue(&self, record: Option<Box<Record>>, done: Option<oneshot::Sender<()>>) -> bool {
-        let Ok(place) = Arc::clone(&self.slots).acquire_owned().await else { return false };
-        self.requests.try_send(WriteRequest { record, done, _slot: place }).is_ok()
+        let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return false };
+        self.requests.try_send(WriteRequest { record, done, _slot: slot }).is_ok()
     }
 
     /// Since when writing has been failing, and why.
@@ -243,7 +243,7 @@ impl AuditLog {
     pub async fn page(&self, from: ReadPosition) -> io::Result<(Bytes, ReadPosition)> {
         let (folder, parts) = (Arc::clone(&self.folder), self.writer_status.parts.lock().clone());
         let read = host::blocking(move || files::page(&folder, &parts, from, PAGE_BYTES));
-        read.await.map_err(io::Error::other)?.map(|(text, place)| (text.into(), place))
+        read.await.map_err(io::Error::other)?.map(|(text, position)| (text.into(), position))
     }
 }
 
@@ -289,7 +289,7 @@ impl Writer {
             self.sync();
         }
         for done in waiting {
-            // Who does not wait any more needs no answer.
+            // The caller may have stopped waiting.
             let _ = done.send(());
         }
     }
@@ -358,7 +358,7 @@ impl Writer {
         Ok(part)
     }
 
-    /// Writes all of them, or none.
+    /// Writes all of the records, or none.
     fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
         let part = self.current_file()?;
         let (mut text, mut next, mut after, mut left_out) =
@@ -377,9 +377,9 @@ impl Writer {
         }
         let Some(file) = &mut self.file else { return Ok(()) };
         if let Err(error) = file.write_all(text.as_bytes()) {
-            // A partial write would precede the next attempt.
+            // Remove a partial write, which would otherwise corrupt the next record.
             let cut = file.set_len(part.bytes);
-            // It may be a new file, which is not among the parts yet.
+            // Reopen next time: this may be a new file that is not in `parts` yet.
             self.file = None;
             return cut.and(Err(error));
         }
@@ -406,14 +406,14 @@ mod tests {
     use crate::audit::ChainVerifier;
 
     async fn all(log: &AuditLog, position_after: u64) -> Vec<String> {
-        let (mut text, mut place) = (Vec::new(), log.position_after(position_after).await.unwrap());
+        let (mut text, mut position) = (Vec::new(), log.position_after(position_after).await.unwrap());
         loop {
-            let (page, next) = log.page(place).await.unwrap();
+            let (page, next) = log.page(position).await.unwrap();
             if page.is_empty() {
                 return String::from_utf8(text).unwrap().lines().map(str::to_owned).collect();
             }
             text.extend_from_slice(&page);
-            place = next;
+            position = next;
         }
     }
 
@@ -421,15 +421,15 @@ mod tests {
         Record { request: request.to_owned(), ..Record::default() }
     }
 
-    /// What the records tell, once all were found to follow each other.
-    fn told(lines: &[String]) -> Vec<(u64, String, u64)> {
+    /// Verifies the chain, and returns the number, the request and the count of dropped records of each line.
+    fn verified(lines: &[String]) -> Vec<(u64, String, u64)> {
         let mut chain = ChainVerifier::default();
         let mut read = |line: &String| chain.read(line).map(|record| (record.seq, record.request, record.left_out));
         lines.iter().map(|line| read(line).unwrap()).collect()
     }
 
     #[tokio::test]
-    async fn a_log_goes_on_where_it_was_also_behind_a_crash() {
+    async fn the_chain_continues_after_a_crash_truncates_a_record() {
         let dir = tempfile::tempdir().unwrap();
         let open = || AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let log = open();
@@ -443,13 +443,13 @@ mod tests {
         let started = format!("started, version {}", env!("CARGO_PKG_VERSION"));
         let expected = [(1, started.as_str(), 0), (2, "one", 0), (3, started.as_str(), 1), (4, "stopped", 0)];
         let expected = expected.map(|(seq, request, left_out)| (seq, request.to_owned(), left_out));
-        assert_eq!(told(&all(&log, 0).await), expected);
-        assert_eq!(told(&all(&log, 2).await), expected[2..]);
+        assert_eq!(verified(&all(&log, 0).await), expected);
+        assert_eq!(verified(&all(&log, 2).await), expected[2..]);
         assert_eq!(all(&log, 4).await.len() + all(&log, u64::MAX).await.len(), 0);
     }
 
     #[tokio::test]
-    async fn a_file_that_was_begun_and_got_nothing_breaks_no_log() {
+    async fn a_new_file_without_a_complete_record_does_not_break_the_chain() {
         let dir = tempfile::tempdir().unwrap();
         let open = || AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let log = open();
@@ -459,24 +459,24 @@ mod tests {
             fs::write(part.path(&dir.path().join(FOLDER)), cut_off).unwrap();
             open().append(record("more"), true).await;
         }
-        assert_eq!(told(&all(&open(), 0).await).len(), 7);
+        assert_eq!(verified(&all(&open(), 0).await).len(), 7);
     }
 
     #[tokio::test]
-    async fn the_oldest_files_go_and_what_is_left_still_hangs_together() {
+    async fn rotation_removes_the_oldest_files_and_keeps_a_valid_chain() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
         for number in 0..200 {
             log.append(record(&format!("request {number}")), number % 50 == 49).await;
         }
-        let left = told(&all(&log, 0).await);
+        let left = verified(&all(&log, 0).await);
         assert!(left[0].0 > 1 && left.last().unwrap().0 == 201, "{left:?}");
         let taken = files::list(&dir.path().join(FOLDER)).unwrap().iter().map(|part| part.bytes).sum::<u64>();
         assert!((8 * 1024..=16 * 1024).contains(&taken), "{taken}");
     }
 
     #[tokio::test]
-    async fn what_can_not_be_written_is_told_and_counted_once_it_can() {
+    async fn a_write_failure_is_reported_and_lost_records_are_counted_after_recovery() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         log.append(record("one"), true).await;
@@ -491,7 +491,7 @@ mod tests {
         fs::create_dir(dir.path()).unwrap();
         again.append(record("four"), true).await;
         assert_eq!(again.write_failure(), None);
-        let records = told(&all(&again, 0).await);
+        let records = verified(&all(&again, 0).await);
         assert!(records[0].1.starts_with("audit files were removed"), "{records:?}");
         assert_eq!((records[0].0, records[0].2), (3, 1), "the first record that can be written counts the lost one");
         assert_eq!(records.last().unwrap().1, "four");
@@ -516,9 +516,9 @@ mod tests {
             log.append(record("two"), true).await;
             assert_eq!(log.write_failure(), None);
             drop(log);
-            // Read from the disk, and chained to the records that were taken away.
+            // After a restart, the new records are still chained to the removed ones.
             lines.extend(all(&AuditLog::open(dir.path(), "n1", 1 << 20).unwrap(), 0).await);
-            let requests: Vec<String> = told(&lines).into_iter().map(|(_, request, _)| request).collect();
+            let requests: Vec<String> = verified(&lines).into_iter().map(|(_, request, _)| request).collect();
             assert_eq!(requests[1..4], ["one", "audit files were removed or changed: records 1 to 2", "two"]);
         }
     }

@@ -1,7 +1,7 @@
 //! The audit log: a per-node, append-only, hash-chained record of who did what.
 //!
 //! ```text
-//! audit/<first record>-<log>.jsonl     lines of JSON; numbers of 20 digits, the log by 16 hexadecimal ones
+//! audit/<first record>-<log>.jsonl     JSON lines; the record number has 20 digits, the log id 16 hexadecimal digits
 //! ```
 //!
 //! A changed, removed or inserted record is detected and reported with its line. A record written with

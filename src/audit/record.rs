@@ -61,7 +61,7 @@ pub struct Record {
     pub after: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
@@ -87,7 +87,7 @@ pub struct KeyAccess {
 }
 
 /// Encodes bytes for the plain field if they are UTF-8, and otherwise for the base64 field.
-fn named(bytes: &[u8]) -> (Option<String>, Option<String>) {
+fn encode_bytes(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),
@@ -102,15 +102,15 @@ impl KeyAccess {
     /// An access to one key.
     #[must_use]
     pub fn key(right: &str, key: &[u8]) -> Self {
-        let (key, key_base64) = named(key);
+        let (key, key_base64) = encode_bytes(key);
         Self { right: right.to_owned(), key, key_base64, ..Self::default() }
     }
 
     /// An access to a range. Without `end`, the range includes all later keys.
     #[must_use]
     pub fn range(right: &str, start: &[u8], end: Option<&[u8]>) -> Self {
-        let (start, start_base64) = named(start);
-        let (end, end_base64) = end.map_or((None, None), named);
+        let (start, start_base64) = encode_bytes(start);
+        let (end, end_base64) = end.map_or((None, None), encode_bytes);
         Self { right: right.to_owned(), start, start_base64, end, end_base64, ..Self::default() }
     }
 
@@ -140,7 +140,7 @@ pub fn first_seq(lines: &[u8]) -> Option<u64> {
 impl Record {
     /// Encodes the record as a line without a line ending, and returns it with its hash.
     pub(super) fn line(&self) -> (String, String) {
-        // Text, numbers and a value that was JSON before: writing them can't fail.
+        // Serializing strings, numbers and a JSON value can't fail.
         let mut line = serde_json::to_string(self).unwrap_or_default();
         line.truncate(line.len().saturating_sub(1));
         let hash = hash(&line);
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_opens_only_as_it_was_written() {
+    fn a_line_with_any_changed_byte_fails_verification() {
         let keys = vec![KeyAccess::key("write", b"a\xff"), KeyAccess::range("read", b"b", None)];
         let record = Record { seq: 7, request: "PUT /v1/kv/a".into(), keys, after: "x".into(), ..Record::default() };
         let (line, hash) = record.line();
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_in_what_was_done_with_ranges() {
+    fn an_access_contains_exactly_its_key_or_range() {
         let range = KeyAccess::range("read", b"a", Some(b"c\xff"));
         assert!(range.contains(b"a") && range.contains(b"c\xfe") && !range.contains(b"c\xff") && !range.contains(b"A"));
         assert!(

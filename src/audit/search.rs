@@ -68,7 +68,7 @@ pub(crate) struct AuditMatches {
     pub(crate) rest: Option<SearchPosition>,
 }
 
-/// A time as records have it. Such strings sort by time.
+/// Formats a time as in a record. Such strings sort by time.
 fn timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
 }
@@ -156,7 +156,7 @@ mod tests {
     const RECORDS: u64 = 60;
     const MINUTE: u64 = 60_000;
 
-    /// Record `seq` is written in minute `10 * seq`. Each file has 20 records and a line that is none.
+    /// Record `seq` is written in minute `10 * seq`. Each file has 20 records, and two lines that are not records.
     fn log() -> (tempfile::TempDir, Vec<LogFile>) {
         let folder = tempfile::tempdir().unwrap();
         let record = |seq: u64| Record {

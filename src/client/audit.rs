@@ -9,7 +9,7 @@ use http::Method;
 use super::call::Call;
 use super::{Client, Error};
 
-/// How long a log may stand still on its way.
+/// The longest wait for the next chunk of the download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
@@ -19,12 +19,12 @@ impl Client {
     /// # Errors
     /// [`Error`], also from the stream.
     pub async fn audit(&self, after: u64) -> Result<impl Stream<Item = Result<Bytes, Error>> + use<>, Error> {
-        let (_, answer) = self.open(Call::read(Method::GET, format!("/v1/audit?after={after}"))).await?;
+        let (_, response) = self.open(Call::read(Method::GET, format!("/v1/audit?after={after}"))).await?;
         let broken =
             |why: String| Error::Unavailable { attempts: 1, last: format!("the audit log {why}"), problem: None };
-        Ok(stream::try_unfold(answer, move |mut answer| async move {
-            match tokio::time::timeout(CHUNK_TIMEOUT, answer.chunk()).await {
-                Ok(Ok(chunk)) => Ok(chunk.map(|chunk| (chunk, answer))),
+        Ok(stream::try_unfold(response, move |mut response| async move {
+            match tokio::time::timeout(CHUNK_TIMEOUT, response.chunk()).await {
+                Ok(Ok(chunk)) => Ok(chunk.map(|chunk| (chunk, response))),
                 Ok(Err(error)) => Err(broken(format!("download was interrupted: {error}"))),
                 Err(_) => Err(broken("stood still".to_owned())),
             }

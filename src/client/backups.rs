@@ -9,7 +9,7 @@ use super::call::Call;
 use super::{Client, Error, Response};
 use crate::wire::{AlarmsAndFault, AlarmsReply, BackupChangeReply, BackupRunReply, BackupWindowsReply, BackupsReply};
 
-/// How long a change may take: the store is tried first.
+/// The timeout of a change. It is long because the cluster tests the object store first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options for adding or changing a backup target.
@@ -89,9 +89,9 @@ impl Client {
         block: Option<&Map<String, Value>>,
     ) -> Result<Response<BackupChangeReply>, Error> {
         let BackupChangeOptions { dry_run, force } = options;
-        let place = if name.is_empty() { String::new() } else { format!("/{}", encoded(name)) };
-        let tried = if dry_run { "&dry_run=true" } else { "" };
-        let target = format!("/v1/backups{place}?force={force}{tried}");
+        let name_segment = if name.is_empty() { String::new() } else { format!("/{}", encoded(name)) };
+        let dry_run_query = if dry_run { "&dry_run=true" } else { "" };
+        let target = format!("/v1/backups{name_segment}?force={force}{dry_run_query}");
         let call = if dry_run { Call::read(method, target) } else { Call::write(method, target) };
         let call = match block.map(serde_json::to_vec).transpose().map_err(|error| Error::Usage(error.to_string()))? {
             Some(body) => {
@@ -115,7 +115,8 @@ impl Client {
     }
 }
 
-/// A name as part of a path. Names hold only characters that stand for themselves; others go as they are, to be refused.
+/// Percent-encodes a name as a path segment. Valid names need no escapes; invalid ones are left to the server to
+/// reject.
 fn encoded(name: &str) -> String {
     let name = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);
     name.to_string().replace("%2D", "-").replace("%5F", "_").replace("%2E", ".")

@@ -51,7 +51,7 @@ impl Client {
         options: ListOptions,
     ) -> Result<Response<TreePage>, Error> {
         let mut query = list_query(cursor, options);
-        // The cursor has both, and a long prefix would be in the URL twice.
+        // The cursor contains the prefix and the delimiter, so don't put a long prefix in the URL twice.
         if cursor.is_none() {
             query.extend([parameter("prefix", prefix), parameter("delimiter", delimiter)]);
         }

@@ -29,35 +29,35 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest wait between two rounds.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How much longer than the server may take the client listens: its "no leader in time" should arrive.
-const ANSWER_GRACE: Duration = Duration::from_millis(250);
+/// How long the client waits beyond the server's timeout, so that the server's own timeout error can arrive.
+const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 
-/// The longest time that a node can be given for one request.
+/// The longest timeout that a node accepts for one request.
 const SERVER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The least time an attempt of a read gets before another endpoint is asked.
+/// The minimum timeout of one attempt of a read, before another endpoint is tried.
 const READ_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
 /// The time that each endpoint gets in the first round of an urgent call.
 const URGENT_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 /// The largest response that is read into memory. Older servers bound a page before escaping it: 16 MiB can become 96 MiB.
-const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 
-/// The most characters of an answer of somebody else that are shown in an error.
+/// The most characters of a non-Quorate response that an error quotes.
 const EXCERPT_CHARS_MAX: usize = 120;
 
-/// How the error about such an answer begins.
+/// The start of the error message for a non-Quorate response.
 pub(super) const FOREIGN_RESPONSE: &str = "the response is not from Quorate";
 
-/// The time the server has, in whole milliseconds with their unit: `1500ms`.
+/// The server-side timeout, in whole milliseconds with the unit: `1500ms`.
 const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("quorate-timeout");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 pub(super) const REVISION_HEADER: HeaderName = HeaderName::from_static("quorate-revision");
 const STALENESS_HEADER: HeaderName = HeaderName::from_static("quorate-staleness-ms");
 
-/// Whether sending it twice could do harm.
+/// The effect of a request, which decides whether it is safe to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Changes nothing.
@@ -68,7 +68,7 @@ pub(super) enum Effect {
     Once,
 }
 
-/// What is asked.
+/// A request and its retry policy.
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub(super) effect: Effect,
@@ -78,39 +78,39 @@ pub(super) struct Call {
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: Bytes,
     pub(super) timeout: Option<Duration>,
-    /// How long a node that was reached may be at it, where that is longer than anybody waits to reach one.
-    pub(super) work: Duration,
-    /// "There is no such key" is an answer, not an error.
+    /// How long a node may work on the request. If this exceeds the timeout, the timeout only limits reaching a node.
+    pub(super) work_timeout: Duration,
+    /// Whether `key_not_found` is a normal result instead of an error.
     pub(super) may_be_absent: bool,
-    /// Whether the cluster takes an idempotency key for it.
+    /// Whether the cluster accepts an idempotency key for this request.
     pub(super) takes_idempotency_key: bool,
-    /// Whether a conflict that may pass is not waited for.
+    /// Whether a conflict (409) fails the call at once, even if it is retryable.
     pub(super) fails_on_conflict: bool,
     /// Whether every endpoint is tried briefly before any is waited for. Only for calls that can be repeated.
     pub(super) is_urgent: bool,
 }
 
-/// An answer of success.
+/// A successful response.
 #[derive(Debug)]
 pub(super) struct Reply {
-    /// There is no such key; the body says nothing then.
+    /// Whether the key does not exist. The body must then be ignored.
     pub(super) absent: bool,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
 }
 
-/// What one attempt met instead of success.
+/// Why one attempt failed.
 #[derive(Debug)]
 enum AttemptError {
-    /// The request did not leave: no connection.
+    /// The request was not sent, because no connection was established.
     Unsent(String),
     /// The TLS handshake failed because of the client certificate, so the request was not processed.
     CertificateRejected(&'static str),
-    /// It left, and no whole answer came.
+    /// The request may have been sent, but no complete response arrived.
     Lost(String),
     /// A problem document, its `Retry-After`, and its reason.
     Problem(Box<Problem>, Option<Duration>, Option<Reason>),
-    /// An answer that no node gives; it comes from something in between.
+    /// A response that is not from a Quorate node, but for example from a proxy.
     Foreign(StatusCode, String),
 }
 
@@ -123,7 +123,7 @@ impl AttemptError {
         }
     }
 
-    /// How much it says about the cause of a failure.
+    /// How informative the error is. Across endpoints, a call reports the error with the highest rank.
     fn rank(&self) -> u8 {
         match self {
             Self::Unsent(_) | Self::Lost(_) => 0,
@@ -132,7 +132,7 @@ impl AttemptError {
         }
     }
 
-    /// Whether a write may have been done.
+    /// Whether a write may have been applied.
     fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::Unsent(_) | Self::CertificateRejected(_) => false,
@@ -157,18 +157,19 @@ impl AttemptError {
     }
 }
 
-/// Whether a refusal of a write that has a name tells what became of all attempts: that its condition did not hold is an answer, and kept.
-fn settles(problem: &Problem) -> bool {
+/// Whether this rejection of a write with an idempotency key is the outcome of all its attempts. A failed precondition
+/// or a missing key is, because the cluster stores such responses.
+fn is_final_outcome(problem: &Problem) -> bool {
     matches!(problem.code, Code::PreconditionFailed | Code::KeyNotFound)
 }
 
 /// The error of a call, with the reason of the rejection that ended it.
-struct Failed {
+struct CallError {
     error: Error,
     reason: Option<Reason>,
 }
 
-impl From<Error> for Failed {
+impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         Self { error, reason: None }
     }
@@ -190,7 +191,7 @@ impl fmt::Display for AttemptError {
 impl Call {
     pub(super) fn read(method: Method, target: String) -> Self {
         let (headers, body) = (Vec::new(), Bytes::new());
-        let (timeout, work) = (None, Duration::ZERO);
+        let (timeout, work_timeout) = (None, Duration::ZERO);
         Self {
             effect: Effect::Read,
             method,
@@ -198,7 +199,7 @@ impl Call {
             headers,
             body,
             timeout,
-            work,
+            work_timeout,
             may_be_absent: false,
             takes_idempotency_key: false,
             fails_on_conflict: false,
@@ -245,20 +246,20 @@ impl Call {
         self
     }
 
-    pub(super) fn work(mut self, work: Duration) -> Self {
-        self.work = work;
+    pub(super) fn work_timeout(mut self, work_timeout: Duration) -> Self {
+        self.work_timeout = work_timeout;
         self
     }
 }
 
 impl Client {
-    /// Makes the call and takes the whole answer.
+    /// Makes the call and reads the whole response body.
     pub(super) async fn call(&self, call: Call) -> Result<Reply, Error> {
         let response = self.attempts(&call, true).await?;
-        Ok(Reply { absent: response.absent, headers: response.headers, body: response.whole })
+        Ok(Reply { absent: response.absent, headers: response.headers, body: response.body })
     }
 
-    /// Makes the call and leaves the body to be read as it comes.
+    /// Makes the call and returns the response, for the caller to stream its body.
     pub(super) async fn open(&self, call: Call) -> Result<(HeaderMap, reqwest::Response), Error> {
         let response = self.attempts(&call, false).await?;
         match response.stream {
@@ -269,60 +270,62 @@ impl Client {
 
     async fn send(&self, request: reqwest::RequestBuilder) -> Result<reqwest::Response, AttemptError> {
         let failed = |error| AttemptError::of_transport(&error);
-        match &self.shared.network {
+        match &self.inner.network {
             None => request.send().await.map_err(failed),
             Some(network) => network.0(request.build().map_err(failed)?).await.map_err(AttemptError::Lost),
         }
     }
 
     async fn attempts(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
-        if call.takes_idempotency_key && self.shared.retry_writes.load(Ordering::Relaxed) {
+        if call.takes_idempotency_key && self.inner.retry_writes.load(Ordering::Relaxed) {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
             let name = HeaderValue::try_from(name).map_err(|error| Error::Usage(error.to_string()))?;
-            let named = Call { effect: Effect::Once, ..call.clone() };
-            // A write by a command line is no reason to end the way back to an older program.
-            let named = named.header(IDEMPOTENCY_KEY, name).header(PREFER, HeaderValue::from_static("keep-level"));
-            match self.attempts_as_is(&named, collect).await {
-                // Nothing was done, or it would be told that its fate is unknown.
-                Err(Failed { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
-                    self.shared.retry_writes.store(false, Ordering::Relaxed);
+            let with_key = Call { effect: Effect::Once, ..call.clone() };
+            // An ordinary write, such as one from the command line, must not raise the format level, which would
+            // prevent a downgrade.
+            let with_key =
+                with_key.header(IDEMPOTENCY_KEY, name).header(PREFER, HeaderValue::from_static("keep-level"));
+            match self.retry_loop(&with_key, collect).await {
+                // Nothing was applied, or the error would be `OutcomeUnknown`. It is safe to retry without the key.
+                Err(CallError { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
+                    self.inner.retry_writes.store(false, Ordering::Relaxed);
                 }
-                Err(Failed { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
+                Err(CallError { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
                 done => return done.map_err(|failed| failed.error),
             }
         }
-        self.attempts_as_is(call, collect).await.map_err(|failed| failed.error)
+        self.retry_loop(call, collect).await.map_err(|failed| failed.error)
     }
 
-    async fn attempts_as_is(&self, call: &Call, collect: bool) -> Result<RawResponse, Failed> {
-        let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.shared.timeout));
-        let (mut deadline, end) = (now + timeout, now + timeout.max(call.work));
-        let endpoints = &self.shared.endpoints;
+    async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, CallError> {
+        let (now, timeout) = (clock::now(), call.timeout.unwrap_or(self.inner.timeout));
+        let (mut deadline, end) = (now + timeout, now + timeout.max(call.work_timeout));
+        let endpoints = &self.inner.endpoints;
         let mut waits = backoff();
         let first = endpoints.preferred();
         let mut authorization = self.authorization(call).await;
         let (mut attempts, mut rejections, mut unknown) = (0, 0, None);
         let mut reported: Option<(&str, AttemptError)> = None;
         loop {
-            let place = first + attempts as usize;
-            let endpoint = endpoints.at(place);
+            let index = first + attempts as usize;
+            let endpoint = endpoints.at(index);
             attempts += 1;
             let began = clock::now();
-            let miss = match self.attempt(call, authorization.as_ref(), (endpoint, attempts), end, collect).await {
+            let failure = match self.attempt(call, authorization.as_ref(), (endpoint, attempts), end, collect).await {
                 Ok(response) => {
-                    endpoints.prefer(place);
-                    self.shared.credentials.iter().for_each(Credentials::mark_accepted);
+                    endpoints.prefer(index);
+                    self.inner.credentials.iter().for_each(Credentials::mark_accepted);
                     return Ok(response);
                 }
-                Err(miss) => miss,
+                Err(failure) => failure,
             };
             // During the rotation of a CA, another node may accept the certificate.
-            rejections = if matches!(miss, AttemptError::CertificateRejected(_)) { rejections + 1 } else { 0 };
+            rejections = if matches!(failure, AttemptError::CertificateRejected(_)) { rejections + 1 } else { 0 };
             if rejections == endpoints.len() && unknown.is_none() {
-                return Err(unauthenticated(format!("{endpoint}: {miss}")).into());
+                return Err(unauthenticated(format!("{endpoint}: {failure}")).into());
             }
             // New credentials may be another user's, whose idempotency key would not find an earlier attempt.
-            let may_renew = unknown.is_none() && miss.is_unauthenticated() && attempts < ATTEMPTS_MAX;
+            let may_renew = unknown.is_none() && failure.is_unauthenticated() && attempts < ATTEMPTS_MAX;
             if may_renew
                 && let Some(renewed) = Box::pin(self.renew_authorization(call, authorization.as_ref(), end)).await
             {
@@ -330,41 +333,41 @@ impl Client {
                 continue;
             }
             if call.fails_on_conflict
-                && let AttemptError::Problem(problem, ..) = &miss
+                && let AttemptError::Problem(problem, ..) = &failure
                 && problem.status == StatusCode::CONFLICT.as_u16()
             {
-                return Err(Failed { error: Error::Refused(problem.clone()), reason: miss.reason() });
+                return Err(CallError { error: Error::Refused(problem.clone()), reason: failure.reason() });
             }
-            let pause = match judge(call.effect, endpoint, &miss, attempts) {
+            let pause = match retry_delay(call.effect, endpoint, &failure, attempts) {
                 Ok(pause) => pause,
-                Err(Error::Refused(problem)) if unknown.is_some() && !settles(&problem) => {
-                    // A node that lags does not know names yet; another one does.
-                    if miss.reason() != Some(Reason::FormatLevelTooLow) {
+                Err(Error::Refused(problem)) if unknown.is_some() && !is_final_outcome(&problem) => {
+                    // A lagging node may not support idempotency keys yet, while another node does.
+                    if failure.reason() != Some(Reason::FormatLevelTooLow) {
                         let (why, problem) = unknown.unwrap_or_default();
                         return Err(Error::OutcomeUnknown { why, problem }.into());
                     }
                     Duration::ZERO
                 }
-                Err(error) => return Err(Failed { error, reason: miss.reason() }),
+                Err(error) => return Err(CallError { error, reason: failure.reason() }),
             };
-            if call.effect == Effect::Once && miss.is_outcome_unknown() {
-                unknown = Some((format!("{endpoint}: {miss}"), miss.problem()));
+            if call.effect == Effect::Once && failure.is_outcome_unknown() {
+                unknown = Some((format!("{endpoint}: {failure}"), failure.problem()));
             }
-            if matches!(miss, AttemptError::Lost(_)) && !call.work.is_zero() {
-                // Whoever was at work was reached.
+            if matches!(failure, AttemptError::Lost(_)) && !call.work_timeout.is_zero() {
+                // The node was reached and was working, so this attempt does not count against the timeout.
                 deadline = (deadline + (clock::now() - began)).min(end);
             }
-            // One round over all endpoints goes without a wait: the trouble is likely that of a single node.
+            // Back off only after a whole round over the endpoints: the failure is probably that of a single node.
             let round_is_over = (attempts as usize).is_multiple_of(endpoints.len());
             let wait = if round_is_over { waits.next().unwrap_or(BACKOFF_MAX).max(pause) } else { Duration::ZERO };
             // A node that responds says more about the cluster than another that is down.
-            let is_better = |(other, known): &(&str, AttemptError)| *other != endpoint && known.rank() > miss.rank();
-            let best = reported.take().filter(is_better).unwrap_or((endpoint, miss));
-            let (endpoint, miss) = reported.insert(best);
-            if attempts >= self.shared.attempts_max || clock::now() + wait >= deadline {
-                // One of the attempts may have done it, whatever the last one met.
+            let is_better = |(other, known): &(&str, AttemptError)| *other != endpoint && known.rank() > failure.rank();
+            let best = reported.take().filter(is_better).unwrap_or((endpoint, failure));
+            let (endpoint, failure) = reported.insert(best);
+            if attempts >= self.inner.attempts_max || clock::now() + wait >= deadline {
+                // An earlier attempt may have applied the write, whatever error the last one got.
                 let unknown = unknown.map(|(why, problem)| Error::OutcomeUnknown { why, problem });
-                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, miss, attempts)).into());
+                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, failure, attempts)).into());
             }
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
@@ -385,18 +388,18 @@ impl Client {
         let budget = match call.effect {
             // A write that was sent must be waited for: giving up on it early would only make its outcome unknown.
             Effect::Write => left,
-            // With half of the time left it can still be found out.
+            // Keep half of the time for a retry, which learns the outcome.
             Effect::Once => READ_ATTEMPT_MIN.max(left / 2).min(left),
-            // A read may leave a silent node in time to ask another one.
-            Effect::Read if self.shared.endpoints.len() > 1 => left.min(READ_ATTEMPT_MIN.max(left / 2)),
+            // Keep half of the time to try another node if this one does not respond.
+            Effect::Read if self.inner.endpoints.len() > 1 => left.min(READ_ATTEMPT_MIN.max(left / 2)),
             Effect::Read => left,
         };
-        let endpoints = self.shared.endpoints.len();
-        let is_last = attempt >= self.shared.attempts_max;
+        let endpoints = self.inner.endpoints.len();
+        let is_last = attempt >= self.inner.attempts_max;
         let is_brief = call.is_urgent && !is_last && endpoints > 1 && attempt as usize <= endpoints;
         let budget = budget.min(if is_brief { URGENT_ATTEMPT_MAX } else { SERVER_TIME_MAX });
-        let give_up = clock::now() + budget + ANSWER_GRACE;
-        let mut request = self.shared.http.request(call.method.clone(), format!("{endpoint}{}", call.target));
+        let attempt_deadline = clock::now() + budget + RESPONSE_GRACE;
+        let mut request = self.inner.http.request(call.method.clone(), format!("{endpoint}{}", call.target));
         request = request.header(TIMEOUT_HEADER, format!("{}ms", budget.as_millis().max(1)));
         if let Some(value) = authorization {
             request = request.header(header::AUTHORIZATION, value);
@@ -407,32 +410,32 @@ impl Client {
         if !call.body.is_empty() || call.method == Method::PUT || call.method == Method::POST {
             request = request.body(call.body.clone());
         }
-        let response = match tokio::time::timeout_at(give_up, self.send(request)).await {
+        let response = match tokio::time::timeout_at(attempt_deadline, self.send(request)).await {
             Ok(response) => response?,
             Err(_) => {
                 return Err(AttemptError::Lost(format!(
                     "no answer within {}",
-                    humantime::format_duration(whole(budget))
+                    humantime::format_duration(truncate_to_millis(budget))
                 )));
             }
         };
         let (status, headers) = (response.status(), response.headers().clone());
         if status.is_success() && !collect {
-            return Ok(RawResponse { absent: false, headers, whole: Bytes::new(), stream: Some(response) });
+            return Ok(RawResponse { absent: false, headers, body: Bytes::new(), stream: Some(response) });
         }
-        let body = match tokio::time::timeout_at(give_up, whole_body(response)).await {
+        let body = match tokio::time::timeout_at(attempt_deadline, read_body(response)).await {
             Ok(body) => body?,
             Err(_) => return Err(AttemptError::Lost("the response was not complete within the timeout".to_owned())),
         };
-        // A node says at which revision it answers; a success without it comes from something else that listens there.
+        // A node always sends its revision. A success without it comes from another server at that address.
         if status.is_success() && headers.contains_key(REVISION_HEADER) {
-            return Ok(RawResponse { absent: false, headers, whole: body, stream: None });
+            return Ok(RawResponse { absent: false, headers, body, stream: None });
         }
         match problem_of(status, &headers, &body) {
             AttemptError::Problem(problem, ..) if call.may_be_absent && problem.code == Code::KeyNotFound => {
-                Ok(RawResponse { absent: true, headers, whole: body, stream: None })
+                Ok(RawResponse { absent: true, headers, body, stream: None })
             }
-            miss => Err(miss),
+            failure => Err(failure),
         }
     }
 }
@@ -443,18 +446,18 @@ fn backoff() -> backon::ExponentialBackoff {
     builder.without_max_times().with_jitter().with_jitter_seed(crate::host::random()).build()
 }
 
-/// A successful answer; its body is in `whole` or still to come from `stream`.
+/// A successful response. Its body is either in `body`, or still to be read from `stream`.
 struct RawResponse {
     absent: bool,
     headers: HeaderMap,
-    whole: Bytes,
+    body: Bytes,
     stream: Option<reqwest::Response>,
 }
 
-/// Whether the call may be tried again after this miss, and after which pause at least; the error if not.
-fn judge(effect: Effect, endpoint: &str, miss: &AttemptError, attempts: u32) -> Result<Duration, Error> {
-    let unknown = |problem| Error::OutcomeUnknown { why: format!("{endpoint}: {miss}"), problem };
-    match (effect, miss) {
+/// The minimum delay before the call is retried after this failure, or the final error if it must not be retried.
+fn retry_delay(effect: Effect, endpoint: &str, failure: &AttemptError, attempts: u32) -> Result<Duration, Error> {
+    let unknown = |problem| Error::OutcomeUnknown { why: format!("{endpoint}: {failure}"), problem };
+    match (effect, failure) {
         (_, AttemptError::Unsent(_) | AttemptError::CertificateRejected(_))
         | (Effect::Read | Effect::Once, AttemptError::Lost(_)) => Ok(Duration::ZERO),
         (Effect::Once, AttemptError::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
@@ -469,15 +472,15 @@ fn judge(effect: Effect, endpoint: &str, miss: &AttemptError, attempts: u32) -> 
         }
         (_, AttemptError::Problem(problem, pause, _)) if problem.retryable => Ok(pause.unwrap_or_default()),
         (_, AttemptError::Problem(problem, ..)) if problem.code == Code::Internal => {
-            Err(unavailable(endpoint, miss, attempts))
+            Err(unavailable(endpoint, failure, attempts))
         }
         (_, AttemptError::Problem(problem, ..)) => Err(Error::Refused(problem.clone())),
         (Effect::Read | Effect::Once, AttemptError::Foreign(status, _)) if status.is_server_error() => {
             Ok(Duration::ZERO)
         }
-        // Who turned the request away did not pass it on.
+        // A proxy that rejected the request with a 4xx status did not forward it.
         (_, AttemptError::Foreign(status, _)) if effect == Effect::Read || status.is_client_error() => {
-            Err(unavailable(endpoint, miss, attempts))
+            Err(unavailable(endpoint, failure, attempts))
         }
         (_, AttemptError::Foreign(..)) => Err(unknown(None)),
     }
@@ -499,21 +502,21 @@ fn unauthenticated(detail: String) -> Error {
     }))
 }
 
-fn unavailable(endpoint: &str, miss: &AttemptError, attempts: u32) -> Error {
-    let problem = match miss {
+fn unavailable(endpoint: &str, failure: &AttemptError, attempts: u32) -> Error {
+    let problem = match failure {
         AttemptError::Problem(problem, ..) => Some(problem.clone()),
         _ => None,
     };
-    Error::Unavailable { attempts, last: format!("{endpoint}: {miss}"), problem }
+    Error::Unavailable { attempts, last: format!("{endpoint}: {failure}"), problem }
 }
 
-/// Takes the body into memory, up to [`ANSWER_BYTES_MAX`].
-async fn whole_body(mut response: reqwest::Response) -> Result<Bytes, AttemptError> {
+/// Reads the body into memory, up to [`RESPONSE_BYTES_MAX`].
+async fn read_body(mut response: reqwest::Response) -> Result<Bytes, AttemptError> {
     let mut body = BytesMut::new();
     loop {
         match response.chunk().await {
-            Ok(Some(chunk)) if body.len() + chunk.len() > ANSWER_BYTES_MAX => {
-                return Err(AttemptError::Lost(format!("the response has more than {ANSWER_BYTES_MAX} bytes")));
+            Ok(Some(chunk)) if body.len() + chunk.len() > RESPONSE_BYTES_MAX => {
+                return Err(AttemptError::Lost(format!("the response has more than {RESPONSE_BYTES_MAX} bytes")));
             }
             Ok(Some(chunk)) => body.extend_from_slice(&chunk),
             Ok(None) => return Ok(body.freeze()),
@@ -548,18 +551,18 @@ pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     tls::explain(cause).unwrap_or_else(|| cause.to_string())
 }
 
-fn whole(duration: Duration) -> Duration {
+fn truncate_to_millis(duration: Duration) -> Duration {
     Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A number in a header.
+/// Parses a numeric header, which may be quoted like an `ETag`.
 pub(super) fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.trim_matches('"').parse().ok()
 }
 
 impl Reply {
-    /// The answer with what the headers say about it.
-    pub(super) fn answer<T>(&self, value: T) -> Response<T> {
+    /// Wraps `value` with the revision and the staleness from the headers.
+    pub(super) fn response<T>(&self, value: T) -> Response<T> {
         Response {
             value,
             revision: Revision::new(number(&self.headers, REVISION_HEADER.as_str()).unwrap_or_default()),
@@ -567,10 +570,10 @@ impl Reply {
         }
     }
 
-    /// The body as JSON. A body that can't be read says nothing about whether a write was applied: it was.
+    /// Parses the body as JSON. Even if that fails, a write has been applied.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<Response<T>, Error> {
         let value = serde_json::from_slice(&self.body)
             .map_err(|error| Error::Integrity(format!("the cluster's response can't be parsed: {error}")))?;
-        Ok(self.answer(value))
+        Ok(self.response(value))
     }
 }

@@ -141,7 +141,7 @@ impl Credentials {
 impl Client {
     /// The header to send with a call; `None` if the call has its own.
     pub(super) async fn authorization(&self, call: &Call) -> Option<HeaderValue> {
-        let credentials = self.shared.credentials.as_ref()?;
+        let credentials = self.inner.credentials.as_ref()?;
         if call.headers.iter().any(|(name, _)| name == AUTHORIZATION) {
             return None;
         }
@@ -156,9 +156,9 @@ impl Client {
         end: Instant,
     ) -> Option<HeaderValue> {
         // The 401 of a sign-in is about the password in its body.
-        let credentials = self.shared.credentials.as_ref().filter(|_| call.target != SIGN_IN)?;
-        let reserved = RETRY_TIME.min(call.timeout.unwrap_or(self.shared.timeout) / 2);
-        let deadline = end.checked_sub(reserved)?.min(clock::now() + self.shared.timeout);
+        let credentials = self.inner.credentials.as_ref().filter(|_| call.target != SIGN_IN)?;
+        let reserved = RETRY_TIME.min(call.timeout.unwrap_or(self.inner.timeout) / 2);
+        let deadline = end.checked_sub(reserved)?.min(clock::now() + self.inner.timeout);
         credentials.renewed(rejected?, deadline).await
     }
 }

@@ -15,7 +15,7 @@ impl Client {
         target: &str,
         mut admit: impl FnMut(usize) -> Result<(), String>,
     ) -> Result<String, Error> {
-        let deadline = clock::now() + self.shared.timeout;
+        let deadline = clock::now() + self.inner.timeout;
         let unavailable = |last: String| Error::Unavailable { attempts: 1, last, problem: None };
         let opened = self.open(Call::read(Method::GET, target.to_owned())).await;
         let (headers, mut response) = opened.map_err(without_excerpt)?;

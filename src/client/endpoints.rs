@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::Error;
 use crate::types::redact_url;
 
-/// The most endpoints a client takes.
+/// The maximum number of endpoints of a client.
 const ENDPOINTS_MAX: usize = 64;
 
 /// The endpoints of one cluster.
@@ -13,7 +13,7 @@ const ENDPOINTS_MAX: usize = 64;
 pub(super) struct Endpoints {
     /// Base URLs without a trailing slash; never empty.
     urls: Vec<String>,
-    /// Where the last good answer came from. A hint: a lost update only costs an attempt.
+    /// The index of the endpoint that last succeeded. Only a hint: a lost update costs one attempt.
     preferred: AtomicUsize,
 }
 
@@ -33,7 +33,7 @@ impl Endpoints {
         self.urls.iter().map(String::as_str)
     }
 
-    /// Whether any of them is asked over TLS.
+    /// Whether any endpoint uses TLS.
     pub(super) fn are_encrypted(&self) -> bool {
         self.iter().any(|url| url.starts_with("https:"))
     }
@@ -42,31 +42,31 @@ impl Endpoints {
         self.urls.len()
     }
 
-    /// Where the first attempt of a call goes.
+    /// The index of the endpoint for the first attempt of a call.
     pub(super) fn preferred(&self) -> usize {
         self.preferred.load(Ordering::Relaxed)
     }
 
-    /// The endpoint at a place that may have run past the end.
-    pub(super) fn at(&self, place: usize) -> &str {
-        &self.urls[place % self.urls.len()]
+    /// The endpoint at `index`, which wraps around.
+    pub(super) fn at(&self, index: usize) -> &str {
+        &self.urls[index % self.urls.len()]
     }
 
-    /// Calls go here first from now on.
-    pub(super) fn prefer(&self, place: usize) {
-        self.preferred.store(place % self.urls.len(), Ordering::Relaxed);
+    /// Makes later calls try this endpoint first.
+    pub(super) fn prefer(&self, index: usize) {
+        self.preferred.store(index % self.urls.len(), Ordering::Relaxed);
     }
 
     /// Calls go to the next endpoint first, if they went to the one that served `url`.
     pub(super) fn avoid(&self, url: &str) {
-        let place = self.preferred();
-        if url.strip_prefix(self.at(place)).is_some_and(|path| path.starts_with('/')) {
-            self.prefer(place + 1);
+        let index = self.preferred();
+        if url.strip_prefix(self.at(index)).is_some_and(|path| path.starts_with('/')) {
+            self.prefer(index + 1);
         }
     }
 }
 
-/// One endpoint, checked, without its trailing slash.
+/// Validates an endpoint, and returns it without a trailing slash.
 fn check(text: &str) -> Result<String, Error> {
     let shown = redact_url(text);
     let usage = |why: &str| Error::Usage(format!("the endpoint '{shown}' {why}; it must be like http://10.0.0.1:7480"));

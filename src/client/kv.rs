@@ -14,10 +14,10 @@ use super::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, 
 use crate::types::{Key, KeyRange};
 use crate::wire::{ConfirmedDigest, DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 
-/// What needs no escape in a path.
+/// The characters to percent-encode in a path.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// What needs no escape in a query, or in a path where a slash must not separate.
+/// The characters to percent-encode in a query, or in a single path segment.
 pub(super) const SEGMENT: &AsciiSet = &PATH.add(b'/');
 
 impl Client {
@@ -43,7 +43,7 @@ impl Client {
             true => None,
             false => Some(record_of(key, &reply.headers, reply.body.clone())?),
         };
-        Ok(reply.answer(record))
+        Ok(reply.response(record))
     }
 
     /// Deletes a key. A missing key is not an error: `deleted` is 0.
@@ -55,7 +55,7 @@ impl Client {
         let call = call.idempotent(!options.offsite);
         let reply = self.call(with_precondition(call, options.precondition)?).await?;
         if reply.absent {
-            let nothing = reply.answer(DeleteReply { deleted: 0, revision: 0 });
+            let nothing = reply.response(DeleteReply { deleted: 0, revision: 0 });
             let value = DeleteReply { revision: nothing.revision.get(), ..nothing.value };
             return Ok(Response { value, ..nothing });
         }
@@ -134,10 +134,10 @@ impl Client {
         options: ListOptions,
     ) -> impl Stream<Item = Result<Record, Error>> + Send + use<> {
         let client = self.clone();
-        let pages = stream::try_unfold(Some(None::<String>), move |place| {
+        let pages = stream::try_unfold(Some(None::<String>), move |position| {
             let (client, range) = (client.clone(), range.clone());
             async move {
-                let Some(cursor) = place else { return Ok::<_, Error>(None) };
+                let Some(cursor) = position else { return Ok::<_, Error>(None) };
                 let page = client.list_page(&range, cursor.as_deref(), options).await?.value;
                 let next = page.next_cursor.map(Some);
                 Ok(Some((stream::iter(page.items.into_iter().map(Ok)), next)))
@@ -164,22 +164,21 @@ impl Client {
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The path of a key.
 fn path_of(key: &Key) -> Result<String, Error> {
     path_below("/v1/kv/", key)
 }
 
-/// The path of a key, or of what keys begin with, below another one.
-pub(super) fn path_below(above: &str, key: &Key) -> Result<String, Error> {
+/// Appends a percent-encoded key or prefix to the path `base`.
+pub(super) fn path_below(base: &str, key: &Key) -> Result<String, Error> {
     let bytes: &[u8] = key.as_ref();
     let is_dots = |segment: &[u8]| matches!(segment, b"." | b"..");
     if is_dots(bytes) {
-        // By the rules of URLs these vanish from a path, however they are escaped.
+        // URL normalization removes `.` and `..` from a path, even if they are percent-encoded.
         return Err(Error::Usage(format!("the key '{key}' can't be used in a URL; use a transaction")));
     }
-    // Between slashes they would vanish too; with the slashes escaped they are part of a longer segment.
+    // It also removes them between slashes, so encode the slashes to make the key a single segment.
     let set = if bytes.split(|byte| *byte == b'/').any(is_dots) { SEGMENT } else { PATH };
-    Ok(format!("{above}{}", percent_encode(bytes, set)))
+    Ok(format!("{base}{}", percent_encode(bytes, set)))
 }
 
 /// Path and query of a write of a key.
@@ -245,7 +244,7 @@ pub(super) fn with_precondition(call: Call, precondition: Precondition) -> Resul
     })
 }
 
-/// Puts the record together out of a raw value and its headers.
+/// Builds a record from a raw value and the response headers.
 fn record_of(key: &Key, headers: &HeaderMap, value: Bytes) -> Result<Record, Error> {
     let need = |name: &str| {
         number(headers, name).ok_or_else(|| Error::Integrity(format!("the response to a read lacks the header {name}")))

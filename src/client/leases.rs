@@ -26,8 +26,8 @@ pub enum Expiry {
     Ttl(Duration),
 }
 
-/// With how much more time a node is asked for a lock than it is to wait for it.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
+/// The time that a lock request gets in addition to its wait time.
+const RESPONSE_TIME: Duration = Duration::from_secs(10);
 
 fn json(call: Call, body: &impl Serialize) -> Result<Call, Error> {
     let body = serde_json::to_vec(body).map_err(|error| Error::Usage(error.to_string()))?;
@@ -142,14 +142,14 @@ impl Client {
 
     async fn claim(
         &self,
-        folder: &str,
+        base_path: &str,
         name: &Key,
         request: &impl Serialize,
         wait_seconds: u64,
     ) -> Result<Response<LockReply>, Error> {
-        let target = format!("{folder}{}", percent_encode(name.as_ref(), SEGMENT));
-        // Asked again it comes to the same. Half of the time may go by before another node is asked.
-        let timeout = 2 * (Duration::from_secs(wait_seconds) + ANSWER_TIME);
+        let target = format!("{base_path}{}", percent_encode(name.as_ref(), SEGMENT));
+        // The request is idempotent, so it is retried like a read. An attempt may get only half of the timeout.
+        let timeout = 2 * (Duration::from_secs(wait_seconds) + RESPONSE_TIME);
         let call = Call::read(Method::POST, target).timeout(Some(timeout)).fails_on_conflict();
         self.call(json(call, request)?).await?.json()
     }

@@ -68,10 +68,11 @@ pub const ENDPOINT_DEFAULT: &str = "http://127.0.0.1:7480";
 /// The default timeout of a call, including its retries.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// How long to wait for a connection before another endpoint gets its turn.
+/// How long to wait for a connection before another endpoint is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a connection is kept without a request: less than nodes keep one (75 s), so that no request meets the end of it.
+/// How long an idle connection is kept. It is below the server's idle timeout (75 s), so that no request races with the
+/// server closing the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of a call, with the revision that it reflects.
@@ -88,10 +89,10 @@ pub struct Response<T> {
 /// A client of one cluster. It keeps its connections open and is cheap to clone, so build one and share it.
 #[derive(Debug, Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    inner: Arc<ClientState>,
 }
 
-/// Takes the place of the network in a simulation. The error says why there is no response.
+/// Replaces the network in a simulation. The error says why there is no response.
 pub(crate) type SendFn =
     dyn Fn(reqwest::Request) -> BoxFuture<'static, Result<reqwest::Response, String>> + Send + Sync;
 
@@ -105,7 +106,7 @@ impl std::fmt::Debug for SimulatedNetwork {
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ClientState {
     http: reqwest::Client,
     network: Option<SimulatedNetwork>,
     endpoints: Endpoints,
@@ -128,7 +129,7 @@ pub struct Builder {
     network: Option<SimulatedNetwork>,
 }
 
-/// Without the token.
+/// Omits the credentials.
 impl std::fmt::Debug for Builder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Builder")
@@ -156,7 +157,7 @@ impl Client {
 
     /// The endpoints, as they were given.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
-        self.shared.endpoints.iter()
+        self.inner.endpoints.iter()
     }
 }
 
@@ -252,7 +253,7 @@ impl Builder {
         let http = http_client(self.tls, endpoints.are_encrypted(), HeaderMap::new())?;
         let Self { timeout, attempts_max, retry_writes, .. } = self;
         Ok(Client {
-            shared: Arc::new(Shared {
+            inner: Arc::new(ClientState {
                 http,
                 network: self.network,
                 endpoints,
@@ -265,13 +266,13 @@ impl Builder {
     }
 }
 
-/// What sends requests, with these headers each; nothing is sent again or elsewhere by itself.
+/// Builds an HTTP client that sends `headers` with every request, and neither retries nor follows redirects.
 pub(crate) fn http_client(
     tls: Option<ClientTls>,
     is_encrypted: bool,
     headers: HeaderMap,
 ) -> Result<reqwest::Client, Error> {
-    // Also a client that never speaks TLS wants to know how it would; but not whom to trust, which not every machine knows.
+    // reqwest needs a crypto provider even for plaintext. It then gets no CAs, because some machines have none.
     tls::install();
     let http = reqwest::Client::builder();
     let http = match tls {
@@ -287,7 +288,7 @@ pub(crate) fn http_client(
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tcp_nodelay(true)
-        // A store inside a data centre is not reached through the proxy of the people in it.
+        // Ignore proxy variables: they are meant for internet access, not for a store inside the data centre.
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         // Only this client knows which request may be sent twice.

@@ -16,13 +16,13 @@ use super::call::{Call, number};
 use super::{Client, Error};
 use crate::types::Revision;
 
-/// How long a download may stand still.
+/// The longest wait for the next chunk of a download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a download that broke off is begun anew.
+/// The most attempts of a download that keeps being interrupted.
 const DOWNLOADS_MAX: u32 = 3;
 
-/// How long a node may take to make the snapshot before its first byte.
+/// How long a node may take to build the snapshot before it sends the first byte.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A snapshot that is being downloaded.
@@ -92,9 +92,9 @@ impl Client {
     /// # Errors
     /// [`Error`]; [`Error::Integrity`] if the answer has no digest to check it by.
     pub async fn snapshot(&self) -> Result<SnapshotDownload, Error> {
-        let call = Call::read(Method::GET, "/v1/snapshot".to_owned()).work(BUILD_TIMEOUT);
+        let call = Call::read(Method::GET, "/v1/snapshot".to_owned()).work_timeout(BUILD_TIMEOUT);
         let (headers, response) = self.open(call).await?;
-        let sha256 = announced(&headers).ok_or_else(|| {
+        let sha256 = announced_sha256(&headers).ok_or_else(|| {
             Error::Integrity("the snapshot has no Repr-Digest with sha-256 to check it by".to_owned())
         })?;
         let revision = number(&headers, "quorate-snapshot-revision")
@@ -108,17 +108,17 @@ impl Client {
     /// # Errors
     /// [`Error`]; whatever it is, a file that was there is untouched.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, Error> {
-        let part = part_of(path);
+        let part = partial_path(path);
         let saved = self.download(&part).await;
         let saved = match saved {
             Ok(saved) => match replace(&part, path).await {
                 Ok(()) => Ok(saved),
-                Err(error) => Err(local(path, error)),
+                Err(error) => Err(local_error(path, error)),
             },
             Err(error) => Err(error),
         };
         if saved.is_err() {
-            // Only tidying up: the error to tell is the one before.
+            // Best-effort cleanup: report the original error.
             let _ = tokio::fs::remove_file(&part).await;
         }
         saved
@@ -128,10 +128,10 @@ impl Client {
         let mut downloads = 0;
         loop {
             downloads += 1;
-            let mut file = create_private(part).await.map_err(|error| local(part, error))?;
-            // That no node can be had was found out by trying for long enough.
+            let mut file = create_private(part).await.map_err(|error| local_error(part, error))?;
+            // No retry here: `snapshot` has already retried until its deadline.
             let download = self.snapshot().await?;
-            match fill(&mut file, part, download).await {
+            match write_download(&mut file, part, download).await {
                 Err(Error::Unavailable { .. }) if downloads < DOWNLOADS_MAX => {}
                 result => return result,
             }
@@ -145,34 +145,38 @@ async fn create_private(path: &Path) -> std::io::Result<tokio::fs::File> {
     tokio::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).await
 }
 
-async fn fill(file: &mut tokio::fs::File, path: &Path, mut download: SnapshotDownload) -> Result<SavedSnapshot, Error> {
+async fn write_download(
+    file: &mut tokio::fs::File,
+    path: &Path,
+    mut download: SnapshotDownload,
+) -> Result<SavedSnapshot, Error> {
     while let Some(chunk) = download.chunk().await? {
-        file.write_all(&chunk).await.map_err(|error| local(path, error))?;
+        file.write_all(&chunk).await.map_err(|error| local_error(path, error))?;
     }
-    file.flush().await.map_err(|error| local(path, error))?;
-    file.sync_all().await.map_err(|error| local(path, error))?;
+    file.flush().await.map_err(|error| local_error(path, error))?;
+    file.sync_all().await.map_err(|error| local_error(path, error))?;
     Ok(SavedSnapshot { revision: download.revision, bytes: download.received, sha256: download.sha256 })
 }
 
-fn local(path: &Path, error: std::io::Error) -> Error {
+fn local_error(path: &Path, error: std::io::Error) -> Error {
     Error::Local { path: path.to_owned(), error }
 }
 
-/// Gives the file its name, and makes the name last.
+/// Renames the file to its final name, and fsyncs the directory.
 async fn replace(part: &Path, path: &Path) -> std::io::Result<()> {
     tokio::fs::rename(part, path).await?;
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     tokio::fs::File::open(directory).await?.sync_all().await
 }
 
-fn part_of(path: &Path) -> PathBuf {
+fn partial_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".part");
     PathBuf::from(name)
 }
 
 /// The SHA-256 in `Repr-Digest`: `sha-256=:<base64>:`, possibly among others.
-fn announced(headers: &HeaderMap) -> Option<[u8; 32]> {
+fn announced_sha256(headers: &HeaderMap) -> Option<[u8; 32]> {
     let text = headers.get("repr-digest")?.to_str().ok()?;
     let digest = text.split(',').find_map(|member| member.trim().strip_prefix("sha-256=:")?.strip_suffix(':'))?;
     base64::engine::general_purpose::STANDARD.decode(digest).ok()?.try_into().ok()

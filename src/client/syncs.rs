@@ -121,7 +121,7 @@ impl Client {
     /// Makes the next call go to a member that has a leader, if there is one. For callers that poll a member's local state, which
     /// a member that is cut off still serves.
     pub(crate) async fn leave_leaderless_member(&self) {
-        if self.shared.endpoints.len() > 1 && self.status().await.is_ok_and(|status| status.value.leader.is_none()) {
+        if self.inner.endpoints.len() > 1 && self.status().await.is_ok_and(|status| status.value.leader.is_none()) {
             let _ = self.read_barrier().await;
         }
     }

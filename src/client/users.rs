@@ -63,11 +63,11 @@ impl Client {
         let call = Call { effect: Effect::Once, ..call };
         // Once authentication is enabled, a retry must be authenticated.
         let as_administrator = call.clone().header(header::AUTHORIZATION, bearer);
-        if self.shared.credentials.is_none() {
+        if self.inner.credentials.is_none() {
             return self.call(as_administrator).await?.json();
         }
         // This client's token may be the setup secret, which is required before the change and rejected after it.
-        let deadline = clock::now() + self.shared.timeout;
+        let deadline = clock::now() + self.inner.timeout;
         match self.call(call).await {
             Err(unknown @ Error::OutcomeUnknown { .. }) if clock::now() < deadline => {
                 let left = deadline.saturating_duration_since(clock::now());

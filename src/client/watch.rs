@@ -25,14 +25,14 @@ const PROGRESS: Duration = Duration::from_secs(1);
 /// The caller gets one in this many consecutive progress notifications.
 const PROGRESS_PER_DELIVERY: u32 = 5;
 
-/// A member is left after this time without data.
+/// The watch moves to another member after this time without data.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// The same when the previous connection was left for its silence, or there is no other: the next message may be large
-/// and take long to encode.
+/// Replaces [`SILENCE`] if the previous connection timed out, or if the watch does not reconnect: the next message may
+/// be large and take long to encode.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Pause before another node is asked.
+/// The delay before reconnecting.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The longest message that is accepted. One revision can delete 100,000 keys of 4,096 bytes each, 546 MB in base64.
@@ -55,11 +55,11 @@ struct WatchState {
     query: Vec<String>,
     /// The revision up to which all changes were delivered, once it is known.
     delivered: Option<u64>,
-    /// The answer of a node, with what has come of its next message.
-    answer: Option<(reqwest::Response, BytesMut)>,
+    /// The open response, and the bytes received so far of its next message.
+    response: Option<(reqwest::Response, BytesMut)>,
     /// How many bytes of the next message are known to hold no line end.
     searched: usize,
-    /// Whether it ends with its first connection.
+    /// Whether the watch ends instead of reconnecting.
     is_single: bool,
     has_connected: bool,
     is_over: bool,
@@ -69,7 +69,7 @@ struct WatchState {
     skipped: u32,
     /// How many members in a row were left because they had no leader.
     leaderless_members: usize,
-    /// Whether a connection was left for its silence, and no later one has delivered more than its first message.
+    /// Whether a connection timed out, and no later one has delivered more than its first message.
     was_silent: bool,
 }
 
@@ -111,7 +111,7 @@ impl Client {
             client: self.clone(),
             query,
             delivered,
-            answer: None,
+            response: None,
             searched: 0,
             is_single,
             has_connected: false,
@@ -133,15 +133,15 @@ impl Client {
 }
 
 impl WatchState {
-    /// The next message; `None` where that would take another connection and is to take none.
+    /// The next message; `None` if the connection has ended and the watch must not reconnect.
     async fn next(&mut self) -> Result<Option<WatchMessage>, Error> {
         loop {
-            let Some((answer, text)) = &mut self.answer else {
+            let Some((response, text)) = &mut self.response else {
                 if self.has_connected && self.is_single {
                     return Ok(None);
                 }
                 (self.has_connected, self.is_first, self.searched) = (true, true, 0);
-                self.answer = Some((self.open().await?, BytesMut::new()));
+                self.response = Some((self.open().await?, BytesMut::new()));
                 continue;
             };
             if let Some(end) = text[self.searched..].iter().position(|byte| *byte == b'\n') {
@@ -156,14 +156,14 @@ impl WatchState {
             }
             self.searched = text.len();
             let silence = if self.is_single || self.was_silent { SILENCE_MAX } else { SILENCE };
-            match tokio::time::timeout(silence, answer.chunk()).await {
+            match tokio::time::timeout(silence, response.chunk()).await {
                 Ok(Ok(Some(chunk))) if text.len() + chunk.len() <= MESSAGE_BYTES_MAX => text.extend_from_slice(&chunk),
                 Ok(Ok(Some(_))) => {
                     return Err(Error::Integrity(format!("a message has more than {MESSAGE_BYTES_MAX} bytes")));
                 }
-                // What had come of a message comes again, whole.
+                // Drop any partial message: the next connection sends it again in full.
                 Ok(Ok(None) | Err(_)) => {
-                    self.answer = None;
+                    self.response = None;
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(_) => {
@@ -189,7 +189,7 @@ impl WatchState {
                 let is_due = self.skipped >= PROGRESS_PER_DELIVERY;
                 if leader.is_some() {
                     self.leaderless_members = 0;
-                } else if is_due || self.leaderless_members < self.client.shared.endpoints.len() {
+                } else if is_due || self.leaderless_members < self.client.inner.endpoints.len() {
                     self.leaderless_members += 1;
                     self.leave_member();
                     return true;
@@ -206,12 +206,13 @@ impl WatchState {
 
     /// Closes the connection. The next one goes to another endpoint, if there is one.
     fn leave_member(&mut self) {
-        if let Some((answer, _)) = self.answer.take() {
-            self.client.shared.endpoints.avoid(answer.url().as_str());
+        if let Some((response, _)) = self.response.take() {
+            self.client.inner.endpoints.avoid(response.url().as_str());
         }
     }
 
-    /// Begins, or goes on behind what was told, however long nobody can be reached once it has begun.
+    /// Opens the watch after the last delivered revision. Once that revision is known, it retries for as long as the
+    /// cluster is unavailable.
     async fn open(&self) -> Result<reqwest::Response, Error> {
         let mut target = "/v1/watch".to_owned();
         let from = self.delivered.map(|delivered| format!("from_revision={}", delivered + 1));
@@ -220,7 +221,7 @@ impl WatchState {
         loop {
             match self.client.open(Call::read(Method::GET, target.clone()).header(header::ACCEPT, lines.clone())).await
             {
-                Ok((_, answer)) => return Ok(answer),
+                Ok((_, response)) => return Ok(response),
                 Err(Error::Unavailable { .. }) if self.delivered.is_some() => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(error),
             }

@@ -10,40 +10,40 @@
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Whose connection it is: a client's or a member's.
+/// The budget that a connection counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionKind {
-    /// A client's.
+    /// A client connection.
     Client,
-    /// A client's that only asks how the node does: a part is left for it.
+    /// A client connection beyond the limit, for one health check or admin request. It has its own reserve.
     Spare,
-    /// A member's.
+    /// A peer connection.
     Member,
 }
 
-/// What an operator can do where they are too few.
+/// The advice for an operator if there are too few file descriptors.
 pub const RAISE_LIMIT: &str = "Raise the hard limit of open files and start the node again: LimitNOFILE=65536 in a systemd unit, --ulimit nofile=65536 for \
                                a container, 'ulimit -n 65536' in a shell";
 
 /// The part of the capacity for clients that is left to [`ConnectionKind::Spare`], as a divisor.
 const SPARE_PART: usize = 8;
 
-/// So many of those are taken whatever there is: a node that is full must not look like one that is ill.
+/// This many spare connections are always admitted, so that a node at its limit still passes health checks.
 const SPARES_MIN: usize = 4;
 
 /// How the file descriptors are allocated.
 #[derive(Debug)]
 struct FileBudget {
     limit: usize,
-    /// Set aside for files.
+    /// The descriptors reserved for data files.
     files: usize,
-    /// Set aside for connections of members.
+    /// The descriptors reserved for peer connections.
     for_members: usize,
-    /// Connections of members that are open.
+    /// The open peer connections.
     members: usize,
-    /// Connections of clients that are open.
+    /// The open client connections.
     clients: usize,
-    /// And of those that only ask how the node does.
+    /// The open [`ConnectionKind::Spare`] connections.
     spares: usize,
 }
 
@@ -54,7 +54,7 @@ impl FileBudget {
         Self { limit, files: 0, for_members: 0, members: 0, clients: 0, spares: 0 }
     }
 
-    /// How many connections of its kind there may be.
+    /// The maximum number of connections of this kind.
     fn capacity(&self, kind: ConnectionKind) -> usize {
         let connections = self.limit.saturating_sub(self.files);
         let clients = connections.saturating_sub(self.for_members.max(self.members));
@@ -82,8 +82,8 @@ impl FileBudget {
     }
 }
 
-/// Lets this process have as many files open as it is allowed to, and bounds connections by that from now on. Returns how
-/// many that are.
+/// Raises the soft limit of open files to the hard limit, and from now on limits connections by it. Returns the limit
+/// in effect.
 pub fn raise_limit() -> usize {
     let before = getrlimit(Resource::Nofile);
     let mut limit = before;
@@ -94,7 +94,7 @@ pub fn raise_limit() -> usize {
     allowed
 }
 
-/// How many connections of clients there may be in this process.
+/// The maximum number of client connections of this process.
 #[must_use]
 pub fn client_connection_capacity() -> usize {
     PROCESS.lock().capacity(ConnectionKind::Client)
@@ -108,7 +108,7 @@ pub struct ReservedFiles {
 }
 
 impl ReservedFiles {
-    /// Sets aside so many for files, and so many for connections of members, in place of what was before.
+    /// Replaces the reservation: `files` descriptors for data files, and `members` for peer connections.
     pub fn set(&mut self, files: usize, members: usize) {
         let mut process = PROCESS.lock();
         process.files = process.files - self.files + files;
@@ -130,10 +130,10 @@ impl Drop for ReservedFiles {
 pub struct Connection(ConnectionKind);
 
 impl Connection {
-    /// Counts a connection that was just taken; `None` if it has to be closed because it takes what is set aside.
+    /// Counts a newly accepted connection; `None` if it would use a reserved descriptor, and must be closed.
     #[must_use]
     pub fn admit(kind: ConnectionKind) -> Option<Self> {
-        // Not `then_some`: one that is made in vain would be dropped, and counted off.
+        // Not `then_some`: it would create and drop a `Connection` on rejection too, which decrements the count.
         let admitted = PROCESS.lock().admit(kind);
         admitted.then(|| Self(kind))
     }
@@ -154,18 +154,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_what_is_set_aside_and_clients_leave_some_to_members() {
-        let mut ledger = FileBudget { files: 200, for_members: 16, ..FileBudget::new(256) };
-        // Members that are connected already take nothing from clients.
-        let mut taken = |kind, most| (0..most).take_while(|_| ledger.admit(kind)).count();
+    fn connections_respect_the_reserves_for_files_and_peers() {
+        let mut budget = FileBudget { files: 200, for_members: 16, ..FileBudget::new(256) };
+        // Peer connections within their reserve do not reduce the capacity for clients.
+        let mut taken = |kind, most| (0..most).take_while(|_| budget.admit(kind)).count();
         assert_eq!(taken(ConnectionKind::Member, 4), 4);
         assert_eq!(taken(ConnectionKind::Client, 1_000), 35);
         assert_eq!(taken(ConnectionKind::Spare, 1_000), 5);
         assert_eq!(taken(ConnectionKind::Member, 1_000), 12);
-        assert_eq!((ledger.clients, ledger.spares, ledger.members), (35, 5, 16));
-        // The files of a node may become more than there is room for.
-        (ledger.files, ledger.spares) = (300, 0);
-        assert!(!ledger.admit(ConnectionKind::Member) && !ledger.admit(ConnectionKind::Client));
-        assert!(ledger.admit(ConnectionKind::Spare), "it can still be asked how it does");
+        assert_eq!((budget.clients, budget.spares, budget.members), (35, 5, 16));
+        // The reservation for files may exceed the limit.
+        (budget.files, budget.spares) = (300, 0);
+        assert!(!budget.admit(ConnectionKind::Member) && !budget.admit(ConnectionKind::Client));
+        assert!(budget.admit(ConnectionKind::Spare), "health checks are still admitted");
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// The names in one version of cgroups.
+/// The file and field names of one cgroup version.
 struct Hierarchy {
     /// As `/proc/self/cgroup` lists it. It is also the folder below `/sys/fs/cgroup`.
     controller: &'static str,

@@ -6,9 +6,10 @@ use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 
-/// Has the disk begin with bytes that were just written, so that it works while the writer does, and a sync finds little left.
+/// Starts writeback of bytes that were just written, so that the disk works in parallel and a later fsync is short.
 pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
-    // Linux begins to write such pages, and keeps those that are not written at once; no safe call does only the first.
+    // `DontNeed` starts writeback of dirty pages, and evicts only those that are already clean. No safe API starts
+    // writeback without evicting.
     #[cfg(target_os = "linux")]
     if let Some(len) = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start)) {
         let _ = rustix::fs::fadvise(file, bytes.start, Some(len), rustix::fs::Advice::DontNeed);

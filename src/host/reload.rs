@@ -17,7 +17,7 @@ static TASKS: Mutex<Vec<Weak<TaskStatus>>> = Mutex::new(Vec::new());
 
 const FINISHED_POLL: Duration = Duration::from_millis(10);
 
-/// What the task of one timer has done.
+/// The reload status of the task that owns a timer.
 #[derive(Debug, Default)]
 struct TaskStatus {
     requests_finished: AtomicU64,

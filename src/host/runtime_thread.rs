@@ -29,7 +29,7 @@ impl RuntimeThread {
     pub(crate) fn start(name: &str) -> io::Result<Self> {
         let (stop, (running, ended)) = (CancellationToken::new(), mpsc::sync_channel(0));
         let (stopped, (built, handle)) = (stop.clone().cancelled_owned(), mpsc::sync_channel(1));
-        // Built there, because Tokio panics if a runtime is dropped inside another one.
+        // The runtime is built on the new thread, because Tokio panics if a runtime is dropped inside another one.
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
             let runtime =
                 Builder::new_current_thread().global_queue_interval(GLOBAL_QUEUE_INTERVAL).enable_all().build();

@@ -12,8 +12,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-/// Linux counts the times in `/proc/<pid>/stat` in hundredths of a second on every architecture it shows to programs
-/// (`USER_HZ`, proc(5)).
+/// Linux reports the times in `/proc/<pid>/stat` in hundredths of a second on every architecture (`USER_HZ`, proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads `/proc/self` at each scrape.
@@ -61,7 +60,7 @@ impl Stat {
     fn parse(text: &str) -> Option<Self> {
         // The second field is the program's name in parentheses and may hold anything, parentheses too.
         let mut fields = text[text.rfind(')')? + 1..].split_ascii_whitespace();
-        // What follows it is field 3; utime is 14, stime 15, starttime 22 (proc(5)).
+        // Field 3 follows the name; utime is 14, stime 15, starttime 22 (proc(5)).
         let user: f64 = fields.nth(14 - 3)?.parse().ok()?;
         let system: f64 = fields.next()?.parse().ok()?;
         let start: f64 = fields.nth(22 - 16)?.parse().ok()?;
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_found_behind_any_program_name() {
+    fn times_are_parsed_whatever_the_program_name() {
         let rest = "S 1 1 1 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1234 1000000 500 18446744073709551615";
         for name in ["quorate", "a b", "x) (y", ")"] {
             let stat = Stat::parse(&format!("42 ({name}) {rest}"));
@@ -100,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_no_number_is_left_out() {
+    fn a_non_numeric_limit_is_omitted() {
         let limits = "Max open files            1024                 4096                 files\n";
         assert_eq!(line_value(limits, "Max open files"), Some(1024.0));
         assert_eq!(line_value(&limits.replace("1024", "unlimited"), "Max open files"), None);

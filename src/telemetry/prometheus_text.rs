@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 /// The content type of [`plain_text`].
 pub const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The same series as an OpenMetrics text of [`super::Metrics::encode`].
+/// Converts the output of [`super::Metrics::encode`] to the Prometheus text format.
 #[must_use]
 pub fn plain_text(open_metrics: &str) -> String {
     let mut plain = String::with_capacity(open_metrics.len());

@@ -7,7 +7,7 @@ use prometheus_client::registry::Unit;
 
 use super::*;
 
-/// Series with something in each, as a member has them.
+/// A registry with a histogram, a gauge and a counter.
 fn example() -> Metrics {
     let metrics = Metrics::new();
     metrics.register(|registry| {
@@ -80,7 +80,7 @@ fn the_plain_text_has_the_same_series_under_types_that_older_scrapers_know() {
     ] {
         assert!(plain.contains(lines), "no {lines} in\n{plain}");
     }
-    // A family is described right before its series, and nothing else is said.
+    // HELP and TYPE directly precede the samples of their family, and there are no other comments.
     let mut family = "";
     for line in plain.lines() {
         match line.strip_prefix("# ").map(|comment| comment.split(' ').collect::<Vec<_>>()) {
@@ -132,7 +132,7 @@ fn names_carry_the_prefix_and_the_unit() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn the_process_tells_its_memory_time_and_descriptors() {
+fn process_metrics_report_memory_cpu_time_and_descriptors() {
     let text = Metrics::new().encode();
     let value = |name: &str| {
         let found = text.lines().filter_map(|line| sample(line).ok()).find(|(found, ..)| *found == name);
@@ -147,7 +147,7 @@ fn the_process_tells_its_memory_time_and_descriptors() {
 }
 
 #[test]
-fn buckets_rise_within_their_named_ends() {
+fn buckets_ascend_between_their_documented_bounds() {
     let ends = |buckets: Vec<f64>| {
         assert!(buckets.is_sorted_by(|a, b| a < b), "{buckets:?}");
         (buckets[0], buckets[buckets.len() - 1])
@@ -158,7 +158,7 @@ fn buckets_rise_within_their_named_ends() {
 }
 
 #[test]
-fn the_environment_decides_what_is_logged_before_the_default() {
+fn rust_log_overrides_the_default_filter() {
     for (environment, expected) in [(None, "warn"), (Some(""), "warn"), (Some("quorate=debug"), "quorate=debug")] {
         let filter = filter(environment.map(str::to_owned), "warn").unwrap();
         assert_eq!(filter.to_string(), expected, "{environment:?}");
@@ -166,7 +166,7 @@ fn the_environment_decides_what_is_logged_before_the_default() {
 }
 
 #[test]
-fn directives_that_are_none_are_named() {
+fn an_invalid_filter_is_quoted_in_the_error() {
     let environment = filter(Some("quorate=loud".to_owned()), "info").unwrap_err().to_string();
     assert!(environment.starts_with("RUST_LOG=\"quorate=loud\" is invalid: "), "{environment}");
     let default = filter(None, "a=b=c").unwrap_err().to_string();

@@ -10,10 +10,10 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Inputs of each target at least; `QUORATE_TEST_FUZZ_SECONDS` asks for more.
+/// The minimum number of inputs per target. Set `QUORATE_TEST_FUZZ_SECONDS` to run longer.
 const INPUTS_MIN: u64 = 1_000;
 
-/// What lengths, numbers and escapes break at.
+/// Edge cases for lengths, numbers and escapes.
 const EDGES: [&[u8]; 18] = [
     b"\0",
     b"\xff\xff\xff\xff",
@@ -39,7 +39,7 @@ fn setting(name: &str) -> u64 {
     std::env::var(name).map_or(0, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// `parse` tells whether it has taken the bytes.
+/// Fuzzes `parse`, which returns whether it accepted the input.
 pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut parse: impl FnMut(&[u8]) -> bool) {
     let examples: Vec<Vec<u8>> = examples.into_iter().map(|example| example.as_ref().to_vec()).collect();
     assert!(examples.iter().any(|example| parse(example)), "the parser accepts none of the examples");
@@ -49,7 +49,7 @@ pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut pars
     while inputs < INPUTS_MIN || Instant::now() < end {
         let mut input = examples.choose(&mut random).expect("the list is not empty").clone();
         for _ in 0..*[1, 1, 2, 5].choose(&mut random).expect("the list is not empty") {
-            change(&mut input, examples.choose(&mut random).expect("the list is not empty"), &mut random);
+            mutate(&mut input, examples.choose(&mut random).expect("the list is not empty"), &mut random);
         }
         let parsed = catch_unwind(AssertUnwindSafe(|| parse(&input)));
         taken += u64::from(parsed.unwrap_or_else(|_| panic!("at b\"{}\"", input.escape_ascii())));
@@ -59,14 +59,14 @@ pub(crate) fn run(examples: impl IntoIterator<Item = impl AsRef<[u8]>>, mut pars
     println!("{inputs} inputs, {taken} taken");
 }
 
-fn change(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
+fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
     let mut span = |len: usize| {
         let begin = random.random_range(0..=len);
         begin..len.min(begin + random.random_range(1..=16))
     };
     let (here, there) = (span(input.len()), span(other.len()));
     let (at, edge) = (here.start, EDGES.choose(random).expect("the list is not empty").to_vec());
-    let (gone, new) = match random.random_range(0..9) {
+    let (replaced, new) = match random.random_range(0..9) {
         0 => (at..at + 1, vec![input.get(at).unwrap_or(&0) ^ (1 << random.random_range(0..8))]),
         1 => (at..at + 1, vec![random.random()]),
         2 => (at..at + edge.len(), edge),
@@ -80,5 +80,5 @@ fn change(input: &mut Vec<u8>, other: &[u8], random: &mut SmallRng) {
         7 => (here, other[there].to_vec()),
         _ => (at..at, input[here].repeat(*[1, 2, 300].choose(random).expect("the list is not empty"))),
     };
-    input.splice(gone.start..gone.end.min(input.len()), new);
+    input.splice(replaced.start..replaced.end.min(input.len()), new);
 }

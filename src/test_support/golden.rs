@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// Set to write a fixture anew: only ever for a new file of a new format, or to add an example.
+/// Set this variable to rewrite a fixture. Do so only for a new format, or to add an example.
 const BLESS: &str = "QUORATE_BLESS_FIXTURES";
 
 /// Checks that today's program still writes the bytes in the fixture; returns these bytes by name.
@@ -19,7 +19,7 @@ pub(crate) fn check<'a>(
         written.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
     if std::env::var_os(BLESS).is_some() {
         let lines: Vec<_> = written.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
-        std::fs::write(path(format), lines.concat()).expect("the fixtures of the sources can be written");
+        std::fs::write(path(format), lines.concat()).expect("tests/fixtures is writable");
     }
     let stored = read(format);
     for (name, bytes) in &written {
@@ -30,7 +30,7 @@ pub(crate) fn check<'a>(
     stored
 }
 
-/// The bytes in the fixture by name, of a format that is not written any more.
+/// The examples of a fixture by name. Use it directly for a format that is no longer written.
 pub(crate) fn read(format: &str) -> BTreeMap<String, Vec<u8>> {
     let path = path(format);
     std::fs::read_to_string(&path)

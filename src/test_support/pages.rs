@@ -5,42 +5,40 @@
 
 use std::path::Path;
 
-/// Set to write the tables anew.
+/// Set this variable to regenerate the sections.
 const UPDATE: &str = "UPDATE_DOCS";
 
-/// How that is done for all of them.
+/// The command that regenerates all sections.
 const COMMAND: &str = "UPDATE_DOCS=1 cargo test --lib the_page_has_what_the_code_says";
 
-/// What the line in front of a table begins with, and what the line behind it is.
+/// The markers before and after a generated section.
 const BEGIN: &str = "<!-- made from the code: ";
 const END: &str = "<!-- end -->";
 
-/// Checks that this is the table of a page, or makes it so if `UPDATE_DOCS` is set.
+/// Checks the generated table of a page, or rewrites it if `UPDATE_DOCS` is set.
 pub(crate) fn check(page: &str, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
     check_text(page, &table(head, rows));
 }
 
-/// The same for any generated Markdown.
+/// Like [`check`], for any generated Markdown.
 pub(crate) fn check_text(page: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     let old = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let Some(new) = with_table(&old, text) else {
-        panic!("docs/{page} has no line \"{BEGIN}{COMMAND} -->\" with a line \"{END}\" behind it");
+        panic!("docs/{page} has no line \"{BEGIN}{COMMAND} -->\" with a line \"{END}\" after it");
     };
     if old == new {
         return;
     }
     if std::env::var_os(UPDATE).is_some() {
-        std::fs::write(&path, &new).expect("the pages of the sources can be written");
+        std::fs::write(&path, &new).expect("docs/ is writable");
         return;
     }
     let (page_line, code_line) = old.lines().zip(new.lines()).find(|(old, new)| old != new).unwrap_or_default();
-    panic!(
-        "docs/{page} is not what the code says; write it anew with: {COMMAND}\n the page: {page_line}\n the code: {code_line}"
-    );
+    panic!("docs/{page} is out of date; regenerate it with: {COMMAND}\n the page: {page_line}\n the code: {code_line}");
 }
 
-/// In Markdown.
+/// Renders a Markdown table.
 fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head: Vec<String> = head.iter().map(|cell| (*cell).to_owned()).collect();
@@ -57,7 +55,7 @@ fn with_table(page: &str, table: &str) -> Option<String> {
 }
 
 #[test]
-fn only_what_stands_between_the_markers_is_made_anew() {
+fn only_the_text_between_the_markers_is_regenerated() {
     let page = |table: &str| format!("# A\n\n{BEGIN}x -->\n\n{table}\n{END}\n\nB\n");
     let new = table(&["a", "b"], [vec!["1".to_owned(), "2".to_owned()]]);
     assert_eq!(new, "| a | b |\n|---|---|\n| 1 | 2 |\n");

@@ -35,7 +35,7 @@ pub(crate) fn certificate_rejection(error: &(dyn std::error::Error + 'static)) -
     let Error::AlertReceived(alert) = tls_error(error)? else { return None };
     Some(match alert {
         AlertDescription::CertificateRequired => "the node requires a client certificate (--cert and --cert-key)",
-        // The second is sent if a trusted CA has the issuer's name, but another key.
+        // `DecryptError` is sent if a trusted CA has the issuer's name, but another key.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             "the client certificate was rejected: it is not signed by a CA that the server trusts (--tls-client-ca)"
         }

@@ -48,7 +48,7 @@ impl Expiry {
         own.chain(roots).min().unwrap_or(Self { at: END_OF_TIME, link: ChainLink::Node })
     }
 
-    /// Whether it is near, or has passed.
+    /// Whether the certificate expires soon, or has expired.
     pub(crate) fn is_soon(self, now: WallTime) -> bool {
         self.at.saturating_sub(now.get() / 1_000) < EXPIRES_SOON.as_secs()
     }

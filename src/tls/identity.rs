@@ -30,7 +30,7 @@ const UNSUPPORTED: [(&[u8], &str); 5] = [
     (b"\x2A\x86\x48\xCE\x38\x04\x01", "DSA"),
 ];
 
-/// See the module.
+/// A certificate chain and the private key of its leaf.
 pub(super) struct Identity {
     /// The leaf comes first.
     pub(super) chain: Vec<CertificateDer<'static>>,

@@ -11,10 +11,10 @@ use crate::types::{InvalidValue, Name, UserName};
 
 const SCHEME: &str = "quorate://";
 
-/// What stands before the name of a user.
+/// The path segment before the user name in a client URI.
 const CLIENTS: &str = "client/";
 
-/// Whom a member's certificate is for.
+/// The identity in a member certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MemberName {
     pub(super) cluster: Name,
@@ -27,7 +27,7 @@ impl fmt::Display for MemberName {
     }
 }
 
-/// What a client's certificate has in that place: the name of a user, behind a folder that no node's name can be.
+/// The URI in a client certificate. A node name can't contain a slash, so this is never a member's URI.
 pub(super) fn client_uri(cluster: &Name, user: &Name) -> String {
     format!("{SCHEME}{cluster}/{CLIENTS}{user}")
 }
@@ -46,7 +46,7 @@ fn names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, Invali
 /// The member that a certificate names.
 ///
 /// # Errors
-/// [`InvalidValue`], in words that stand behind what the certificate is called.
+/// [`InvalidValue`], with a message that continues "the certificate …".
 pub(super) fn member(certificate: &CertificateDer<'_>) -> Result<MemberName, InvalidValue> {
     let names = names(certificate)?;
     let parsed = match names.as_slice() {

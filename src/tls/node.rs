@@ -44,7 +44,7 @@ const CHECKS_PER_WARNING: u64 = 12 * 60 * 60 / RELOAD_INTERVAL.as_secs();
 const LINGER_TIME: Duration = Duration::from_secs(2);
 const LINGER_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The type of the first record of TLS. No other protocol here begins like that.
+/// The first byte of a TLS handshake. No other protocol on these ports starts with it.
 const HANDSHAKE: u8 = 0x16;
 
 /// The ALPN protocols, the preferred one first: single requests cost least on HTTP/1.1.
@@ -65,10 +65,10 @@ pub struct TlsFiles {
 
 /// TLS for a node's listeners and for its connections to other members. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct NodeTls(Arc<Shared>);
+pub struct NodeTls(Arc<TlsState>);
 
 #[derive(Debug)]
-struct Shared {
+struct TlsState {
     files: TlsFiles,
     node: String,
     allows_plaintext: bool,
@@ -105,7 +105,7 @@ impl NodeTls {
         let expires = Gauge::default();
         expires.set(i64::try_from(loaded.expires.at).unwrap_or(i64::MAX));
         let (loaded, reload_error) = (ArcSwap::from_pointee(loaded), ArcSwapOption::empty());
-        Ok(Self(Arc::new(Shared { files, node: node.to_owned(), allows_plaintext, loaded, reload_error, expires })))
+        Ok(Self(Arc::new(TlsState { files, node: node.to_owned(), allows_plaintext, loaded, reload_error, expires })))
     }
 
     /// Registers the metric for the certificate's expiry.
@@ -182,7 +182,7 @@ impl NodeTls {
         Ok((Stream::Tls(Box::new(stream.into())), Some(name)))
     }
 
-    /// Encrypts a connection to another member; with the name in its certificate.
+    /// Starts TLS on a connection to another member. Also returns the name in that member's certificate.
     ///
     /// # Errors
     /// As [`Self::accept_client`].
@@ -225,7 +225,7 @@ impl NodeTls {
                 Err(error) if is_requested => {
                     tracing::warn!(%error, "the certificates can't be reloaded; the previous ones remain in use");
                 }
-                // As they are changed one after the other, they may not fit together for a moment.
+                // The files are replaced one by one and may briefly mismatch, so warn only if the error repeats.
                 Err(error) if error.to_string() != last_error => (last_error, failed) = (error.to_string(), 0),
                 Err(_) if !failed.is_multiple_of(CHECKS_PER_WARNING) => failed += 1,
                 Err(error) => {
@@ -238,7 +238,7 @@ impl NodeTls {
 
     /// Reloads the files if they have changed, and returns whether they had.
     fn reload(&self) -> Result<bool, InvalidValue> {
-        let Shared { files, node, loaded, expires, .. } = &*self.0;
+        let TlsState { files, node, loaded, expires, .. } = &*self.0;
         if digest(files)? == loaded.load().digest {
             return Ok(false);
         }
@@ -381,10 +381,11 @@ fn verify_own_certificate(
     name: &MemberName,
 ) -> Result<(), InvalidValue> {
     let any_name = ServerName::try_from("member").map_err(|error| file_error(&files.certificate, error))?;
-    let at = |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &any_name, &[], time).map(drop);
+    let as_server =
+        |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &any_name, &[], time).map(drop);
     let now = UnixTime::now();
-    let calls = || verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop);
-    at(now).and_then(|()| calls()).map_err(|error| {
+    let as_client = || verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop);
+    as_server(now).and_then(|()| as_client()).map_err(|error| {
         let Error::InvalidCertificate(error) = error else { return file_error(&files.certificate, error) };
         let why = match error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired; renew it".to_owned(),

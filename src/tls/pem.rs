@@ -134,7 +134,7 @@ fn block(text: &str) -> Option<Block<'_>> {
     is_label.then(|| Block { label, body: rest.split_once(END).map(|(body, _)| body) })
 }
 
-/// What a file holds instead of what was looked for.
+/// Describes the contents of a file that lacks the expected block, for an error.
 fn describe_content(blocks: &[Block<'_>]) -> String {
     match blocks.iter().map(|block| block.label).collect::<Vec<_>>().as_slice() {
         [] => "it holds nothing in PEM form, which begins with '-----BEGIN'".to_owned(),

@@ -26,7 +26,7 @@ impl From<TcpStream> for Stream {
 }
 
 impl Stream {
-    /// The socket below, for its options and addresses.
+    /// The underlying socket, for its options and addresses.
     #[must_use]
     pub fn socket(&self) -> &TcpStream {
         match self {

@@ -211,7 +211,7 @@ impl BackupChangeReply {
     }
 }
 
-/// JSON that this cluster keeps.
+/// Parses the stored definition of a backup target.
 fn declared(json: &str) -> Value {
     serde_json::from_str(json).unwrap_or_default()
 }

@@ -18,7 +18,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The two names of a byte string.
+/// The two field names of a byte string.
 #[derive(Clone, Copy)]
 pub(super) struct Name {
     plain: &'static str,
@@ -36,7 +36,7 @@ pub(super) const END: Name = Name { plain: "end", base64: "end_base64" };
 /// A value that is serialized with the given encoding of its byte strings.
 pub(crate) struct Encoded<'a, T>(pub(crate) &'a T, pub(crate) Encoding);
 
-/// Writes the bytes under the name that suits them, without a copy where they are UTF-8.
+/// Writes the bytes to the plain field, without a copy, if they are UTF-8, and to the base64 field otherwise.
 pub(super) fn put<S: SerializeStruct>(out: &mut S, name: Name, bytes: &[u8]) -> Result<(), S::Error> {
     put_as(out, name, bytes, Encoding::Text)
 }
@@ -64,12 +64,11 @@ pub(super) fn put_as<S: SerializeStruct>(
     }
 }
 
-/// Bytes in base64.
 pub(super) fn base64(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
 }
 
-/// The bytes that were sent under either name, if any.
+/// Decodes the bytes from the plain or the base64 field; `None` if both are absent.
 pub(super) fn take(name: Name, plain: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, String> {
     match (plain, base64) {
         (None, None) => Ok(None),
@@ -82,13 +81,13 @@ pub(super) fn take(name: Name, plain: Option<String>, base64: Option<String>) ->
     }
 }
 
-/// The bytes that were sent under either name; one must be there.
+/// Like [`take`], but one of the fields is required.
 pub(super) fn need(name: Name, plain: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     take(name, plain, base64)?
         .ok_or_else(|| format!("`{}` is missing; give it, or `{}` where it is not UTF-8", name.plain, name.base64))
 }
 
-/// Checks that a number can stand in JSON.
+/// Checks that a number is below 2^53, so that no JSON parser rounds it.
 pub(super) fn json_integer<E: serde::de::Error>(value: u64) -> Result<u64, E> {
     if value > JSON_INTEGER_MAX {
         return Err(E::invalid_value(Unexpected::Unsigned(value), &"a whole number from 0 to 9007199254740991"));
@@ -98,8 +97,8 @@ pub(super) fn json_integer<E: serde::de::Error>(value: u64) -> Result<u64, E> {
 
 /// Reads a number of a request: whole, not negative, below 2^53.
 pub(super) fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    struct Whole;
-    impl Visitor<'_> for Whole {
+    struct IntegerVisitor;
+    impl Visitor<'_> for IntegerVisitor {
         type Value = u64;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -110,10 +109,10 @@ pub(super) fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error
             json_integer(value)
         }
     }
-    from.deserialize_u64(Whole)
+    from.deserialize_u64(IntegerVisitor)
 }
 
-/// The same for a number that may be left out.
+/// Like [`number`], for an optional field.
 pub(super) fn number_if_any<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     match number(from) {
         Ok(value) => Ok(Some(value)),

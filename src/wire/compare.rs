@@ -204,7 +204,7 @@ impl Serialize for Compare {
 
 schema_of!(Compare, CompareFields, "Compare");
 
-/// What no comparison can say.
+/// The error for a range comparison that is nested in another.
 const RANGE_IN_RANGE: &str = "the target of a comparison over a range is a property";
 
 impl Compare {

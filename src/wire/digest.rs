@@ -79,7 +79,7 @@ impl Serialize for DigestReply {
 }
 
 impl DigestReply {
-    /// What a view has found.
+    /// Converts a digest that the state machine computed at `revision`.
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(revision: Revision, digest: Digest) -> Self {

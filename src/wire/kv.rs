@@ -96,7 +96,7 @@ impl Record {
         lease_id::put(out, lease_id::LEASE, self.lease)
     }
 
-    /// The record of the state machine, with or without its value.
+    /// Converts a record of the state machine, with or without its value.
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(record: state::Record, keys_only: bool) -> Self {
@@ -171,7 +171,7 @@ impl Serialize for PutReply {
 }
 
 impl PutReply {
-    /// What a put of the state machine answered.
+    /// Converts the state machine's result of a put.
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(key: Key, meta: state::RecordMeta) -> Self {
@@ -214,7 +214,7 @@ pub struct Listing {
 #[doc(hidden)]
 pub struct RawBytes(pub Vec<u8>);
 
-/// Types that are written by hand show the schema of the fields they are read from.
+/// Gives a type with a manual `Serialize` the OpenAPI schema of the struct that it is deserialized from.
 macro_rules! schema_of {
     ($type:ty, $fields:ty, $name:literal) => {
         impl PartialSchema for $type {

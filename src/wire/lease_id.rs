@@ -88,7 +88,7 @@ pub(super) fn write_optional<S: Serializer>(id: &Option<u64>, to: S) -> Result<S
     id.map(RequestedId).serialize(to)
 }
 
-/// Adds the strings to the JSON schemas of the OpenAPI document.
+/// Adds the string forms of lease ids to the JSON schemas of the OpenAPI document.
 pub(crate) fn describe(schemas: &mut Value) {
     for (name, (number, text)) in RESPONSES {
         let description = format!("`{number}` as a signed decimal string, which no JSON parser rounds. Absent for 0.");

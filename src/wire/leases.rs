@@ -46,7 +46,7 @@ impl Serialize for LeaseReply {
 pub struct LeasesReply {
     /// In the order of their ids.
     pub leases: Vec<LeaseReply>,
-    /// Whether there are more; ask with `after`, the last id, for those.
+    /// Whether there are more. Request them with `after` set to the last id.
     pub more: bool,
 }
 
@@ -57,7 +57,7 @@ pub struct LeaseInfo {
     pub id: u64,
     /// The TTL in seconds.
     pub ttl_seconds: u64,
-    /// How much of that is left, in whole seconds.
+    /// The remaining time in whole seconds.
     pub remaining_seconds: u64,
     /// Its keys that are UTF-8, in order.
     pub keys: Vec<String>,
@@ -87,7 +87,7 @@ impl LeaseInfo {
     pub(crate) fn new(lease: LeaseReply, remaining_seconds: u64, keys: Vec<Bytes>, mut more_keys: bool) -> Self {
         let LeaseReply { id, ttl_seconds } = lease;
         let (mut texts, mut others) = (Vec::new(), Vec::new());
-        // Starts with enough for the other fields.
+        // Reserve space for the other fields.
         let mut bytes = 1_024;
         for key in keys {
             bytes += Encoding::Text.len_of(&key) + "\"\",".len();
@@ -109,9 +109,9 @@ impl LeaseInfo {
 pub struct OutcomeReply {
     /// The idempotency key.
     pub key: String,
-    /// When it was done, in milliseconds since the Unix epoch.
+    /// When the request was applied, in milliseconds since the Unix epoch.
     pub done_unix_ms: u64,
-    /// What was done, as a transaction: other writes are transactions of one operation.
+    /// The result, in the form of a transaction. Other writes appear as transactions of one operation.
     #[serde(flatten)]
     pub reply: TxnReply,
 }

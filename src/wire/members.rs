@@ -1,4 +1,4 @@
-//! JSON types of `/v1/cluster/members`. A [`node::Change`] made from them has valid names and addresses.
+//! JSON types of `/v1/cluster/members`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -46,10 +46,10 @@ pub struct UpdateMemberRequest {
     /// How much it is preferred as the leader, from 0 to 255.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
-    /// Its name. From its next start on it must be given that one.
+    /// Its name. The node must use this name from its next start on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// `host:port` of its peer listener. It must answer there already.
+    /// `host:port` of its peer listener. The node must already be reachable there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_addr: Option<String>,
     /// The URL of its client listener.
@@ -136,7 +136,7 @@ impl AddMemberRequest {
     /// The requested change.
     ///
     /// # Errors
-    /// [`Invalid`]: a name or an address is none.
+    /// [`Invalid`]: a name or address is invalid, or `replaces` is given for a learner.
     #[doc(hidden)]
     pub fn into_change(self) -> Result<node::Change, Invalid> {
         let votes = self.role.unwrap_or(MemberRole::Voter) == MemberRole::Voter;
@@ -188,7 +188,7 @@ fn name(field: &str, text: String) -> Result<String, Invalid> {
     }
 }
 
-/// An empty zone is none.
+/// An empty string means no zone.
 fn zone(text: String) -> Result<String, Invalid> {
     if text.is_empty() { Ok(text) } else { name("zone", text) }
 }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_node_is_told_by_field() {
+    fn an_invalid_new_member_is_rejected_with_the_field_at_fault() {
         for (body, expected) in [
             (r#"{"name":"n 4","peer_addr":"h4:7481"}"#, "name is \"n 4\"; a name has 1 to 64 characters"),
             (r#"{"name":"n4","peer_addr":"h4"}"#, "peer_addr: 'h4' is not an address"),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_nothing_is_refused() {
+    fn an_empty_update_is_rejected() {
         let id = NodeId::new(2);
         assert!(UpdateMemberRequest::default().into_change(id).unwrap_err().detail.contains("changes nothing"));
         let request: UpdateMemberRequest = serde_json::from_str(r#"{"role":"learner","priority":7}"#).unwrap();

@@ -47,7 +47,7 @@ pub enum TxnOp {
 /// One operation of a transaction; for the OpenAPI document alone.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
-#[expect(dead_code, reason = "its schema is all that is wanted of it")]
+#[expect(dead_code, reason = "only its schema is used")]
 enum TxnOpSchema {
     /// Set a value.
     Put(TxnPut),
@@ -61,7 +61,8 @@ enum TxnOpSchema {
     Txn(TxnRequest),
 }
 
-/// One operation as it is written. An object with two of them would be told as a missing bracket by the parser.
+/// An operation as it is deserialized. With an enum, serde would report two operations in one object as a missing
+/// bracket.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TxnOpFields {
@@ -74,7 +75,7 @@ struct TxnOpFields {
     txn: Option<TxnRequest>,
 }
 
-/// Reads one operation, so that what is wrong with it is told where it stands.
+/// Validates an operation while it is deserialized, so that an error has its position in the JSON.
 fn op<'de, D, F>(from: D) -> Result<Option<TxnOp>, D::Error>
 where
     D: Deserializer<'de>,
@@ -101,7 +102,7 @@ impl TryFrom<TxnOpFields> for TxnOp {
     }
 }
 
-/// The operations of the first version can be read on their own, too.
+/// Lets the operation types of the first release be deserialized on their own, outside a [`TxnOp`].
 macro_rules! plain {
     ($type:ident, $fields:ident, $variant:ident) => {
         impl TryFrom<$fields> for $type {
@@ -140,7 +141,7 @@ pub struct TxnPut {
 /// A put that keeps the value or lease, or returns the previous record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnUpdate {
-    /// The key. It must be there if something is kept.
+    /// The key. It must exist if its value or lease is kept.
     pub key: Bytes,
     /// Its new value; `None` keeps the one that it has.
     pub value: Option<Bytes>,
@@ -166,11 +167,11 @@ struct TxnPutFields {
     #[serde(default, deserialize_with = "lease_id::read")]
     #[schema(required = false)]
     lease: u64,
-    /// Keep the value that the key has, instead of `value`; the key must be there.
+    /// Keep the current value, instead of setting `value`. The key must exist.
     #[serde(default)]
     #[schema(required = false)]
     keep_value: bool,
-    /// Keep the lease that the key has; the key must be there.
+    /// Keep the current lease. The key must exist.
     #[serde(default)]
     #[schema(required = false)]
     keep_lease: bool,
@@ -251,9 +252,9 @@ pub struct TxnGet {
 /// A read with further options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnQuery {
-    /// Which keys, and how much of them.
+    /// The keys, the limit, and whether to omit values.
     pub get: TxnGet,
-    /// The rest.
+    /// The other options.
     pub options: QueryOptions,
 }
 
@@ -262,15 +263,15 @@ pub struct TxnQuery {
 pub struct QueryOptions {
     /// Return only the number of keys.
     pub count_only: bool,
-    /// Read the store as it was at this revision, without what the transaction did.
+    /// Read the store as it was at this revision, without the transaction's own writes.
     pub revision: Option<u64>,
     /// The field to sort by. Ties are sorted by key.
     pub sort: Option<SortBy>,
     /// The sort order.
     pub order: Option<SortOrder>,
-    /// Leave out what was last changed before this revision.
+    /// Leave out keys that were last changed before this revision.
     pub min_mod_revision: Option<u64>,
-    /// Leave out what was last changed after this revision.
+    /// Leave out keys that were last changed after this revision.
     pub max_mod_revision: Option<u64>,
     /// Leave out keys that were created before this revision.
     pub min_create_revision: Option<u64>,
@@ -335,7 +336,7 @@ struct TxnGetFields {
     #[serde(default)]
     #[schema(required = false)]
     count_only: bool,
-    /// Read the store as it was at this revision, without what the transaction did.
+    /// Read the store as it was at this revision, without the transaction's own writes.
     #[serde(default, deserialize_with = "number_if_any")]
     revision: Option<u64>,
     /// The field to sort by. Ties are sorted by key.
@@ -344,10 +345,10 @@ struct TxnGetFields {
     /// The sort order.
     #[schema(inline)]
     order: Option<SortOrder>,
-    /// Leave out what was last changed before this revision.
+    /// Leave out keys that were last changed before this revision.
     #[serde(default, deserialize_with = "number_if_any")]
     min_mod_revision: Option<u64>,
-    /// Leave out what was last changed after this revision.
+    /// Leave out keys that were last changed after this revision.
     #[serde(default, deserialize_with = "number_if_any")]
     max_mod_revision: Option<u64>,
     /// Leave out keys that were created before this revision.
@@ -514,7 +515,7 @@ impl Serialize for TxnDeleteWithPrev {
 }
 
 impl TxnOp {
-    /// The operation in the terms of the state machine, every limit of its own checked.
+    /// Converts the operation to the state machine's type, and checks the limits of a single operation.
     pub(super) fn into_state(self, value_bytes_max: usize) -> Result<state::TxnOp, Invalid> {
         match self {
             Self::Put(put) => {

@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Declares the codes, each with all that is said of it: its name on the wire; what it means, which is the title of its
-/// problems; what causes it; and what a client does about it. The table of `docs/reference/errors.md` is made from here.
+/// Declares the error codes, each with its name on the wire, its title, its cause, and advice for the client. The table
+/// in `docs/reference/errors.md` is generated from them.
 macro_rules! codes {
     ($($code:ident = $name:literal { title: $title:literal, cause: $cause:literal, advice: $advice:literal })+) => {
         /// The stable name of a problem.
@@ -37,7 +37,7 @@ macro_rules! codes {
                 }
             }
 
-            /// What it means, the same each time.
+            /// A short, fixed description of the code.
             #[must_use]
             pub const fn title(self) -> &'static str {
                 match self {
@@ -46,7 +46,7 @@ macro_rules! codes {
                 }
             }
 
-            /// What causes it.
+            /// The causes of the error.
             #[must_use]
             pub const fn cause(self) -> &'static str {
                 match self {
@@ -55,7 +55,7 @@ macro_rules! codes {
                 }
             }
 
-            /// What a client does about it.
+            /// What a client should do about the error.
             #[must_use]
             pub const fn advice(self) -> &'static str {
                 match self {
@@ -249,7 +249,7 @@ impl std::fmt::Display for Code {
 pub enum OutcomeKind {
     /// Nothing was changed and nothing will be.
     NotApplied,
-    /// A write may have been done, now or later, or not at all.
+    /// A write may have been applied, now or later, or not at all.
     Unknown,
     /// The write was applied, but a further requirement, such as off-site durability, was not met.
     Applied,

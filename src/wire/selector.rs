@@ -23,22 +23,22 @@ pub enum Selector {
     },
 }
 
-/// A part as it was sent: where it is UTF-8, and in base64.
-type Sent = (Option<String>, Option<String>);
+/// The plain and the base64 field of a byte string.
+type FieldPair = (Option<String>, Option<String>);
 
 impl Selector {
-    /// Reads `key`, `prefix`, `start` and `end`, as [`Self::of_parts`] has them.
-    pub(super) fn read([key, prefix, start, end]: [Sent; 4], both_bounds: bool) -> Result<Option<Self>, String> {
+    /// Decodes `key`, `prefix`, `start` and `end`, and combines them with [`Self::of_parts`].
+    pub(super) fn read([key, prefix, start, end]: [FieldPair; 4], both_bounds: bool) -> Result<Option<Self>, String> {
         let part = |name, (plain, base64)| bytestring::take(name, plain, base64);
         let (key, prefix) = (part(KEY, key)?, part(PREFIX, prefix)?);
         Self::of_parts(key, prefix, part(START, start)?, part(END, end)?, both_bounds)
     }
 
-    /// Puts together what was given under the four names. A delete must name both bounds of a range, so that a
-    /// forgotten one does not empty the store.
+    /// Builds a selector from the four parameters. A delete requires `both_bounds` of a range, so that a forgotten
+    /// bound does not empty the store.
     ///
     /// # Errors
-    /// What was missing or too much, in words.
+    /// A message that says which parameters are missing or conflict.
     pub(crate) fn of_parts(
         key: Option<Bytes>,
         prefix: Option<Bytes>,
@@ -62,7 +62,7 @@ impl Selector {
         }
     }
 
-    /// The range of keys, or the key, in the terms of the state machine.
+    /// Converts the selector to a validated key or range.
     ///
     /// # Errors
     /// `invalid_key` or `invalid_range`.

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::node::{ClusterSeries, MemberResponse, SERIES_POINTS_MAX, SERIES_STEP, Sample};
 
-/// The recent past of all members.
+/// The recent metrics of all members.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SeriesReply {
@@ -28,7 +28,7 @@ pub struct SeriesReply {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SeriesStatus {
-    /// It did.
+    /// The member reported its series.
     Ok,
     /// It runs a version that keeps no series.
     Older,
@@ -37,7 +37,7 @@ pub enum SeriesStatus {
     Silent,
 }
 
-/// The recent past of one member.
+/// The recent metrics of one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct MemberSeries {

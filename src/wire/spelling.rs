@@ -41,7 +41,7 @@ impl Unit {
     }
 }
 
-/// The longest text that is taken for a duration or a size, in bytes. Errors quote it.
+/// The longest text that is parsed as a duration or a size, in bytes. Errors quote it.
 const TEXT_BYTES_MAX: usize = 64;
 
 /// Rewrites values with units to their numeric fields, and `"FROM=TO"` in `data` to objects. Returns whether anything
@@ -52,7 +52,7 @@ pub(crate) fn to_canonical(object: &mut Map<String, Value>) -> Result<bool, Inva
         let name = if object.contains_key(short) { short } else { field };
         let text = match object.get(name) {
             Some(Value::String(text)) if text.len() <= TEXT_BYTES_MAX => text.clone(),
-            // A size needs no unit. For a duration, the parser says that it is missing.
+            // A bare number is a valid size. For a duration, the parser reports the missing unit.
             Some(Value::Number(number)) if name == short => number.to_string(),
             _ => continue,
         };

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_has_the_keys_that_it_writes_and_a_feed_none() {
+    fn a_mirror_owns_its_destination_prefixes_and_a_feed_owns_none() {
         let data = serde_json::json!([{ "from": "a/" }, { "from": "b/", "into": "c/" }]);
         let prefixes = |json| match check(json) {
             Ok(MirrorChange::Add { prefixes, .. }) => prefixes,

@@ -22,7 +22,7 @@ fn record(key: &'static [u8], value: Option<&'static [u8]>) -> Record {
 }
 
 #[test]
-fn a_record_is_plain_text_where_it_can_be() {
+fn a_record_uses_base64_only_for_bytes_that_are_not_utf8() {
     let got = serde_json::to_value(record(b"a/b", Some("ü".as_bytes()))).unwrap();
     assert_eq!(
         got,
@@ -37,7 +37,7 @@ fn a_record_is_plain_text_where_it_can_be() {
 }
 
 #[test]
-fn the_example_of_the_contract_is_understood() {
+fn the_documented_transaction_converts_and_round_trips() {
     let body = json!({"compare":[{"key":"a","target":"mod_revision","op":"==","value":7}],
         "success":[{"put":{"key":"a","value":"2"}},{"get":{"key":"b"}},{"delete":{"prefix":"tmp/"}}],
         "failure":[{"get":{"key":"a"}}]});
@@ -48,7 +48,7 @@ fn the_example_of_the_contract_is_understood() {
 }
 
 #[test]
-fn what_came_later_is_understood_and_written_as_it_was() {
+fn an_extended_transaction_converts_and_round_trips() {
     let body = json!({
         "compare": [{"prefix": "a/", "target": "version", "op": ">", "value": 0},
             {"start": "a", "end": "", "target": "value", "op": "!=", "value": "x"}],
@@ -120,7 +120,7 @@ fn malformed_transactions_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_get_without_values_is_asked_for_and_answered_as_such() {
+fn a_keys_only_get_returns_no_value_field() {
     let body = json!({"success": [{"get": {"key": "a", "keys_only": true}}, {"get": {"prefix": "a"}}]});
     let txn = serde_json::from_value::<TxnRequest>(body).unwrap().into_txn(1).unwrap();
     let asked = |op: &state::TxnOp| matches!(op, state::TxnOp::Get { keys_only: true, .. });
@@ -166,7 +166,7 @@ fn transactions_beyond_a_limit_are_refused_with_their_code() {
 }
 
 #[test]
-fn a_code_of_a_newer_server_is_no_error() {
+fn an_error_code_of_a_newer_server_parses_as_unknown() {
     assert_eq!(serde_json::from_str::<Code>("\"moon_phase\"").unwrap(), Code::Unknown);
     for code in Code::ALL {
         assert_eq!(serde_json::to_value(code).unwrap(), code.as_str());
@@ -174,7 +174,7 @@ fn a_code_of_a_newer_server_is_no_error() {
 }
 
 #[test]
-fn the_quorum_counts_voters_alone() {
+fn the_quorum_counts_only_voters() {
     let member = |role, reachable| MemberInfo {
         id: 1,
         name: String::new(),
@@ -222,14 +222,14 @@ fn operation() -> impl Strategy<Value = TxnOp> {
 
 proptest! {
     #[test]
-    fn records_of_any_bytes_come_back(key in bytes(), value in proptest::option::of(bytes())) {
+    fn records_with_arbitrary_bytes_round_trip(key in bytes(), value in proptest::option::of(bytes())) {
         let record = Record { key, value, create_revision: 1, mod_revision: 2, version: 3, lease: 4 };
         let text = serde_json::to_string(&record).unwrap();
         prop_assert_eq!(serde_json::from_str::<Record>(&text).unwrap(), record);
     }
 
     #[test]
-    fn transactions_of_any_bytes_come_back(
+    fn transactions_with_arbitrary_bytes_round_trip(
         key in bytes(),
         value in bytes(),
         success in proptest::collection::vec(operation(), 0..5),

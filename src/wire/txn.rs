@@ -13,33 +13,33 @@ use crate::types::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TxnRequest {
-    /// All must hold for `success`. At most 1,024, those of transactions inside included.
+    /// All must hold for `success`. At most 1,024, including those of nested transactions.
     #[serde(default)]
     pub compare: Vec<Compare>,
-    /// Done in order if all comparisons hold (as they do if there are none). At most 1,024, as above.
+    /// Run in order if all comparisons hold, or if there are none. At most 1,024, including nested ones.
     #[serde(default)]
     pub success: Vec<TxnOp>,
-    /// Done in order otherwise. At most 1,024, as above.
+    /// Run in order if a comparison fails. At most 1,024, including nested ones.
     #[serde(default)]
     pub failure: Vec<TxnOp>,
 }
 
 impl TxnRequest {
-    /// Reads a transaction as it was sent or saved, also with a byte order mark.
+    /// Parses a transaction from a request body or a file, which may have a byte order mark.
     ///
     /// # Errors
     /// A message that says what is wrong, and where.
     pub fn from_json(body: &[u8]) -> Result<Self, String> {
         let text = text::read(body).map_err(|error| error.to_string())?;
-        // The parser would take an array for the fields in their order; the contract knows objects only.
+        // serde would also accept an array of the fields in order, but the API allows only an object.
         if text.trim_ascii_start().starts_with('[') {
             return Err("expected an object at line 1 column 1".to_owned());
         }
         serde_json::from_str(&text).map_err(|error| error.to_string())
     }
 
-    /// The transaction in the terms of the state machine, every limit checked. `value_bytes_max` is the largest value
-    /// the node takes, in bytes.
+    /// Converts the transaction to the state machine's type, and checks all limits. `value_bytes_max` is the largest
+    /// value that the node accepts, in bytes.
     ///
     /// # Errors
     /// [`Invalid`] with what was wrong and where.
@@ -56,7 +56,7 @@ impl TxnRequest {
         Ok(txn)
     }
 
-    /// The same without what holds for the whole alone.
+    /// Like [`Self::into_txn`], without the checks that apply only to the outermost transaction.
     pub(super) fn into_parts(self, value_bytes_max: usize) -> Result<state::Txn, Invalid> {
         let counts =
             [("compare", self.compare.len()), ("success", self.success.len()), ("failure", self.failure.len())];
@@ -74,10 +74,10 @@ impl TxnRequest {
     }
 }
 
-/// Converts a list; what is wrong is told with the place where it stands.
+/// Converts a list. An error names the list and the index of the invalid item.
 fn convert<T, U>(name: &str, list: Vec<T>, one: impl Fn(T) -> Result<U, Invalid>) -> Result<Vec<U>, Invalid> {
-    let at = |(place, item)| {
-        one(item).map_err(|invalid| Invalid { detail: format!("{name}[{place}]: {}", invalid.detail), ..invalid })
+    let at = |(index, item)| {
+        one(item).map_err(|invalid| Invalid { detail: format!("{name}[{index}]: {}", invalid.detail), ..invalid })
     };
     list.into_iter().enumerate().map(at).collect()
 }

@@ -19,7 +19,7 @@ pub struct TxnReply {
     pub succeeded: bool,
     /// The revision of the store after the transaction: its own, if it changed anything.
     pub revision: u64,
-    /// One answer per operation of the branch that was taken, in order.
+    /// One response per operation of the branch that was taken, in order.
     pub responses: Vec<TxnOpReply>,
 }
 
@@ -29,11 +29,11 @@ pub struct TxnReply {
 pub enum TxnOpReply {
     /// To a put: the key's new metadata.
     Put(PutReply),
-    /// To a get: what was found.
+    /// To a get: the matching records.
     Get(GetReply),
-    /// To a delete: how much was removed.
+    /// To a delete: the number of deleted keys.
     Delete(DeletedReply),
-    /// To a put with `prev`, if there was something.
+    /// To a put with `prev`, if the key existed.
     #[serde(rename = "put")]
     Updated(UpdatedReply),
     /// To a get with further options.
@@ -94,7 +94,7 @@ pub struct UpdatedReply {
 /// The response to a get with further options.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QueryReply {
-    /// How many keys match, whatever they were filtered by.
+    /// How many keys match, before the revision filters are applied.
     pub count: u64,
     /// Whether there are more records than the limit.
     pub more: bool,
@@ -117,20 +117,20 @@ pub struct DeletedWithPrevReply {
 pub struct NestedTxnReply {
     /// Whether all its comparisons held.
     pub succeeded: bool,
-    /// One answer per operation of the branch that was taken, in order.
+    /// One response per operation of the branch that was taken, in order.
     #[schema(no_recursion)]
     pub responses: Vec<TxnOpReply>,
 }
 
-/// The answer to one operation.
+/// The response to one operation.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum TxnOpReplyFields {
     /// To a put: the key's new metadata.
     Put(PutFields),
-    /// To a get: what was found.
+    /// To a get: the matching records.
     Get(GetFields),
-    /// To a delete: how much was removed.
+    /// To a delete: the number of deleted keys.
     Delete(DeleteFields),
     /// To a nested transaction.
     Txn(NestedTxnReply),
@@ -154,7 +154,7 @@ struct PutFields {
 #[derive(Deserialize, ToSchema)]
 #[schema(as = GetReply)]
 struct GetFields {
-    /// How many keys match, also beyond the limit, and whatever they were filtered by.
+    /// How many keys match, before the limit and the revision filters are applied.
     count: u64,
     /// Whether there are more records than the limit; only for a get with options other than a limit and `keys_only`.
     more: Option<bool>,

@@ -65,7 +65,7 @@ pub struct NewTokenRequest {
 pub struct NewTokenReply {
     /// The id, used to revoke the token.
     pub id: String,
-    /// Whose it is.
+    /// The token's user.
     pub user: String,
     /// The secret, to be sent as `Authorization: Bearer`.
     pub token: String,
@@ -81,7 +81,7 @@ pub struct NewTokenReply {
 pub struct TokenInfo {
     /// The id, used to revoke the token.
     pub id: String,
-    /// Whose it is.
+    /// The token's user.
     pub user: String,
     /// A description of its purpose.
     pub note: String,

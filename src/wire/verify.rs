@@ -45,7 +45,7 @@ pub struct ReplicaInfo {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ReplicaState {
-    /// Nothing speaks against it.
+    /// No corruption or difference is known.
     Ok,
     /// It is corrupt or differs from others, but is not quarantined. It still serves.
     Mismatch,
@@ -57,7 +57,7 @@ pub enum ReplicaState {
     Unknown,
 }
 
-/// How far a scrub or a repair has come.
+/// The progress of a scrub or a repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct VerifyProgressInfo {
@@ -113,7 +113,7 @@ pub struct DifferenceInfo {
     pub log_index: u64,
     /// The revision at that entry.
     pub revision: u64,
-    /// What was found.
+    /// A description of the difference.
     pub reason: String,
     /// The names of the majority that outvoted the replica; empty without one.
     pub witnesses: Vec<String>,

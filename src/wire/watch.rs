@@ -18,7 +18,7 @@ use crate::state::{Change, VersionedRecord};
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchMessage {
-    /// All changes of one revision that the watch is about.
+    /// All changes of one revision to the watched keys.
     Changes {
         /// The revision.
         revision: u64,
@@ -36,7 +36,7 @@ pub enum WatchMessage {
     },
     /// The leader of an election, sent whenever it changes; only in a watch on an election.
     Leader {
-        /// As of which revision.
+        /// The revision at which the leader was read.
         revision: u64,
         /// The election's leader; `null` if there is none.
         leader: Option<LockReply>,
@@ -62,14 +62,14 @@ pub enum WatchMessage {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "WatchEventFields")]
 pub enum WatchEvent {
-    /// It was put.
+    /// The key was created or updated.
     Put {
         /// The new record.
         record: Record,
         /// The previous record, if it was requested and the key existed.
         prev: Option<Record>,
     },
-    /// It was deleted.
+    /// The key was deleted.
     Delete {
         /// The key.
         key: Bytes,
@@ -94,13 +94,13 @@ struct WatchEventFields {
     value: Option<String>,
     /// Its new value in base64, where that is not UTF-8.
     value_base64: Option<String>,
-    /// The revision that created the key; of a put.
+    /// The revision that created the key; only for a put.
     create_revision: Option<u64>,
     /// The revision of this change.
     mod_revision: u64,
-    /// How many revisions have written the key since it was created; of a put.
+    /// How many revisions have written the key since it was created; only for a put.
     version: Option<u64>,
-    /// The lease it is attached to, 0 for none; of a put.
+    /// The lease it is attached to, 0 for none; only for a put.
     lease: Option<u64>,
     /// The previous record, if it was requested and the key existed.
     prev: Option<Record>,
@@ -184,7 +184,7 @@ impl WatchEvent {
         self
     }
 
-    /// A change of the state machine, without what was there before.
+    /// Converts a change of the state machine, without the previous record.
     #[must_use]
     #[doc(hidden)]
     pub fn from_state(record: &VersionedRecord) -> Self {
@@ -204,12 +204,12 @@ impl WatchMessage {
     /// Reads a message.
     ///
     /// # Errors
-    /// [`Invalid`] if it is none that this program knows.
+    /// [`Invalid`] if the message is malformed or of an unknown kind.
     pub fn from_json(text: &[u8]) -> Result<Self, Invalid> {
         serde_json::from_slice(text).map_err(|error| Invalid::request(format!("invalid watch message: {error}")))
     }
 
-    /// Its name among server-sent events, as in `event`.
+    /// The `event` name of the message in server-sent events.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Changes { .. } => "changes",
@@ -220,7 +220,7 @@ impl WatchMessage {
         }
     }
 
-    /// Whether nothing follows.
+    /// Whether this message ends the watch.
     pub(crate) fn is_last(&self) -> bool {
         matches!(self, Self::Compacted { .. } | Self::End { .. })
     }
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_written_as_the_contract_has_them_and_read_back() {
+    fn messages_have_the_documented_json_and_round_trip() {
         let record = |value: &'static [u8], mod_revision| Record {
             key: "a".into(),
             value: Some(Bytes::from_static(value)),

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use super::plan::Endpoint;
 use crate::tls::{self, Stream};
 
-/// The largest answer that is taken, in bytes.
+/// The largest response that is accepted, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
@@ -26,8 +26,8 @@ type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 /// A connection with at most one request in flight.
 pub(super) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
-    /// Moves bytes whenever it is polled; gone once the connection is closed. It is not a task of its own: waking one up would
-    /// cost more than the request.
+    /// Does the I/O whenever it is polled; `None` once the connection is closed. It is not a task of its own, because
+    /// waking a task would cost more than the request.
     driver: Option<Pin<Box<Driver>>>,
     /// Sent with each request.
     authorization: Option<HeaderValue>,
@@ -36,7 +36,7 @@ pub(super) struct Connection {
 /// A complete HTTP response.
 pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
-    /// When to try again, if the server says so.
+    /// The delay in `Retry-After`, if any.
     pub(super) retry_after: Option<Duration>,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -65,13 +65,13 @@ impl Connection {
         Ok(Self { sender, driver: Some(Box::pin(driver)), authorization: endpoint.authorization.clone() })
     }
 
-    /// Sends a request and takes the whole answer.
+    /// Sends a request and reads the whole response.
     pub(super) async fn exchange(&mut self, mut request: Request<Full<Bytes>>) -> Result<HttpResponse, ExchangeError> {
         let Self { sender, driver, authorization } = self;
         request.headers_mut().extend(authorization.clone().map(|value| (header::AUTHORIZATION, value)));
         let answer = async move {
             let sent = sender.try_send_request(request).await;
-            // A request that is handed back was not begun.
+            // hyper returns the request only if none of it was sent.
             let response = sent.map_err(|mut error| match (error.take_message(), error.into_error()) {
                 (_, error) if tls::certificate_rejection(&error).is_some() => ExchangeError::CertificateRejected,
                 (Some(_), _) => ExchangeError::Unsent,
@@ -90,7 +90,7 @@ impl Connection {
                 return Poll::Ready(answer);
             }
             drive(driver, context);
-            // What the driver has just read is handled in the same poll.
+            // Handle the bytes that the driver has just read in the same poll.
             answer.as_mut().poll(context)
         })
         .await
@@ -125,7 +125,7 @@ impl Connection {
         .await
     }
 
-    /// Whether another request can be sent. Looks whether the server has hung up meanwhile, as it may at any time.
+    /// Whether another request can be sent. Polls the connection, because the server may close it at any time.
     pub(super) async fn is_open(&mut self) -> bool {
         poll_fn(|context| {
             drive(&mut self.driver, context);
@@ -150,9 +150,9 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request, and hangs up; tells when.
-    fn hangs_up(listener: std::net::TcpListener) -> tokio::sync::oneshot::Receiver<()> {
-        let (closed, told) = tokio::sync::oneshot::channel();
+    /// Responds to one request and closes the connection. The receiver completes after the close.
+    fn serve_once(listener: std::net::TcpListener) -> tokio::sync::oneshot::Receiver<()> {
+        let (closed, on_closed) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let mut head = Vec::new();
@@ -165,24 +165,24 @@ mod tests {
             drop(stream);
             closed.send(()).unwrap();
         });
-        told
+        on_closed
     }
 
     #[tokio::test]
-    async fn a_connection_that_was_closed_while_idle_is_noticed_and_keeps_no_request() {
-        for looks in [true, false] {
+    async fn a_connection_closed_while_idle_is_detected_and_reports_the_request_as_unsent() {
+        for checks_first in [true, false] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let (host, port) = ("127.0.0.1".to_owned(), listener.local_addr().unwrap().port());
             let endpoint =
                 Endpoint { host, port, authority: HeaderValue::from_static("h"), tls: None, authorization: None };
-            let closed = hangs_up(listener);
+            let closed = serve_once(listener);
             let request = || Request::get("/").header("host", "h").body(Full::default()).unwrap();
             let mut connection = Connection::open(&endpoint).await.unwrap();
             assert_eq!(connection.exchange(request()).await.map(|answer| answer.status), Ok(StatusCode::OK));
             closed.await.unwrap();
-            // The runtime looks what the system has to tell.
+            // Let the runtime poll for I/O events.
             tokio::task::yield_now().await;
-            if looks {
+            if checks_first {
                 assert!(!connection.is_open().await);
             }
             assert_eq!(connection.exchange(request()).await.err(), Some(ExchangeError::Unsent));

@@ -14,29 +14,29 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Bytes in each answer: the usual value of a benchmark.
+/// The size of each response, which is the default value size of a benchmark.
 pub const ECHO_BYTES: usize = 256;
 
-static ANSWER: [u8; ECHO_BYTES] = [b'e'; ECHO_BYTES];
+static RESPONSE_BODY: [u8; ECHO_BYTES] = [b'e'; ECHO_BYTES];
 
 /// Serves until it is dropped.
 ///
 /// # Errors
-/// What the listener meets.
+/// An I/O error while accepting a connection.
 pub async fn serve_echo(listener: TcpListener) -> std::io::Result<()> {
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        // Those that have ended are forgotten, so that the set holds open connections only.
+        // Reap finished tasks, so that the set holds only open connections.
         while connections.try_join_next().is_some() {}
         connections.spawn(async move {
             let service = service_fn(|request: http::Request<Incoming>| async move {
-                // The body must be taken off the connection before the next request.
+                // Drain the body, so that the connection can serve the next request.
                 let _ = request.into_body().collect().await;
-                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(&ANSWER))))
+                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(&RESPONSE_BODY))))
             });
-            // A client that goes away is the usual end of a connection.
+            // Ignore the error: connections usually end because the client disconnects.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }

@@ -44,13 +44,13 @@ pub const CLIENTS_MAX: usize = 10_000;
 /// The most keys of one run.
 pub const KEYS_MAX: u64 = 100_000_000;
 
-/// The most requests a second that can be asked for.
+/// The highest target rate, in requests per second.
 pub const RATE_MAX: u64 = 10_000_000;
 
 /// The interval between progress reports.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the keys to read may take to be written.
+/// The timeout for writing all keys before a run that reads.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The workload of a load run.
@@ -60,7 +60,7 @@ pub enum Kind {
     Put,
     /// Reads a value, linearizably.
     Get,
-    /// Reads a value, as the node that is asked has it.
+    /// Reads a value from the node's local state.
     Stale,
     /// Linearizable reads with a write now and then.
     Mixed {
@@ -71,7 +71,7 @@ pub enum Kind {
     Txn,
     /// Puts with watchers. Each delivered event counts as a read, with the time since its put started as its latency.
     Watch {
-        /// How many watch all keys.
+        /// The number of watchers. Each watches all keys.
         watchers: usize,
     },
 }
@@ -90,30 +90,30 @@ impl Kind {
         }
     }
 
-    /// Whether keys are read that must be there.
+    /// Whether the workload reads keys that must be written first.
     fn reads(self) -> bool {
         matches!(self, Self::Get | Self::Stale | Self::Mixed { .. })
     }
 }
 
-/// What to run.
+/// The settings of a load run.
 #[derive(Debug, Clone)]
 pub struct LoadConfig {
     /// Nodes as `http://host:port`; clients are spread evenly over them.
     pub endpoints: Vec<String>,
-    /// What is done.
+    /// The workload.
     pub kind: Kind,
     /// Clients, each with one request at a time: 1 to [`CLIENTS_MAX`].
     pub clients: usize,
-    /// How long.
+    /// The duration of the run.
     pub duration: Duration,
     /// Different keys, chosen uniformly: 1 to [`KEYS_MAX`].
     pub keys: u64,
     /// Bytes of each value.
     pub value_size: usize,
-    /// Requests a second by all clients together, at fixed times; `None` for as fast as answers come.
+    /// The total rate of an open loop, in requests per second; `None` for a closed loop.
     pub rate: Option<u64>,
-    /// What every key begins with.
+    /// The prefix of all keys.
     pub key_prefix: String,
     /// Determines keys and values.
     pub seed: u64,
@@ -123,7 +123,7 @@ pub struct LoadConfig {
     pub timeout: Duration,
     /// Write all keys before reads are measured.
     pub preload: bool,
-    /// What the endpoints speak.
+    /// The protocol of the endpoints.
     pub protocol: Protocol,
 }
 
@@ -147,21 +147,21 @@ impl Default for LoadConfig {
     }
 }
 
-/// Why a run did not take place.
+/// Why a run could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// What was asked for makes no sense.
+    /// The settings are invalid.
     #[error("{0}")]
     Usage(String),
     /// The keys to read could not be written first.
     #[error("the keys to read could not be written: {0}")]
     Preload(String),
-    /// This machine refused a thread, a runtime or a socket.
+    /// A thread, a runtime or a socket could not be created.
     #[error("can't {doing}: {error}")]
     Local {
         /// What was attempted.
         doing: &'static str,
-        /// What the system says.
+        /// The operating system's error.
         error: std::io::Error,
     },
 }
@@ -176,7 +176,7 @@ pub struct Credentials {
     pub token: Option<String>,
 }
 
-/// Without the token.
+/// Omits the token.
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Access").field("tls", &self.tls).finish_non_exhaustive()
@@ -213,7 +213,7 @@ pub fn run_with(
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(config.clients);
     let thread_stats: Vec<_> = (0..threads).map(|_| Arc::new(ThreadStats::new())).collect();
     let started = clock::now();
-    // Nothing is ever sent: the channel closes when the last thread is done, and that is the message.
+    // Nothing is ever sent. The channel closes when the last thread is done.
     let (running, done) = mpsc::sync_channel::<()>(1);
     let mut handles = Vec::new();
     for (thread, stats) in thread_stats.iter().enumerate() {
@@ -241,7 +241,7 @@ pub fn run_with(
     Ok(meter.report(config))
 }
 
-/// One thread, no work stealing: clients stay where they are and never wait for each other's locks.
+/// A single-threaded runtime, so that clients never move between threads or contend for locks.
 fn runtime() -> Result<tokio::runtime::Runtime, Error> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

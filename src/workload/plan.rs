@@ -10,7 +10,7 @@ use super::{CLIENTS_MAX, Credentials, Error, KEYS_MAX, LoadConfig, RATE_MAX};
 use crate::tls::ClientTls;
 use crate::types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// What needs no escape in a path.
+/// The characters to percent-encode in a path.
 pub(super) const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 /// Values are slices of a random text that is this many bytes longer than one value. No value has to be built, and a
@@ -25,7 +25,7 @@ const KEY_DIGITS: usize = 9;
 pub(super) struct Endpoint {
     pub(super) host: String,
     pub(super) port: u16,
-    /// What the `Host` header says.
+    /// The value of the `Host` header.
     pub(super) authority: HeaderValue,
     /// The TLS settings, for an `https://` endpoint.
     pub(super) tls: Option<ClientTls>,
@@ -33,7 +33,7 @@ pub(super) struct Endpoint {
     pub(super) authorization: Option<HeaderValue>,
 }
 
-/// The checked configuration with what every request is made of.
+/// The validated configuration, and the data that requests are built from.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) config: LoadConfig,
@@ -82,13 +82,13 @@ impl Plan {
         Ok(Self { config: config.clone(), endpoints, path_prefix, pool: pool.into() })
     }
 
-    /// A value: random text of the size asked for, not copied.
+    /// A random value of the configured size, sliced from the pool without a copy.
     pub(super) fn value(&self, random: &mut impl Rng) -> Bytes {
         let start = random.random_range(0..VALUE_POOL_BYTES);
         self.pool.slice(start..start + self.config.value_size)
     }
 
-    /// The number of a key.
+    /// A random key number.
     pub(super) fn key(&self, random: &mut impl Rng) -> u64 {
         random.random_range(0..self.config.keys)
     }

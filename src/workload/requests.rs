@@ -17,24 +17,24 @@ use super::plan::{Endpoint, Plan};
 use super::watcher::TIMESTAMP_DIGITS;
 use super::{Error, Kind};
 
-/// What the endpoints speak.
+/// The protocol of a load run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// The API of this store.
+    /// Quorate's HTTP API.
     #[default]
     Quorate,
     /// The JSON gateway of etcd 3.4 and later, to compare with.
     EtcdGateway,
 }
 
-/// Which of the two a request is counted as.
+/// Whether a request is counted as a read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Read,
     Write,
 }
 
-/// What a client does next.
+/// The kind of a single request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     Put,

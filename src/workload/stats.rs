@@ -18,7 +18,7 @@ use crate::clock::{self, Instant};
 /// The longest latency that is recorded, in microseconds.
 const LATENCY_MAX_US: u64 = 300_000_000;
 
-/// Decimal digits to which latencies are exact.
+/// The significant decimal digits of recorded latencies.
 const LATENCY_DIGITS: u8 = 3;
 
 /// The most distinct kinds of errors that are counted.
@@ -27,7 +27,7 @@ const ERROR_KINDS_MAX: usize = 64;
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RequestOutcome {
-    /// It was answered with success.
+    /// It succeeded.
     Done,
     /// It was rejected.
     Refused(String),
@@ -61,7 +61,7 @@ impl Counts {
     }
 
     fn add(&mut self, other: &Self) {
-        // Equal bounds: nothing can fail to fit.
+        // The histograms have equal bounds, so adding can't fail.
         let _ = self.reads.add(&other.reads);
         let _ = self.writes.add(&other.writes);
         let _ = self.refusals.add(&other.refusals);
@@ -121,32 +121,32 @@ impl ThreadStats {
 pub struct Progress {
     /// Time since the start.
     pub elapsed: Duration,
-    /// Requests answered with success so far.
+    /// The successful requests so far.
     pub operations: u64,
-    /// Requests that ended otherwise so far.
+    /// The failed requests so far.
     pub errors: u64,
-    /// Successes a second lately.
+    /// Successful requests per second.
     pub rate_per_second: f64,
-    /// Half of the requests lately took no longer, in microseconds.
+    /// The median latency, in microseconds.
     pub p50_us: u64,
-    /// 99 % of the requests lately took no longer, in microseconds.
+    /// The 99th percentile of the latency, in microseconds.
     pub p99_us: u64,
 }
 
 /// How long requests took, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Latency {
-    /// On average.
+    /// The mean.
     pub mean: f64,
-    /// Half of them took no longer.
+    /// The median.
     pub p50: u64,
-    /// 90 % of them took no longer.
+    /// The 90th percentile.
     pub p90: u64,
-    /// 99 % of them took no longer.
+    /// The 99th percentile.
     pub p99: u64,
-    /// 99.9 % of them took no longer.
+    /// The 99.9th percentile.
     pub p999: u64,
-    /// The longest.
+    /// The maximum.
     pub max: u64,
 }
 
@@ -166,41 +166,41 @@ impl Latency {
 /// The results of a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// What was done.
+    /// The name of the workload.
     pub kind: &'static str,
-    /// By how many clients.
+    /// The number of clients.
     pub clients: usize,
-    /// Over how many different keys.
+    /// The number of distinct keys.
     pub keys: u64,
     /// Bytes of each value.
     pub value_size: usize,
-    /// The rate that was asked for, a second.
+    /// The target rate, in requests per second.
     pub rate_target: Option<u64>,
-    /// How long it took.
+    /// The duration of the run.
     pub elapsed_seconds: f64,
-    /// Requests answered with success.
+    /// Successful requests.
     pub operations: u64,
-    /// Successes a second.
+    /// Successful requests per second.
     pub rate_per_second: f64,
-    /// Reads answered with success.
+    /// Successful reads.
     pub reads: u64,
     /// Writes that the cluster acknowledged.
     pub writes_acknowledged: u64,
-    /// Requests answered with a refusal.
+    /// Rejected requests.
     pub refused: u64,
     /// Requests that no node accepted, and that certainly had no effect.
     pub unavailable: u64,
-    /// Requests that may have had their effect.
+    /// Requests with unknown outcome.
     pub unknown: u64,
     /// Requests that did not succeed, by their kind: a problem code, a status, or how the connection failed.
     pub errors: BTreeMap<String, u64>,
-    /// How long the successes took; absent if there were none.
+    /// The latency of successful requests; absent if there were none.
     pub latency_us: Option<Latency>,
-    /// The same for the reads alone.
+    /// The latency of successful reads.
     pub read_latency_us: Option<Latency>,
-    /// The same for the writes alone.
+    /// The latency of successful writes.
     pub write_latency_us: Option<Latency>,
-    /// How long refusals took.
+    /// The latency of rejected requests.
     pub refusal_latency_us: Option<Latency>,
     /// All latencies of successes, in microseconds.
     #[serde(skip)]
@@ -230,17 +230,17 @@ impl StatsReader {
     pub(super) fn progress(&mut self) -> Progress {
         let (now, total) = (clock::now(), self.total());
         let all = total.all();
-        let mut lately = all.clone();
-        // What is counted only grows, so the difference always exists.
-        let _ = lately.subtract(&self.last.1);
+        let mut recent = all.clone();
+        // Counts only grow, so subtracting can't fail.
+        let _ = recent.subtract(&self.last.1);
         let seconds = (now - self.last.0).as_secs_f64().max(f64::MIN_POSITIVE);
         let progress = Progress {
             elapsed: now - self.started,
             operations: all.len(),
             errors: total.refused + total.unavailable + total.unknown,
-            rate_per_second: per_second(lately.len(), seconds),
-            p50_us: lately.value_at_quantile(0.5),
-            p99_us: lately.value_at_quantile(0.99),
+            rate_per_second: per_second(recent.len(), seconds),
+            p50_us: recent.value_at_quantile(0.5),
+            p99_us: recent.value_at_quantile(0.99),
         };
         self.last = (now, all);
         progress
@@ -274,7 +274,7 @@ impl StatsReader {
     }
 }
 
-/// To one decimal.
+/// The rate, rounded to one decimal.
 fn per_second(count: u64, seconds: f64) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "counts of a run are far below 2^52")]
     let rate = count as f64 / seconds;

@@ -68,7 +68,7 @@ fn load(config: &LoadConfig) -> Report {
 }
 
 #[test]
-fn every_kind_of_load_is_counted_as_what_it_is() {
+fn every_workload_counts_its_reads_and_writes() {
     let server = server(|_| Some(ok()));
     for kind in [Kind::Put, Kind::Get, Kind::Stale, Kind::Mixed { reads_per_write: 1 }, Kind::Txn] {
         let report = load(&config(server.clone(), kind));
@@ -85,14 +85,14 @@ fn every_kind_of_load_is_counted_as_what_it_is() {
 fn a_fixed_rate_is_kept() {
     let server = server(|_| Some(ok()));
     let runs = (0..20).map(|_| load(&LoadConfig { rate: Some(100), ..config(server.clone(), Kind::Put) }).operations);
-    // It is never above. A machine that is busy when a run ends leaves some out, but not each time.
+    // No run may exceed the rate. A busy machine may fall short of it, but not in every run.
     let found =
         runs.inspect(|operations| assert!(*operations <= 30, "{operations}")).find(|operations| *operations >= 25);
-    assert!(found.is_some(), "it lags behind each time");
+    assert!(found.is_some(), "no run reached the target rate");
 }
 
 #[test]
-fn acknowledged_refused_and_unknown_are_told_apart() {
+fn acknowledged_rejected_and_unknown_outcomes_are_counted_separately() {
     let server = server(|count| match count % 4 {
         0 => Some(ok()),
         1 => Some(problem(503, "no_leader", "not_applied")),
@@ -106,7 +106,7 @@ fn acknowledged_refused_and_unknown_are_told_apart() {
 }
 
 #[test]
-fn lost_connections_are_counted_and_made_anew() {
+fn lost_connections_are_counted_and_reopened() {
     let hangs_up = server(|count| (count % 2 == 0).then(ok));
     let report = load(&config(hangs_up, Kind::Put));
     assert!(report.writes_acknowledged > 1 && report.unknown > 1, "{report:?}");
@@ -114,10 +114,10 @@ fn lost_connections_are_counted_and_made_anew() {
 }
 
 #[test]
-fn a_dead_endpoint_hands_over_to_a_live_one() {
+fn clients_fail_over_from_a_dead_endpoint() {
     let live = server(|_| Some(ok()));
     let dead = {
-        // Bound and closed again: nobody listens there.
+        // Bind and close a port, so that nothing listens on it.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         format!("http://{}", listener.local_addr().unwrap())
     };
@@ -127,23 +127,23 @@ fn a_dead_endpoint_hands_over_to_a_live_one() {
 }
 
 #[test]
-fn keys_that_cannot_be_written_are_told_before_reading() {
+fn a_failed_preload_fails_the_run() {
     let server = server(|_| Some(problem(413, "value_too_large", "not_applied")));
     let error = run(&config(server, Kind::Get), &mut |_| {}).unwrap_err();
     assert!(error.to_string().contains("value_too_large"), "{error}");
 }
 
 #[test]
-fn progress_is_told_while_it_runs() {
+fn progress_is_reported_during_a_run() {
     let server = server(|_| Some(ok()));
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let config = LoadConfig { duration: PROGRESS_INTERVAL * 3, ..config(server, Kind::Put) };
-    run(&config, &mut |progress| told.push(progress.operations)).unwrap();
-    assert!(told.len() >= 2 && told.is_sorted() && told[0] > 0, "{told:?}");
+    run(&config, &mut |progress| reported.push(progress.operations)).unwrap();
+    assert!(reported.len() >= 2 && reported.is_sorted() && reported[0] > 0, "{reported:?}");
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_settings_are_rejected() {
     let usage = |config: LoadConfig| matches!(run(&config, &mut |_| {}), Err(Error::Usage(_)));
     let base = LoadConfig::default;
     assert!(usage(LoadConfig { clients: 0, ..base() }));

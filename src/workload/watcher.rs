@@ -21,7 +21,7 @@ pub(super) const TIMESTAMP_DIGITS: usize = 16;
 /// The text before a value in either protocol.
 const VALUE: &[u8] = b"\"value\":\"";
 
-/// Pause before a watch is begun again that has ended.
+/// The delay before a watch that has ended is reopened.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Watches all keys of the run until the time is up.
@@ -47,8 +47,8 @@ async fn watch(plan: &Plan, stats: &ThreadStats, index: usize, started: Instant)
             for part in chunk.split_inclusive(|byte| *byte == b'\n') {
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
-                    for moment in timestamps(&line, plan.config.protocol) {
-                        stats.record(Effect::Read, RequestOutcome::Done, now.saturating_sub(moment));
+                    for timestamp in timestamps(&line, plan.config.protocol) {
+                        stats.record(Effect::Read, RequestOutcome::Done, now.saturating_sub(timestamp));
                     }
                     line.clear();
                 }
@@ -62,12 +62,12 @@ fn timestamps(line: &[u8], protocol: Protocol) -> impl Iterator<Item = Duration>
     let starts = line.windows(VALUE.len()).enumerate().filter(|(_, window)| *window == VALUE);
     starts.filter_map(move |(at, _)| {
         let value = &line[at + VALUE.len()..];
-        let moment = match protocol {
+        let timestamp = match protocol {
             Protocol::Quorate => value.get(..TIMESTAMP_DIGITS)?.to_vec(),
-            // In whole groups of four.
+            // Base64 is decoded in whole groups of four characters.
             Protocol::EtcdGateway => BASE64.decode(value.get(..TIMESTAMP_DIGITS.div_ceil(3) * 4)?).ok()?,
         };
-        std::str::from_utf8(&moment[..TIMESTAMP_DIGITS]).ok()?.parse().ok().map(Duration::from_micros)
+        std::str::from_utf8(&timestamp[..TIMESTAMP_DIGITS]).ok()?.parse().ok().map(Duration::from_micros)
     })
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_found_in_the_messages_of_both_protocols() {
+    fn timestamps_are_found_in_the_messages_of_both_protocols() {
         let value = format!("{:0TIMESTAMP_DIGITS$}abcdefgh", 1_234_567);
         let plain = format!("{{\"events\":[{{\"key\":\"a\",\"value\":\"{value}\"}},{{\"value\":\"{value}\"}}]}}\n");
         let coded = format!("{{\"result\":{{\"events\":[{{\"kv\":{{\"value\":\"{}\"}}}}]}}}}\n", BASE64.encode(&value));

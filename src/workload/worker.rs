@@ -25,7 +25,6 @@ use crate::wire::{Code, OutcomeKind, Problem};
 /// How long a client waits after a failure, so that a dead cluster is not drowned in connections.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Clients that write the keys before a run.
@@ -34,7 +33,7 @@ const PRELOAD_CLIENTS: u64 = 8;
 /// Keys in one request of a preload; etcd takes 128 operations by default.
 const PRELOAD_KEYS: u64 = 100;
 
-/// Bytes of values in one request of a preload, at most, if that is one value at least.
+/// The most bytes of values in one preload request. A request always has at least one value.
 const PRELOAD_BYTES: usize = 512 * 1024;
 
 /// How often a request of a preload is repeated.
@@ -57,7 +56,7 @@ pub(super) async fn run(
     for index in clients {
         running.spawn(Client::new(plan.clone(), index).run(stats.clone(), started));
     }
-    // A client ends by returning; a panic is shown by the thread's hook and costs the run its load, not its report.
+    // Ignore join errors: the panic hook has already printed any panic, and the run can still report.
     while running.join_next().await.is_some() {}
 }
 
@@ -73,7 +72,7 @@ struct Client {
     moment: Duration,
 }
 
-/// When a client of an open loop is due.
+/// The send times of a client in an open loop.
 struct Schedule {
     next: Instant,
     interval: Duration,
@@ -105,7 +104,7 @@ impl Client {
         #[expect(clippy::cast_precision_loss, reason = "both are far below 2^52")]
         let seconds = |requests: usize| requests as f64 / rate as f64;
         Some(Schedule {
-            // Clients take turns, so that requests are spread evenly over time.
+            // Stagger the clients, so that requests are spread evenly over time.
             next: started + Duration::from_secs_f64(seconds(self.index)),
             interval: Duration::from_secs_f64(seconds(self.plan.config.clients)),
         })
@@ -150,7 +149,7 @@ impl Client {
                 }
             }
         }
-        // Taken out for the time of the request: a connection with an unknown answer under way is of no use.
+        // The connection is put back only after a complete response. Otherwise it can't be reused.
         let Some(mut connection) = self.connection.take() else {
             return Err(RequestOutcome::Unavailable("connect_failed".to_owned()));
         };
@@ -185,11 +184,11 @@ async fn due(schedule: &mut Option<Schedule>, end: Instant) -> Option<Instant> {
     }
     schedule.next += schedule.interval;
     if intended <= now {
-        // Late, because the answer before came late: the wait of this request began when it was due.
+        // The previous response was late. Measure from the scheduled time, to avoid coordinated omission.
         return Some(intended);
     }
     tokio::time::sleep_until(intended).await;
-    // Timers go by the millisecond; what they overshoot is not the cluster's fault.
+    // Timers have millisecond resolution. Don't count their overshoot as latency.
     Some(clock::now())
 }
 
@@ -204,7 +203,7 @@ fn outcome_of(effect: Effect, status: StatusCode, body: &Bytes) -> RequestOutcom
     };
     let kind = problem.code.to_string();
     match (problem.outcome, problem.code) {
-        // What was done must count as perhaps done.
+        // A write that was applied despite the error must not count as rejected.
         (OutcomeKind::Unknown | OutcomeKind::Applied, _) => RequestOutcome::Unknown(kind),
         (_, Code::NoLeader | Code::NoQuorum | Code::NotReady) => RequestOutcome::Unavailable(kind),
         _ => RequestOutcome::Refused(kind),
@@ -220,8 +219,8 @@ pub(super) async fn preload(plan: Arc<Plan>) -> Result<(), Error> {
             let plan = plan.clone();
             async move {
                 let mut client = Client::new(plan.clone(), usize::try_from(first).unwrap_or_default());
-                for endpoint_index in (first..batches).step_by(PRELOAD_CLIENTS as usize) {
-                    let keys = endpoint_index * batch..((endpoint_index + 1) * batch).min(plan.config.keys);
+                for number in (first..batches).step_by(PRELOAD_CLIENTS as usize) {
+                    let keys = number * batch..((number + 1) * batch).min(plan.config.keys);
                     client.fill(keys).await?;
                 }
                 Ok::<_, Error>(())
@@ -235,7 +234,7 @@ pub(super) async fn preload(plan: Arc<Plan>) -> Result<(), Error> {
 }
 
 impl Client {
-    /// Writes some keys. Writing them twice does no harm, so whatever fails is tried again.
+    /// Writes some keys. The write is idempotent, so it is also retried after an unknown outcome.
     async fn fill(&mut self, keys: std::ops::Range<u64>) -> Result<(), Error> {
         let mut last = String::new();
         for _ in 0..PRELOAD_ATTEMPTS {

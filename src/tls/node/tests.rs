@@ -33,15 +33,15 @@ fn issue(ca: &CertificateAuthority, name: &str, days: u32) -> IssuedCertificate 
     ca.member(name.parse().unwrap(), &[], days).unwrap()
 }
 
-/// A member by the first of the CAs that it trusts.
+/// A member whose certificate is signed by the first of its trusted CAs.
 fn member(trusted: &[&CertificateAuthority], name: &str) -> (NodeTls, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), trusted, &issue(trusted[0], name, 10));
     (NodeTls::open(files, name, false).unwrap(), dir)
 }
 
-/// What each side thinks of the other once both have sent something.
-async fn meet(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>, io::Result<Option<String>>) {
+/// Connects two members and exchanges a byte. Returns the peer name that each side authenticated.
+async fn handshake(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>, io::Result<Option<String>>) {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
     let (incoming, _) = port.accept().await.unwrap();
@@ -61,22 +61,22 @@ async fn meet(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>, io::
 }
 
 #[tokio::test]
-async fn members_know_each_other_by_name() {
+async fn members_authenticate_each_other_by_name() {
     let ca = new_ca("prod");
     let ((one, _one), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
-    let (called, caller) = meet(&one, &two).await;
+    let (called, caller) = handshake(&one, &two).await;
     assert_eq!((called.unwrap().as_str(), caller.unwrap().as_deref()), ("n2", Some("n1")));
 }
 
 #[tokio::test]
 async fn a_peer_of_another_cluster_or_ca_is_refused_both_ways() {
     let (ours, others, another) = (new_ca("prod"), new_ca("test"), new_ca("prod"));
-    // A CA that signs for two clusters is no reason to mix them.
+    // Trusting the CA of another cluster does not admit that cluster's members.
     let (us, _us) = member(&[&ours, &others], "n1");
     for stranger in [member(&[&others, &ours], "n2"), member(&[&another, &ours], "n2")] {
-        let (called, caller) = meet(&stranger.0, &us).await;
+        let (called, caller) = handshake(&stranger.0, &us).await;
         assert!(called.is_err() && caller.is_err());
-        let (called, caller) = meet(&us, &stranger.0).await;
+        let (called, caller) = handshake(&us, &stranger.0).await;
         assert!(called.is_err() && caller.is_err());
     }
 }
@@ -90,15 +90,15 @@ fn an_expired_certificate_is_refused_both_ways() {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = MemberVerifier::new("prod".parse().unwrap(), Arc::new(cas), provider).unwrap();
     let any_name = ServerName::try_from("member").unwrap();
-    for (days, is_taken) in [(0, true), (9, true), (12, false)] {
+    for (days, is_accepted) in [(0, true), (9, true), (12, false)] {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 24 * 60 * 60));
-        assert_eq!(verifier.verify_server_cert(&chain[0], &[], &any_name, &[], at).is_ok(), is_taken, "{days}");
-        assert_eq!(verifier.verify_client_cert(&chain[0], &[], at).is_ok(), is_taken, "{days}");
+        assert_eq!(verifier.verify_server_cert(&chain[0], &[], &any_name, &[], at).is_ok(), is_accepted, "{days}");
+        assert_eq!(verifier.verify_client_cert(&chain[0], &[], at).is_ok(), is_accepted, "{days}");
     }
 }
 
 #[test]
-fn files_that_do_not_fit_together_are_refused_with_what_is_wrong() {
+fn mismatched_files_are_rejected_with_the_reason() {
     let (ours, other) = (new_ca("prod"), new_ca("prod"));
     let dir = tempfile::tempdir().unwrap();
     let refusal = |trusted: &CertificateAuthority, issued: &IssuedCertificate| {
@@ -122,9 +122,9 @@ async fn new_files_are_loaded_once_they_match() {
     let new = issue(&ca, "n1", 50);
     fs::write(dir.path().join("node.crt"), &new.certificate).unwrap();
     assert!(one.reload().unwrap_err().to_string().contains("does not belong"));
-    assert!(meet(&one, &two).await.0.is_ok(), "those before are in force");
+    assert!(handshake(&one, &two).await.0.is_ok(), "the previous files remain in use");
     fs::write(dir.path().join("node.key"), &new.key).unwrap();
     assert!(one.reload().unwrap());
     assert_eq!(one.0.expires.get() - expires, 40 * 24 * 60 * 60);
-    assert!(meet(&one, &two).await.0.is_ok());
+    assert!(handshake(&one, &two).await.0.is_ok());
 }

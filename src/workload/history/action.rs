@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// What was asked for.
+/// A client's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
@@ -19,7 +19,7 @@ pub enum Action {
     Get(Get),
     /// Read a page of the keys with a prefix.
     List(List),
-    /// Several at once.
+    /// Run a transaction.
     Txn(Txn),
 }
 
@@ -50,16 +50,16 @@ pub struct Delete {
     pub if_revision: Option<u64>,
 }
 
-/// How fresh a read has to be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Sees all that was acknowledged before it was sent.
+    /// Sees every write that was acknowledged before the read was sent.
     #[default]
     Linearizable,
-    /// Sees all that was acknowledged longer ago than `max_staleness_ms` when it was sent.
+    /// Sees every write that was acknowledged more than `max_staleness_ms` before the read was sent.
     Bounded,
-    /// Sees some state that once was the newest.
+    /// Sees any committed revision.
     Stale,
 }
 
@@ -69,16 +69,16 @@ pub enum Consistency {
 pub struct Get {
     /// The key.
     pub key: String,
-    /// How fresh the answer has to be.
+    /// The consistency level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub consistency: Consistency,
-    /// With [`Consistency::Bounded`], and only there: the bound, in milliseconds.
+    /// The staleness bound in milliseconds; only with [`Consistency::Bounded`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_staleness_ms: Option<u64>,
-    /// The answer must not be from before this revision.
+    /// The response must be from this revision or a later one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_revision: Option<u64>,
-    /// The state at this revision is asked for, and no newer one.
+    /// Read at exactly this revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_revision: Option<u64>,
 }
@@ -87,7 +87,7 @@ pub struct Get {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct List {
-    /// What the keys begin with.
+    /// The key prefix.
     pub prefix: String,
     /// The most records of the page.
     pub limit: u64,
@@ -108,17 +108,17 @@ pub struct List {
     pub at_revision: Option<u64>,
 }
 
-/// Comparisons, and what is done if all of them hold, or else.
+/// A transaction: comparisons, and the operations to run if all of them hold or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Txn {
-    /// What must hold for `success`.
+    /// The comparisons, which must all hold for `success` to run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub compare: Vec<Compare>,
-    /// Done if all comparisons hold. A key is written in it once at most.
+    /// Runs if all comparisons hold. It writes each key at most once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub success: Vec<TxnOp>,
-    /// Done if one of them does not. A key is written in it once at most.
+    /// Runs if a comparison fails. It writes each key at most once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failure: Vec<TxnOp>,
 }
@@ -127,13 +127,13 @@ pub struct Txn {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Compare {
-    /// The key. One that is absent has 0 in every number, and no value that any comparison with a value holds for.
+    /// The key. If it is absent, its version and revisions are 0, and every comparison of its value fails.
     pub key: String,
     /// Which property.
     pub target: Target,
     /// How it is compared.
     pub op: Comparison,
-    /// With what: a text for [`Target::Value`], a number for the others.
+    /// The operand: a string for [`Target::Value`], and a number otherwise.
     pub value: Operand,
 }
 
@@ -151,7 +151,7 @@ pub enum Target {
     ModRevision,
 }
 
-/// How two things are compared.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Comparison {
     /// Equal.
@@ -175,7 +175,7 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// Whether it holds for two things that are ordered like this.
+    /// Whether the comparison holds for operands with this ordering.
     #[must_use]
     pub fn holds(self, ordering: std::cmp::Ordering) -> bool {
         match self {
@@ -189,7 +189,7 @@ impl Comparison {
     }
 }
 
-/// What a property is compared with.
+/// The right-hand side of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Operand {
@@ -223,7 +223,7 @@ pub enum TxnOp {
 }
 
 impl TxnOp {
-    /// The key it is about.
+    /// The key of the operation.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
@@ -232,16 +232,16 @@ impl TxnOp {
     }
 }
 
-/// How fresh a read had to be, of whichever kind.
+/// The consistency options of a get or a list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Freshness {
     /// The consistency.
     pub consistency: Consistency,
     /// The bound of a bounded read, in milliseconds.
     pub max_staleness_ms: Option<u64>,
-    /// The least revision.
+    /// The minimum revision.
     pub min_revision: Option<u64>,
-    /// The very revision.
+    /// The exact revision to read at.
     pub at_revision: Option<u64>,
 }
 
@@ -274,7 +274,7 @@ impl Action {
         }
     }
 
-    /// How fresh the answer must be, if it is a get or a list.
+    /// The consistency options, for a get or a list.
     #[must_use]
     pub fn freshness(&self) -> Option<Freshness> {
         match self {

@@ -13,13 +13,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::action::Action;
 use super::operation::Operation;
 
-/// What the head of a file calls the format.
+/// The name of the format in a file's header.
 pub const FORMAT: &str = "quorate-history";
 
 /// The version of the format that is written, and the only one that is read.
 pub const VERSION: u32 = 1;
 
-/// The longest line, in bytes, its end included.
+/// The longest line in bytes, including its newline.
 pub const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The most operations in one file.
@@ -33,7 +33,7 @@ pub struct Header {
     pub format: String,
     /// [`VERSION`].
     pub version: u32,
-    /// The wall time at the start of the recording, as in RFC 3339: for people only.
+    /// The wall time at the start of the recording, in RFC 3339. The checker does not use it.
     pub started: String,
     /// The nodes that operations were sent to. Operations refer to them by index.
     pub nodes: Vec<String>,
@@ -52,14 +52,15 @@ struct EndLine {
 #[serde(deny_unknown_fields)]
 struct End {
     operations: u64,
-    /// In hexadecimal: the sum of the XXH3 of all lines before, without their ends. It does not depend on their order.
+    /// The sum of the XXH3 hashes of all earlier lines without their newlines, in hexadecimal. It does not depend on
+    /// their order.
     checksum: String,
 }
 
-/// A history as a file holds it.
+/// The contents of a history file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
-    /// Where and when.
+    /// The header.
     pub head: Header,
     /// The operations, in the order of the file.
     pub operations: Vec<Operation>,
@@ -68,22 +69,22 @@ pub struct History {
 /// Why a history file can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It can't be read.
+    /// An I/O error.
     #[error("can't be read: {0}")]
     Io(#[from] io::Error),
-    /// It has no line at all.
+    /// The file is empty.
     #[error("is empty; a history begins with a line that holds {{\"format\":\"{FORMAT}\",\"version\":{VERSION},…}}")]
     Empty,
-    /// It is something else.
+    /// The file is not a history.
     #[error(
         "line 1: this is not a history file: {0}; a history begins with \
          {{\"format\":\"{FORMAT}\",\"version\":{VERSION},…}}"
     )]
     Foreign(String),
-    /// It is of another version.
+    /// The file has an unsupported format version.
     #[error("line 1: the history is of version {0}; this program reads version {VERSION}")]
     Version(u64),
-    /// A line is not as it must be.
+    /// A line is invalid.
     #[error("line {line}: {why}")]
     Line {
         /// Counted from 1.
@@ -91,7 +92,7 @@ pub enum FileError {
         /// What is wrong with it.
         why: String,
     },
-    /// The end is missing.
+    /// The file is truncated: the trailer is missing.
     #[error(
         "line {line}: the history ends here without its last line, so it is truncated: its recorder was killed, or \
          is still running"
@@ -105,7 +106,7 @@ pub enum FileError {
     Damaged {
         /// The last line, counted from 1.
         line: u64,
-        /// What does not go together.
+        /// A description of the mismatch.
         why: String,
     },
 }
@@ -120,13 +121,13 @@ pub struct Writer<W: Write> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins a file.
+    /// Writes the header.
     ///
     /// # Errors
     /// An I/O error.
     pub fn new(out: W, head: &Header) -> io::Result<Self> {
         let mut writer = Self { out, operations: 0, checksum: 0, line: Vec::new() };
-        writer.summed(head)?;
+        writer.write_checksummed(head)?;
         Ok(writer)
     }
 
@@ -136,29 +137,29 @@ impl<W: Write> Writer<W> {
     /// An I/O error, or the operation exceeds the line limit.
     pub fn push(&mut self, operation: &Operation) -> io::Result<()> {
         self.operations += 1;
-        self.summed(operation)
+        self.write_checksummed(operation)
     }
 
-    /// Writes the end. A file without it is refused by [`read`].
+    /// Writes the trailer. [`read`] rejects a file without it.
     ///
     /// # Errors
     /// An I/O error.
     pub fn finish(mut self) -> io::Result<W> {
         let end = End { operations: self.operations, checksum: format!("{:016x}", self.checksum) };
-        self.put(&EndLine { end })?;
+        self.write_line(&EndLine { end })?;
         self.out.flush()?;
         Ok(self.out)
     }
 
-    /// A line that the checksum covers.
-    fn summed(&mut self, value: &impl Serialize) -> io::Result<()> {
-        self.put(value)?;
+    /// Writes a line and adds it to the checksum.
+    fn write_checksummed(&mut self, value: &impl Serialize) -> io::Result<()> {
+        self.write_line(value)?;
         let text = self.line.strip_suffix(b"\n").unwrap_or(&self.line);
         self.checksum = self.checksum.wrapping_add(xxh3_64(text));
         Ok(())
     }
 
-    fn put(&mut self, value: &impl Serialize) -> io::Result<()> {
+    fn write_line(&mut self, value: &impl Serialize) -> io::Result<()> {
         self.line.clear();
         serde_json::to_writer(&mut self.line, value)?;
         self.line.push(b'\n');
@@ -224,7 +225,7 @@ pub fn read(input: impl BufRead, progress: &mut dyn FnMut(u64)) -> Result<Histor
 }
 
 fn head_of(line: &[u8]) -> Result<Header, FileError> {
-    /// What every version of the format has.
+    /// The header fields that every version of the format has.
     #[derive(Deserialize)]
     struct Name {
         format: String,
@@ -243,9 +244,9 @@ fn head_of(line: &[u8]) -> Result<Header, FileError> {
 /// Parses one line of JSON. An error names the column.
 fn parse<'a, T: Deserialize<'a>>(line: &'a [u8]) -> Result<T, String> {
     serde_json::from_slice(line).map_err(|error| {
-        let (column, said) = (error.column(), error.to_string());
-        let said = said.split(" at line ").next().unwrap_or_default();
-        format!("column {column}: {said}")
+        let (column, message) = (error.column(), error.to_string());
+        let message = message.split(" at line ").next().unwrap_or_default();
+        format!("column {column}: {message}")
     })
 }
 
@@ -279,12 +280,12 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    /// Counts the line that was read last.
+    /// Adds the last line read to the checksum.
     fn add_to_checksum(&mut self) {
         self.checksum = self.checksum.wrapping_add(xxh3_64(&self.line));
     }
 
-    /// Compares what the end says, and that it is the end.
+    /// Checks the trailer's count and checksum, and that no data follows it.
     fn check_end(&mut self, end: &End, operations: u64) -> Result<(), FileError> {
         let line = self.number;
         if end.operations != operations {
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn a_history_round_trips() {
         let unknown = Operation {
             returned: None,
             action: Action::Delete(Delete { key: "p/\u{1F980}\n".to_owned(), if_revision: Some(7) }),
@@ -356,14 +357,14 @@ mod tests {
         let mut bytes = 0;
         let history = read(text.as_bytes(), &mut |read| bytes = read).unwrap();
         assert_eq!((history.head, history.operations, bytes), (head(), operations, text.len() as u64));
-        // The order says nothing.
+        // The checksum does not depend on the order of the lines.
         let mut lines: Vec<&str> = text.lines().collect();
         lines.swap(1, 2);
         assert_eq!(read((lines.join("\n") + "\n").as_bytes(), &mut |_| {}).unwrap().operations[0].id, 2);
     }
 
     #[test]
-    fn every_cut_is_noticed() {
+    fn every_truncation_is_detected() {
         let text = written(&[operation(1), operation(2)]);
         for end in 0..text.len() {
             assert!(read(&text.as_bytes()[..end], &mut |_| {}).is_err(), "cut at {end}");
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_described_is_refused_with_its_line() {
+    fn invalid_content_is_rejected_with_its_line_number() {
         let line = serde_json::to_string(&operation(1)).unwrap();
         let with = |from: &str, to: &str| {
             let text = written(&[operation(7)]);
@@ -405,9 +406,9 @@ mod tests {
             ("\"client\":1", "\"client\":-1", "line 2: column"),
             ("}", "", "line 2: column"),
         ];
-        for (from, to, said) in cases {
-            let told = with(from, to);
-            assert!(told.starts_with("line 2: ") && told.contains(said), "{to}: {told}");
+        for (from, to, message) in cases {
+            let error_text = with(from, to);
+            assert!(error_text.starts_with("line 2: ") && error_text.contains(message), "{to}: {error_text}");
         }
         let text = written(&[operation(1), operation(1)]);
         assert_eq!(refused(&text), "line 3: the id 1 is already used in line 2");
@@ -417,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn other_formats_and_versions_are_told_as_such() {
+    fn the_error_names_an_unsupported_format_or_version() {
         let text = written(&[]);
         assert!(
             refused(&text.replace("\"version\":1", "\"version\":2")).contains("is of version 2; this program reads")

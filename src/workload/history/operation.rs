@@ -17,20 +17,20 @@ pub type Nanos = u64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
-    /// Its own within the history.
+    /// Unique within the history.
     pub id: u64,
-    /// Who sent it. A client has one operation at a time.
+    /// The client that sent it. A client has one operation in flight at a time.
     pub client: u32,
     /// The node that it was sent to, as an index into the header's list.
     pub node: u32,
     /// When it was sent.
     pub called: Nanos,
-    /// When its whole answer was there; `None` for one whose outcome is not known.
+    /// When its complete response arrived; `None` if the outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned: Option<Nanos>,
-    /// What was asked for.
+    /// The request.
     pub action: Action,
-    /// What came of it.
+    /// The outcome.
     pub outcome: Outcome,
 }
 
@@ -38,11 +38,11 @@ pub struct Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
-    /// It was done, and answered.
+    /// The operation completed with this response.
     Done(Response),
-    /// It was surely not done and never will be.
+    /// The operation was not applied, and never will be.
     Refused(FailureCause),
-    /// It may be done once, at any later time, or never.
+    /// The operation may be applied once, at any later time, or never.
     Unknown(FailureCause),
 }
 
@@ -84,7 +84,7 @@ impl Operation {
     /// Checks that the operation is valid in a history.
     ///
     /// # Errors
-    /// What is wrong with it, in words.
+    /// A message that says why the operation is invalid.
     pub fn validate(&self) -> Result<(), String> {
         match (self.returned, &self.outcome) {
             (Some(returned), _) if returned < self.called => {
@@ -108,7 +108,7 @@ impl Operation {
     }
 }
 
-/// What it was, who sent it and when: for messages.
+/// Shows the id, kind, client, node and timing, for messages.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "#{} ({} by client {} at node {}, ", self.id, self.action.kind(), self.client, self.node)?;
@@ -122,7 +122,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// A moment for people: seconds with six decimals.
+/// Formats a time as seconds with six decimals.
 pub(super) fn seconds(at: Nanos) -> String {
     format!("{}.{:06}", at / 1_000_000_000, at % 1_000_000_000 / 1_000)
 }

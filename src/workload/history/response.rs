@@ -28,7 +28,7 @@ pub enum Response {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutResponse {
-    /// The revision at which it was done.
+    /// The revision of the put.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// The revision that created the key.
@@ -43,7 +43,7 @@ pub struct PutResponse {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteResponse {
-    /// The revision at which it was done; of a delete of what was not there, the newest at that moment.
+    /// The revision of the delete, or the current revision if the key did not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// Whether there was such a key.
@@ -57,7 +57,7 @@ pub struct FailedResponse {
     /// The newest revision when the precondition was evaluated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// The mod revision of the key then; `None` if there was no such key. Says nothing where `revision` is `None`.
+    /// The mod revision of the key at that time; `None` if it did not exist. Meaningless if `revision` is `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mod_revision: Option<u64>,
 }
@@ -72,7 +72,7 @@ pub struct GetResponse {
     /// The staleness bound that the node reported, in milliseconds; `None` if it reported none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<u64>,
-    /// What was found; `None` if there was no such key.
+    /// The record; `None` if there was no such key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<Record>,
 }
@@ -128,7 +128,7 @@ pub struct ListedRecord {
 }
 
 impl ListedRecord {
-    /// Without its key.
+    /// The record without its key.
     #[must_use]
     pub fn record(&self) -> Record {
         Record {
@@ -144,16 +144,16 @@ impl ListedRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TxnResult {
-    /// The revision at which it was done; of one that changed nothing, the newest at that moment.
+    /// The revision of the transaction, or the current revision if it changed nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// Whether all comparisons held.
     pub succeeded: bool,
-    /// The answers to the steps of the branch that was done, in their order.
+    /// The responses to the operations of the branch that ran, in order.
     pub responses: Vec<TxnResponse>,
 }
 
-/// The answer to one step of a transaction.
+/// The response to one operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TxnResponse {
@@ -168,7 +168,7 @@ pub enum TxnResponse {
     },
     /// To a get.
     Get {
-        /// What was found; `None` if there was no such key.
+        /// The record; `None` if there was no such key.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         record: Option<Record>,
     },
@@ -180,7 +180,7 @@ pub enum TxnResponse {
 }
 
 impl Response {
-    /// The revision that it names.
+    /// The revision in the response.
     #[must_use]
     pub const fn revision(&self) -> Option<u64> {
         match self {
@@ -203,7 +203,7 @@ impl Response {
         }
     }
 
-    /// Whether an answer of this form can be one to this action.
+    /// Whether the response has the form that this action calls for.
     pub(super) fn fits(&self, action: &Action) -> bool {
         match (self, action) {
             (Self::Put(_), Action::Put(_))

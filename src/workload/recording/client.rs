@@ -27,7 +27,6 @@ use crate::{clock, etcd_proto};
 /// How long after its deadline a client still waits for a response.
 const RESPONSE_SLACK: Duration = Duration::from_secs(4);
 
-/// How long a connection may take to come about.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backoff after the first failure. It doubles with each further one.
@@ -48,7 +47,7 @@ pub(super) struct Client {
     number: u32,
     /// The node that it usually uses, even if that is partitioned: a stale read would come from there.
     home: usize,
-    /// By node, as far as there is one.
+    /// The open HTTP connections, by node.
     connections: Vec<Option<Connection>>,
     /// The gRPC connections, by node.
     channels: BTreeMap<usize, etcd_proto::Client>,
@@ -84,22 +83,22 @@ impl Client {
             let node = self.node();
             let config = &self.shared.config;
             let action = generator.choose(config.mix, &self.shared.keys, config.value_size, &mut self.random);
-            if !self.work(&mut generator, action, node).await {
+            if !self.perform_all_pages(&mut generator, action, node).await {
                 // The recording's sink is closed.
                 return;
             }
-            let mut rest = self.backoff();
+            let mut delay = self.backoff();
             if let Some(interval) = interval {
                 due += interval;
-                rest = rest.max(due.saturating_duration_since(clock::now()));
+                delay = delay.max(due.saturating_duration_since(clock::now()));
             }
-            // Either the time is over or all is.
-            let _ = timeout(rest, stopped.wait_for(|stopped| *stopped)).await;
+            // Pause, unless the recording is stopped first.
+            let _ = timeout(delay, stopped.wait_for(|stopped| *stopped)).await;
         }
     }
 
-    /// Does an action, and where it is a listing, reads its further pages.
-    async fn work(&mut self, generator: &mut ActionGenerator, mut action: Action, node: usize) -> bool {
+    /// Performs an action, including the further pages of a listing. Returns `false` if the sink is closed.
+    async fn perform_all_pages(&mut self, generator: &mut ActionGenerator, mut action: Action, node: usize) -> bool {
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let Some(ended) = self.perform(action.clone(), cursor.as_ref(), node).await else { return false };
@@ -129,8 +128,8 @@ impl Client {
             0 if self.shared.config.rate.is_some() => Duration::ZERO,
             0 => PAUSE,
             failures => {
-                let rest = BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(self.shared.config.rest_max);
-                rest.mul_f64(self.random.random_range(0.5..1.0))
+                let delay = BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(self.shared.config.rest_max);
+                delay.mul_f64(self.random.random_range(0.5..1.0))
             }
         }
     }
@@ -259,21 +258,21 @@ impl Client {
         (lost, None)
     }
 
-    /// A connection to a node, a new one if need be.
+    /// The connection to a node. It is opened if necessary.
     async fn connection(&mut self, node: usize, endpoint: &Endpoint) -> Result<&mut Connection, &'static str> {
         if self.connections.len() <= node {
             self.connections.resize_with(node + 1, || None);
         }
-        let key_group = &mut self.connections[node];
-        let is_open = match key_group {
+        let slot = &mut self.connections[node];
+        let is_open = match slot {
             Some(connection) => connection.is_open().await,
             None => false,
         };
         if !is_open {
             let opened = timeout(CONNECT_TIMEOUT, Connection::open(endpoint)).await;
-            *key_group = Some(opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")?);
+            *slot = Some(opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")?);
         }
-        key_group.as_mut().ok_or("connect_failed")
+        slot.as_mut().ok_or("connect_failed")
     }
 
     /// Backs off if the last operation failed.
@@ -300,7 +299,7 @@ fn client_interval(clients: usize, rate: u64) -> Duration {
 }
 
 impl RecordingContext {
-    /// Takes note of an acknowledged write.
+    /// Records an acknowledged write.
     fn acknowledged(&self, last_acknowledged: LastAcknowledged) {
         self.counters.lock().acknowledged(last_acknowledged.answered);
         self.last_acknowledged.send_modify(|known| {
@@ -311,7 +310,7 @@ impl RecordingContext {
         });
     }
 
-    /// How long the recording has been going on.
+    /// The time since the start of the recording.
     pub(super) fn elapsed(&self) -> Nanos {
         let elapsed = clock::now() - self.origin;
         u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)

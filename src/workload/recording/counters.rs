@@ -16,7 +16,7 @@ const CODES_MAX: usize = 64;
 pub struct Summary {
     /// Operations that have ended.
     pub operations: u64,
-    /// Those that were answered.
+    /// Operations that completed with a response.
     pub done: u64,
     /// Operations that were certainly not applied.
     pub refused: u64,
@@ -28,13 +28,13 @@ pub struct Summary {
     pub keys: u64,
     /// Keys that no node returned in the final reads.
     pub keys_without_final_read: u64,
-    /// How long it took, without the reads at the end.
+    /// The duration, without the final reads.
     pub elapsed_seconds: f64,
     /// The longest time without an acknowledged write, in milliseconds.
     pub longest_gap_ms: u64,
-    /// Operations by what was asked for.
+    /// The number of operations of each kind.
     pub by_kind: BTreeMap<&'static str, u64>,
-    /// Operations that were not answered, by the code of the problem or how the connection failed.
+    /// The number of failed operations, by error code or connection failure.
     pub by_code: BTreeMap<String, u64>,
 }
 

@@ -84,7 +84,7 @@ fn query(action: &Action, first: char) -> String {
     if query.is_empty() { String::new() } else { format!("{first}{}", query.join("&")) }
 }
 
-/// What the answer to an operation says, with the cursor of the next page if there is one.
+/// Converts an HTTP response to an outcome, with the cursor of the next page if there is one.
 pub(super) fn outcome(action: &Action, answer: &connection::HttpResponse) -> (Outcome, Option<String>) {
     let connection::HttpResponse { status, headers, body, .. } = answer;
     let understood = match action {
@@ -98,12 +98,10 @@ pub(super) fn outcome(action: &Action, answer: &connection::HttpResponse) -> (Ou
     understood.unwrap_or_else(|| (unknown(MALFORMED_ANSWER), None))
 }
 
-/// It may have been done.
 pub(super) fn unknown(code: impl Into<String>) -> Outcome {
     Outcome::Unknown(FailureCause { code: code.into() })
 }
 
-/// It was not done.
 pub(super) fn refused(code: impl Into<String>) -> Outcome {
     Outcome::Refused(FailureCause { code: code.into() })
 }
@@ -121,7 +119,7 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
     number(headers, "quorate-revision")
 }
 
-/// What a status other than success says.
+/// The outcome of a response with an error status; `None` if it is malformed.
 fn failed(action: &Action, status: StatusCode, headers: &HeaderMap, body: &Bytes) -> Option<(Outcome, Option<String>)> {
     let Some(problem) = json::<Problem>(body) else {
         return Some((unknown(format!("status_{}", status.as_u16())), None));
@@ -215,7 +213,7 @@ fn txn(body: &Bytes) -> Option<Response> {
                 };
                 TxnResponse::Get { record }
             }
-            // Nothing of the kind is asked for.
+            // The recorder sends no such operations.
             TxnOpReply::Updated(_)
             | TxnOpReply::Found(_)
             | TxnOpReply::Taken(_)
@@ -254,9 +252,9 @@ mod tests {
         }
     }
 
-    /// A value that rotted on a disk, or an answer that lost a part of itself, is never one more operation of unknown outcome.
+    /// A corrupt value or an incomplete response must not pass as an ordinary unknown outcome.
     #[test]
-    fn an_answer_that_makes_no_sense_is_named_as_that() {
+    fn a_corrupt_or_incomplete_response_is_recorded_as_malformed() {
         const WHOLE: [(&str, &str); 4] =
             [("etag", "\"3\""), ("quorate-create-revision", "2"), ("quorate-version", "2"), ("quorate-revision", "4")];
         let get = Action::Get(Get { key: "k".into(), ..Get::default() });

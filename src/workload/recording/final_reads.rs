@@ -14,10 +14,10 @@ use super::RecordingContext;
 use super::client::Client;
 use crate::workload::history::{Action, Get, Outcome};
 
-/// Clients at each node that read at the end.
+/// The number of reading clients per node.
 const READERS: usize = 4;
 
-/// A node that has failed so often in a row is asked no more.
+/// The consecutive failures after which a reader stops, provided that all keys have been read elsewhere.
 const FAILURES_MAX: u32 = 10;
 
 /// Reads all keys, and returns how many could not be read.
@@ -53,18 +53,18 @@ async fn read(
     is_read: Arc<watch::Sender<Vec<bool>>>,
 ) {
     let mut failures = 0;
-    for key_group in (first..keys.len()).step_by(READERS) {
+    for index in (first..keys.len()).step_by(READERS) {
         loop {
-            let action = Action::Get(Get { key: keys[key_group].clone(), ..Get::default() });
+            let action = Action::Get(Get { key: keys[index].clone(), ..Get::default() });
             let Some(ended) = client.perform(action, None, node).await else { return };
             if matches!(ended.outcome, Outcome::Done(_)) {
-                is_read.send_modify(|is_read| is_read[key_group] = true);
+                is_read.send_modify(|is_read| is_read[index] = true);
                 failures = 0;
                 break;
             }
             failures += 1;
-            let all_told = |is_read: &Vec<bool>| is_read.iter().all(|is_read| *is_read);
-            if failures >= FAILURES_MAX && all_told(&is_read.borrow()) {
+            let all_read = |is_read: &Vec<bool>| is_read.iter().all(|is_read| *is_read);
+            if failures >= FAILURES_MAX && all_read(&is_read.borrow()) {
                 return;
             }
             client.back_off_if_failed().await;

@@ -15,10 +15,10 @@ use crate::workload::history::{
     TxnResponse,
 };
 
-/// How many records and revisions a client keeps in mind.
+/// How many records and revisions a client remembers.
 const REMEMBERED_MAX: usize = 16;
 
-/// Records of a page: fewer than a group has keys, so that most listings take several.
+/// The page size. It is below the size of a key group, so that most listings have several pages.
 const PAGE_RECORDS: u64 = 3;
 
 /// The bounds of bounded reads, in milliseconds.
@@ -108,7 +108,7 @@ impl ActionGenerator {
                 Action::Get(Get { consistency: Consistency::Bounded, max_staleness_ms, ..get(key_group.one(random)) })
             }
             Kind::Stale => {
-                // The promise that is worth most with a stale read: never to go back.
+                // `min_revision` makes stale reads monotonic, which is their most useful guarantee.
                 let min_revision = random.random_bool(0.5).then_some(self.newest);
                 Action::Get(Get { consistency: Consistency::Stale, min_revision, ..get(key_group.one(random)) })
             }
@@ -133,7 +133,7 @@ impl ActionGenerator {
             vec![Compare { key: key.clone(), target, op: Comparison::Equal, value: Operand::Number(value) }]
         };
         match random.random_range(0..5) {
-            // Two keys that change together, or not.
+            // Several keys that must change atomically.
             0 => {
                 let (key, at) = self.remembered(key_group, random);
                 let success = keys.iter().map(|key| put(key, self.value(value_size))).collect();
@@ -161,7 +161,7 @@ impl ActionGenerator {
     fn value(&mut self, size: usize) -> String {
         self.values += 1;
         let own = format!("{}.{}", self.client, self.values);
-        // Not by a width of `format!`, which panics above 65,535.
+        // Don't pad with a width in `format!`, which panics above 65,535.
         format!("{own}{}", ".".repeat(size.saturating_sub(own.len())))
     }
 
@@ -176,28 +176,28 @@ impl ActionGenerator {
         let Some(revision) = answer.revision() else { return };
         self.newest = self.newest.max(revision);
         remember(&mut self.revisions, revision);
-        let mut add_endpoint = |key: &str, at: Option<u64>| {
+        let mut remember_key = |key: &str, at: Option<u64>| {
             if let Some(at) = at {
                 remember(&mut self.records, (key.to_owned(), at));
             }
         };
         match (action, answer) {
-            (Action::Put(put), Response::Put(_)) => add_endpoint(&put.key, Some(revision)),
+            (Action::Put(put), Response::Put(_)) => remember_key(&put.key, Some(revision)),
             (Action::Put(Put { key, .. }) | Action::Delete(Delete { key, .. }), Response::Failed(failed)) => {
-                add_endpoint(key, failed.mod_revision);
+                remember_key(key, failed.mod_revision);
             }
             (Action::Get(get), Response::Get(found)) if get.at_revision.is_none() => {
-                add_endpoint(&get.key, found.record.as_ref().and_then(|record| record.mod_revision));
+                remember_key(&get.key, found.record.as_ref().and_then(|record| record.mod_revision));
             }
             (Action::List(_), Response::List(page)) => {
-                page.records.iter().for_each(|record| add_endpoint(&record.key, Some(record.mod_revision)));
+                page.records.iter().for_each(|record| remember_key(&record.key, Some(record.mod_revision)));
             }
             (Action::Txn(txn), Response::Txn(done)) => {
                 let branch = if done.succeeded { &txn.success } else { &txn.failure };
                 for (op, response) in branch.iter().zip(&done.responses) {
                     match response {
-                        TxnResponse::Put { .. } => add_endpoint(op.key(), Some(revision)),
-                        TxnResponse::Get { record: Some(record) } => add_endpoint(op.key(), record.mod_revision),
+                        TxnResponse::Put { .. } => remember_key(op.key(), Some(revision)),
+                        TxnResponse::Get { record: Some(record) } => remember_key(op.key(), record.mod_revision),
                         TxnResponse::Get { record: None } | TxnResponse::Delete { .. } => {}
                     }
                 }
@@ -207,11 +207,11 @@ impl ActionGenerator {
     }
 }
 
-fn remember<T>(generator: &mut VecDeque<T>, new: T) {
-    if generator.len() == REMEMBERED_MAX {
-        generator.pop_front();
+fn remember<T>(recent: &mut VecDeque<T>, new: T) {
+    if recent.len() == REMEMBERED_MAX {
+        recent.pop_front();
     }
-    generator.push_back(new);
+    recent.push_back(new);
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
     use crate::workload::recording::RECORDED_VALUE_BYTES_MAX;
 
     #[test]
-    fn values_have_their_least_size_up_to_the_greatest_that_is_allowed() {
+    fn values_are_padded_to_any_allowed_size() {
         let mut generator = ActionGenerator::new(7);
         assert_eq!([generator.value(0), generator.value(5)], ["7.1", "7.2.."]);
         assert_eq!(generator.value(RECORDED_VALUE_BYTES_MAX).len(), RECORDED_VALUE_BYTES_MAX);

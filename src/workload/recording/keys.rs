@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rand::Rng;
 use rand::seq::index::sample;
 
-/// Keys in a group: the most that one listing passes.
+/// The keys in a group, which is also the most that one listing returns.
 const GROUP_KEYS: u64 = 8;
 
 /// The operations per key after which a group gets new keys.
@@ -31,7 +31,6 @@ struct GroupState {
 /// The current keys of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KeyGroup {
-    /// What its keys begin with.
     pub(super) prefix: String,
     keys: u64,
 }
@@ -46,7 +45,6 @@ impl KeySpace {
         Self { prefix, groups: groups.collect() }
     }
 
-    /// What all keys begin with.
     pub(super) fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -83,12 +81,12 @@ impl KeyGroup {
         format!("{}{number}", self.prefix)
     }
 
-    /// One of its keys.
+    /// A random key of the group.
     pub(super) fn one(&self, random: &mut impl Rng) -> String {
         self.key(random.random_range(0..self.keys))
     }
 
-    /// Different ones of its keys, as many as asked for or as there are.
+    /// Up to `wanted` distinct random keys of the group.
     pub(super) fn several(&self, wanted: usize, random: &mut impl Rng) -> Vec<String> {
         let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
         let chosen = sample(random, keys, wanted.min(keys));
@@ -104,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_given_up_for_new_ones_and_none_is_forgotten() {
+    fn keys_are_rotated_and_all_are_reported_as_used() {
         let space = KeySpace::new("p/".to_owned(), 10);
         let mut random = SmallRng::seed_from_u64(1);
         let mut seen = std::collections::BTreeMap::new();

@@ -56,7 +56,7 @@ pub const NOTES_MAX: usize = 1_024;
 /// The longest key prefix, which leaves space for the rest of a key.
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - 64;
 
-/// What clients do.
+/// The mix of operations that clients run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mix {
     /// Puts, deletes, both with conditions, transactions over several keys, reads of every kind, listings.
@@ -79,7 +79,7 @@ pub enum RecordingProtocol {
     Mixed,
 }
 
-/// What to record.
+/// The settings of a recording.
 #[derive(Debug, Clone)]
 pub struct RecordingConfig {
     /// Nodes as `http://host:port`. Each client usually uses one, and sometimes the others.
@@ -88,17 +88,17 @@ pub struct RecordingConfig {
     pub clients: usize,
     /// Keys in use at a time: 1 to [`RECORDED_KEYS_MAX`].
     pub keys: u64,
-    /// What is done.
+    /// The mix of operations.
     pub mix: Mix,
     /// Operations per second by all clients together; `None` for a short pause after each.
     pub rate: Option<u64>,
-    /// Determines what is done; not when.
+    /// Determines the random choice of operations, but not their timing.
     pub seed: u64,
     /// How long each operation may take: up to [`DEADLINE_MAX`].
     pub deadline: Duration,
     /// The least size of values, in bytes: up to [`RECORDED_VALUE_BYTES_MAX`].
     pub value_size: usize,
-    /// What every key begins with; the name of the recording follows.
+    /// The prefix of all keys. The random name of the recording is appended to it.
     pub key_prefix: String,
     /// The longest backoff after failures.
     pub rest_max: Duration,
@@ -127,7 +127,7 @@ impl Default for RecordingConfig {
 /// The count and timing of acknowledged writes.
 #[derive(Debug, Clone, Copy)]
 pub struct LastAcknowledged {
-    /// How many there were so far.
+    /// The number of acknowledged writes so far.
     pub acknowledged: u64,
     /// The latest send time of an acknowledged write.
     pub sent: Instant,
@@ -135,7 +135,7 @@ pub struct LastAcknowledged {
     pub answered: Instant,
 }
 
-/// A recording under way. Ends with [`Recording::finish`]; dropped, it just stops.
+/// A running recording. End it with [`Recording::finish`]; dropping it stops the clients without the final reads.
 #[derive(Debug)]
 pub struct Recording {
     shared: Arc<RecordingContext>,
@@ -180,7 +180,7 @@ impl Recording {
     /// closed.
     ///
     /// # Errors
-    /// [`Error::Usage`] if what is asked for makes no sense.
+    /// [`Error::Usage`] if the configuration is invalid.
     pub fn start(config: &RecordingConfig, sink: mpsc::Sender<Operation>) -> Result<Self, Error> {
         Self::start_with(Credentials::default(), config, sink)
     }
@@ -211,7 +211,7 @@ impl Recording {
         let name = format!("{:016x}", rand::random::<u64>());
         let keys = KeySpace::new(format!("{}{name}/", config.key_prefix), config.keys);
         let now = clock::now();
-        let (news_in, last_acknowledged) =
+        let (acknowledged_sender, last_acknowledged) =
             watch::channel(LastAcknowledged { acknowledged: 0, sent: now, answered: now });
         let shared = Arc::new(RecordingContext {
             config: config.clone(),
@@ -222,7 +222,7 @@ impl Recording {
             ids: AtomicU64::new(0),
             origin: now,
             sink,
-            last_acknowledged: news_in,
+            last_acknowledged: acknowledged_sender,
             counters: Mutex::new(Counters::new(now)),
             changes: Mutex::default(),
         });
@@ -246,7 +246,7 @@ impl Recording {
     /// Adds a node with its own clients. This changes [`Self::head`], so write the header afterwards.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the endpoint is none.
+    /// [`Error::Usage`] if the endpoint is not a valid URL.
     pub fn join(&mut self, endpoint: &str, clients: usize) -> Result<(), Error> {
         self.add_endpoint(endpoint)?;
         let node = self.shared.nodes() - 1;
@@ -266,7 +266,7 @@ impl Recording {
         self.clients.spawn(client.run(self.stop.subscribe()));
     }
 
-    /// The head of the history.
+    /// The header of the history.
     #[must_use]
     pub fn head(&self) -> Header {
         Header {
@@ -291,7 +291,7 @@ impl Recording {
         self.last_acknowledged()
     }
 
-    /// How long it has been going on: the clock of its operations.
+    /// The time since the start, on the clock that operations are timed with.
     #[must_use]
     pub fn elapsed(&self) -> Nanos {
         self.shared.elapsed()
@@ -312,7 +312,7 @@ impl Recording {
     /// Like [`Self::finish`], and checks what the watchers received. They get `final_timeout` to catch up.
     pub async fn finish_with_watchers(mut self, cut_short: impl Future<Output = ()>) -> (Summary, WatchReport) {
         self.stop.send_replace(true);
-        // A client ends by returning; a panic is shown by the hook of its thread.
+        // Ignore join errors: the panic hook has already printed any panic.
         while self.clients.join_next().await.is_some() {}
         self.shared.counters.lock().load_ended(clock::now());
         let cut_short = cut_short.shared();

@@ -40,7 +40,7 @@ struct ShortWatch {
     after: Option<i64>,
     /// The index of the next recent change to compare.
     next: usize,
-    /// What the watcher has not reached yet.
+    /// The received items that can't be checked until the main watch reaches their revision.
     unchecked: VecDeque<Received>,
     is_canceling: bool,
     has_ended: bool,
@@ -153,7 +153,7 @@ impl ShortWatches {
         self.watches.get(&id).is_some_and(|watch| watch.request.prev_kv)
     }
 
-    /// Takes any response of the stream.
+    /// Handles any response of the stream.
     pub(super) fn receive(&mut self, response: &WatchResponse, previous_values: PreviousValues) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let id = response.watch_id;
@@ -173,14 +173,14 @@ impl ShortWatches {
         }
     }
 
-    /// Checks what the short watches have received, as far as the watcher has come. Returns the number of events.
+    /// Checks the responses of the short watches up to the watcher's position. Returns the number of events.
     pub(super) fn check(&mut self, checker: &WatchChecker) -> Result<u64, String> {
         let ((known_after, changes), mut events) = (checker.recent(), 0);
         for (id, watch) in &mut self.watches {
             match watch.after {
                 None if watch.unchecked.is_empty() => {}
                 None => return Err(format!("watch {id} received events before it was created")),
-                // A node that lags has started it before the recent changes.
+                // A lagging node started the watch before the oldest change that is kept, so it can't be checked.
                 Some(after) if after < known_after => watch.unchecked.clear(),
                 Some(after) => events += watch.check(changes, after, checker.position())?,
             }

@@ -34,10 +34,10 @@ pub(super) fn sort(steps: &mut [Step<'_>]) {
 ///
 /// # Errors
 /// The first step whose observation does not match.
-pub(super) fn walk<'a>(steps: &[Step<'a>]) -> Result<Versions<'a>, Box<Mismatch<'a>>> {
+pub(super) fn replay<'a>(steps: &[Step<'a>]) -> Result<Versions<'a>, Box<Mismatch<'a>>> {
     let mut versions: Versions<'a> = Vec::new();
     let (mut state, mut remover): (State<'a>, Option<usize>) = (None, None);
-    // Every revision is known here, so there is nothing left to choose.
+    // Every revision is known here, so none has to be chosen from the unused ones.
     let free = |_: u64| false;
     for step in steps {
         let position = step.position.unwrap_or_default();
@@ -75,18 +75,19 @@ pub(super) fn state_at<'a>(versions: &Versions<'a>, position: Position) -> State
 pub(super) fn compares(index: &Index<'_>, versions: &[Option<Versions<'_>>]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {
-        let (Action::Txn(txn), Some(Response::Txn(answer))) = (&operation.action, operation.response()) else {
+        let (Action::Txn(txn), Some(Response::Txn(response))) = (&operation.action, operation.response()) else {
             continue;
         };
         let Some(position) = index.known[at].position.filter(|_| !index.known[at].broken) else { continue };
-        if answer.succeeded || txn.compare.len() == 1 {
+        if response.succeeded || txn.compare.len() == 1 {
             continue;
         }
         let holds = txn.compare.iter().all(|compare| {
             let versions = index.number(&compare.key).and_then(|key| versions[key].as_ref());
-            // A change looks at what is before it.
-            let look = if position.is_multiple_of(2) { position.saturating_sub(1) } else { position };
-            versions.is_some_and(|versions| compared(compare, &state_at(versions, look), &|_| false) == Some(true))
+            // A transaction that writes compares against the state before its own revision.
+            let compared_at = if position.is_multiple_of(2) { position.saturating_sub(1) } else { position };
+            versions
+                .is_some_and(|versions| compared(compare, &state_at(versions, compared_at), &|_| false) == Some(true))
         });
         if holds {
             let message = format!("{operation} reported a failed comparison, but all comparisons hold at that point");
@@ -103,12 +104,12 @@ impl Mismatch<'_> {
         let operation = &index.operations[self.step.operation];
         let writer = self.state.map(|state| state.writer).or(self.remover).map(|writer| &index.operations[writer]);
         let found = self.seen.map_or_else(|| "contradicts the state of the key".to_owned(), |seen| describe(&seen));
-        let there = match (self.state, writer) {
+        let actual = match (self.state, writer) {
             (Some(state), Some(writer)) => format!("{} of {writer}", version(&state)),
             (None, Some(remover)) => format!("nothing, as {remover} removed the key"),
             _ => "nothing, as no operation had written the key".to_owned(),
         };
-        let mut message = format!("{operation} {found}; the only valid result was: {there}");
+        let mut message = format!("{operation} {found}; the only valid result was: {actual}");
         let mut others: Vec<u64> = unknown.unknown.iter().map(|step| index.operations[step.operation].id).collect();
         others.sort_unstable();
         others.dedup();
@@ -130,8 +131,8 @@ impl Mismatch<'_> {
             (Some(Observation::Is(None)), Some(_)) | (Some(Observation::Is(Some(_))), None) if split => {
                 ViolationKind::SplitTransaction
             }
-            (Some(Observation::Is(Some(told))), Some(state)) => match (told.mod_revision, state.modified) {
-                (Some(seen), RevisionBound::Known(is)) if seen == is && told.version > Some(state.version) => {
+            (Some(Observation::Is(Some(observed))), Some(state)) => match (observed.mod_revision, state.modified) {
+                (Some(seen), RevisionBound::Known(is)) if seen == is && observed.version > Some(state.version) => {
                     ViolationKind::AppliedTwice
                 }
                 (Some(seen), RevisionBound::Known(is)) if seen < is && split => ViolationKind::SplitTransaction,
@@ -146,9 +147,9 @@ impl Mismatch<'_> {
             (Some(Observation::Is(None) | Observation::Exists(false) | Observation::At(None)), Some(_)) => {
                 ViolationKind::LostWrite
             }
-            (Some(Observation::Before { version: Some(told), .. }), state) => {
+            (Some(Observation::Before { version: Some(observed), .. }), state) => {
                 let expected = state.map_or(1, |state| state.version + 1);
-                match told.cmp(&expected) {
+                match observed.cmp(&expected) {
                     std::cmp::Ordering::Greater => ViolationKind::AppliedTwice,
                     std::cmp::Ordering::Less => ViolationKind::LostWrite,
                     std::cmp::Ordering::Equal => ViolationKind::WrongAnswer,

@@ -15,7 +15,7 @@ use super::violation::{Violation, ViolationKind};
 pub(super) struct OperationInfo {
     /// Its position in the total order.
     pub(super) position: Option<Position>,
-    /// The branch of a transaction that was done there.
+    /// For a transaction, whether its success branch ran.
     pub(super) succeeded: bool,
     /// Its position contradicts another operation, so later checks skip it.
     pub(super) broken: bool,
@@ -24,12 +24,11 @@ pub(super) struct OperationInfo {
 /// Whether a value was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteStatus {
-    /// It was written.
-    Surely,
-    /// It may have been.
-    Maybe,
-    /// It was refused.
-    Never,
+    Written,
+    /// The outcome of the write is unknown.
+    Unknown,
+    /// The write was rejected, or its condition failed, or its branch did not run.
+    NotWritten,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +37,7 @@ struct ValueWriter {
     succeeded: bool,
     written: WriteStatus,
     /// Another operation writes the same value.
-    doubled: bool,
+    is_duplicate: bool,
 }
 
 /// All operations with their positions.
@@ -48,7 +47,7 @@ pub(super) struct Index<'a> {
     pub(super) keys: Vec<&'a str>,
     numbers: HashMap<&'a str, usize>,
     pub(super) known: Vec<OperationInfo>,
-    /// Revisions of which the change is known, with it.
+    /// For each revision whose writer is known, the index of that operation.
     pub(super) changes: HashMap<u64, usize>,
     writers: HashMap<(usize, &'a str), ValueWriter>,
     pub(super) violations: Vec<Violation>,
@@ -116,14 +115,14 @@ impl<'a> Index<'a> {
         }
     }
 
-    /// Takes note of who writes which value.
+    /// Records the operation as the writer of its values.
     fn note_values(&mut self, at: usize) {
         let operation = &self.operations[at];
         let executed = |succeeded: bool| match &operation.outcome {
-            Outcome::Done(Response::Failed(_)) | Outcome::Refused(_) => WriteStatus::Never,
-            Outcome::Done(Response::Txn(answer)) if answer.succeeded != succeeded => WriteStatus::Never,
-            Outcome::Done(_) => WriteStatus::Surely,
-            Outcome::Unknown(_) => WriteStatus::Maybe,
+            Outcome::Done(Response::Failed(_)) | Outcome::Refused(_) => WriteStatus::NotWritten,
+            Outcome::Done(Response::Txn(answer)) if answer.succeeded != succeeded => WriteStatus::NotWritten,
+            Outcome::Done(_) => WriteStatus::Written,
+            Outcome::Unknown(_) => WriteStatus::Unknown,
         };
         match &operation.action {
             Action::Put(Put { key, value, .. }) => self.note_value(at, key, value, true, executed(true)),
@@ -142,8 +141,8 @@ impl<'a> Index<'a> {
 
     fn note_value(&mut self, operation: usize, key: &'a str, value: &'a str, succeeded: bool, written: WriteStatus) {
         let Some(key) = self.number(key) else { return };
-        let new = ValueWriter { operation, succeeded, written, doubled: false };
-        self.writers.entry((key, value)).and_modify(|writer| writer.doubled = true).or_insert(new);
+        let new = ValueWriter { operation, succeeded, written, is_duplicate: false };
+        self.writers.entry((key, value)).and_modify(|writer| writer.is_duplicate = true).or_insert(new);
     }
 
     /// Derives the positions of writes from the records in an operation's response.
@@ -159,7 +158,7 @@ impl<'a> Index<'a> {
                 answer.records.iter().for_each(|listed| self.locate_by_record(at, &listed.key, listed.into()));
             }
             (Action::Txn(txn), Some(Response::Txn(answer))) => {
-                for (op, response) in done(txn, answer) {
+                for (op, response) in executed_ops(txn, answer) {
                     if let TxnResponse::Get { record: Some(record) } = response {
                         self.locate_by_record(at, op.key(), record.into());
                     }
@@ -169,45 +168,45 @@ impl<'a> Index<'a> {
         }
     }
 
-    fn locate_by_record(&mut self, at: usize, key: &'a str, told: ObservedRecord<'a>) {
-        let (Some(number), Some(revision)) = (self.number(key), told.mod_revision) else { return };
+    fn locate_by_record(&mut self, at: usize, key: &'a str, observed: ObservedRecord<'a>) {
+        let (Some(number), Some(revision)) = (self.number(key), observed.mod_revision) else { return };
         if let Some(writer) = self.changes.get(&revision) {
-            if !writes(&self.operations[*writer], self.known[*writer].succeeded, key, told.value) {
+            if !writes(&self.operations[*writer], self.known[*writer].succeeded, key, observed.value) {
                 let (reader, other) = (&self.operations[at], &self.operations[*writer]);
                 let message = format!(
                     "{reader} found {:?} of revision {revision}, but that revision was created by {other}, which did not write \
                      it",
-                    told.value
+                    observed.value
                 );
                 self.broken(ViolationKind::Phantom, at, key, message, *writer);
             }
             return;
         }
         let reader = &self.operations[at];
-        let found = format!("{reader} found {:?} of revision {revision}", told.value);
-        let Some(writer) = self.writers.get(&(number, told.value)).copied() else {
+        let found = format!("{reader} found {:?} of revision {revision}", observed.value);
+        let Some(writer) = self.writers.get(&(number, observed.value)).copied() else {
             self.broken(ViolationKind::Phantom, at, key, format!("{found}, which no operation wrote"), at);
             return;
         };
         let other = &self.operations[writer.operation];
         let known = self.known[writer.operation];
         match (writer.written, known.position) {
-            _ if writer.doubled => {
+            _ if writer.is_duplicate => {
                 let message = format!("{found}, and more than one operation writes that value, like {other}");
                 self.broken(ViolationKind::Undecided, at, key, message, writer.operation);
             }
-            (WriteStatus::Never, _) => {
+            (WriteStatus::NotWritten, _) => {
                 let message = format!("{found}, but its writer {other} was rejected, so the value must never appear");
                 self.broken(ViolationKind::Phantom, at, key, message, writer.operation);
             }
-            (WriteStatus::Surely | WriteStatus::Maybe, Some(position)) => {
+            (WriteStatus::Written | WriteStatus::Unknown, Some(position)) => {
                 let message = format!(
                     "{found}, but its writer {other} was applied at revision {}; a write may be applied only once",
                     position / 2
                 );
                 self.broken(ViolationKind::AppliedTwice, at, key, message, writer.operation);
             }
-            (WriteStatus::Surely | WriteStatus::Maybe, None) => {
+            (WriteStatus::Written | WriteStatus::Unknown, None) => {
                 self.changes.insert(revision, writer.operation);
                 self.known[writer.operation].position = Some(change_at(revision));
                 self.known[writer.operation].succeeded = writer.succeeded;
@@ -223,7 +222,7 @@ impl<'a> Index<'a> {
     }
 }
 
-/// Whether an answer says that something was changed.
+/// Whether a response reports a change.
 fn changed(answer: &Response) -> bool {
     match answer {
         Response::Put(_) => true,
@@ -238,7 +237,7 @@ fn changed(answer: &Response) -> bool {
 }
 
 /// The operations of the branch that was taken, with their responses.
-pub(super) fn done<'a>(
+pub(super) fn executed_ops<'a>(
     txn: &'a Txn,
     answer: &'a TxnResult,
 ) -> impl Iterator<Item = (&'a TxnOp, &'a TxnResponse)> + use<'a> {

@@ -42,7 +42,7 @@ pub const VIOLATIONS_MAX: usize = 20;
 pub enum Verdict {
     /// A single, sequential store could have given these responses.
     Right,
-    /// It could not.
+    /// No single, sequential store could have given these responses.
     Violated,
     /// The checker can't decide.
     Undecided,
@@ -53,9 +53,9 @@ pub enum Verdict {
 pub struct CheckResult {
     /// The verdict.
     pub verdict: Verdict,
-    /// What is wrong: at most [`VIOLATIONS_MAX`].
+    /// The first violations, at most [`VIOLATIONS_MAX`].
     pub violations: Vec<Violation>,
-    /// How many things are wrong.
+    /// The total number of violations.
     pub violations_total: usize,
     /// Statistics of the check.
     pub summary: Summary,
@@ -64,21 +64,21 @@ pub struct CheckResult {
 /// Statistics of a checked history.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Summary {
-    /// Operations in all.
+    /// The total number of operations.
     pub operations: usize,
-    /// Those that were answered.
+    /// Operations that completed with a response.
     pub done: usize,
-    /// Those that surely were not done.
+    /// Operations that were certainly not applied.
     pub refused: usize,
     /// Operations with unknown outcome.
     pub unknown: usize,
     /// Operations with unknown outcome whose effect was observed.
     pub unknown_seen: usize,
-    /// Operations by what was asked for.
+    /// The number of operations of each kind.
     pub by_kind: BTreeMap<&'static str, usize>,
-    /// Clients.
+    /// The number of clients.
     pub clients: usize,
-    /// Keys that were named.
+    /// The number of keys in requests and responses.
     pub keys: usize,
     /// Keys that were checked by revisions alone.
     pub keys_by_revision: usize,
@@ -162,11 +162,11 @@ fn check_key<'a>(
 ) -> (Option<Versions<'a>>, Option<Violation>) {
     chain::sort(&mut steps.positioned);
     chain::sort(&mut steps.unpositioned);
-    let walked = match steps.unpositioned.is_empty() {
-        true => Some(chain::walk(&steps.positioned)),
+    let replayed = match steps.unpositioned.is_empty() {
+        true => Some(chain::replay(&steps.positioned)),
         false => None,
     };
-    let by_places = match walked {
+    let replay_mismatch = match replayed {
         Some(Ok(versions)) => {
             summary.keys_by_revision += 1;
             return (Some(versions), None);
@@ -183,12 +183,12 @@ fn check_key<'a>(
     summary.search_tried += tried;
     let violation = match found {
         SearchResult::Explained => None,
-        SearchResult::GivenUp => {
+        SearchResult::LimitReached => {
             let message =
                 format!("the search for a valid order of its operations stopped after {tried} attempts; one may exist");
             Some(Violation::new(ViolationKind::Undecided, Some(name), message, []))
         }
-        SearchResult::Unexplained(mismatch) => mismatch.or(by_places).map_or_else(
+        SearchResult::Unexplained(mismatch) => mismatch.or(replay_mismatch).map_or_else(
             || {
                 let all =
                     steps.positioned.iter().chain(&steps.unpositioned).map(|step| &index.operations[step.operation]);

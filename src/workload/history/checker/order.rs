@@ -15,34 +15,34 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 /// The newest acknowledged position at each moment.
 pub(super) struct AcknowledgedPositions {
     /// Response times in order, each with the newest position acknowledged so far and its operation.
-    told: Vec<(Nanos, Position, usize)>,
+    acked: Vec<(Nanos, Position, usize)>,
 }
 
 impl AcknowledgedPositions {
     pub(super) fn new(index: &Index<'_>) -> Self {
-        let mut told: Vec<(Nanos, Position, usize)> = Vec::with_capacity(index.operations.len());
+        let mut acked: Vec<(Nanos, Position, usize)> = Vec::with_capacity(index.operations.len());
         for (at, operation) in index.operations.iter().enumerate() {
             if let (Some(position), Some(returned), false) =
                 (index.known[at].position, operation.returned, index.known[at].broken)
             {
-                told.push((returned, position, at));
+                acked.push((returned, position, at));
             }
         }
-        told.sort_unstable();
+        acked.sort_unstable();
         let (mut newest, mut by) = (0, 0);
-        for (_, position, at) in &mut told {
+        for (_, position, at) in &mut acked {
             if *position > newest {
                 (newest, by) = (*position, *at);
             }
             (*position, *at) = (newest, by);
         }
-        Self { told }
+        Self { acked }
     }
 
     /// The newest position that was acknowledged before a moment, and its operation.
     pub(super) fn before(&self, moment: Nanos) -> Option<(Position, usize)> {
-        let count = self.told.partition_point(|(returned, _, _)| *returned < moment);
-        let (_, position, at) = self.told.get(count.checked_sub(1)?)?;
+        let count = self.acked.partition_point(|(returned, _, _)| *returned < moment);
+        let (_, position, at) = self.acked.get(count.checked_sub(1)?)?;
         Some((*position, *at))
     }
 }
@@ -51,7 +51,7 @@ impl AcknowledgedPositions {
 pub(super) fn is_fresh(operation: &Operation) -> bool {
     match &operation.action {
         Action::Put(_) | Action::Delete(_) | Action::Txn(_) => true,
-        // The first page settles the revision of all.
+        // Later pages are read at the revision of the first.
         Action::List(List { continues: Some(_), .. }) => false,
         Action::Get(_) | Action::List(_) => operation.action.freshness().is_some_and(|freshness| {
             freshness.consistency == Consistency::Linearizable && freshness.at_revision.is_none()
@@ -79,7 +79,7 @@ fn check_one(
     let key = keys_of(operation).next();
     let changes = position.is_multiple_of(2);
     if is_fresh(operation)
-        && let Some((told, by)) = acknowledged.before(operation.called).filter(|(told, _)| *told > position)
+        && let Some((acked, by)) = acknowledged.before(operation.called).filter(|(acked, _)| *acked > position)
     {
         let by = &index.operations[by];
         let (kind, message) = if changes {
@@ -88,7 +88,7 @@ fn check_one(
                  was allowed",
                 named(operation),
                 position / 2,
-                told / 2
+                acked / 2
             );
             (ViolationKind::SeenTooEarly, message)
         } else {
@@ -96,7 +96,7 @@ fn check_one(
                 "{operation} was answered from revision {}, but before it was sent {by} had seen revision {}; a \
                  state from before that was not allowed",
                 position / 2,
-                told / 2
+                acked / 2
             );
             (ViolationKind::StaleRead, message)
         };
@@ -105,7 +105,8 @@ fn check_one(
     check_bounds(index, acknowledged, operation, position)
 }
 
-/// What a read asked for beside the newest, and what its answer promised.
+/// Checks a read against its `min_revision`, `at_revision` and staleness bound, and the staleness that its response
+/// reports.
 fn check_bounds(
     index: &Index<'_>,
     acknowledged: &AcknowledgedPositions,
@@ -126,16 +127,16 @@ fn check_bounds(
         return (state_at(wanted) != position)
             .then(|| Violation::new(ViolationKind::WrongAnswer, key, message, [operation]));
     }
-    let said = operation.response().and_then(Response::staleness_ms).filter(|_| !continues);
-    for (bound, whose) in [(freshness.max_staleness_ms, "it allowed"), (said, "its response reports")] {
+    let reported = operation.response().and_then(Response::staleness_ms).filter(|_| !continues);
+    for (bound, whose) in [(freshness.max_staleness_ms, "it allowed"), (reported, "its response reports")] {
         let Some(bound) = bound else { continue };
         let since = operation.called.saturating_sub(bound.saturating_mul(NANOS_PER_MILLI));
-        if let Some((told, by)) = acknowledged.before(since).filter(|(told, _)| *told > position) {
+        if let Some((acked, by)) = acknowledged.before(since).filter(|(acked, _)| *acked > position) {
             let by = &index.operations[by];
             let message = format!(
                 "{operation} was answered from revision {revision}, but {by} had seen revision {} more than {bound} \
                  ms before it was sent, which is as old as {whose}; a state from before {} s was not allowed",
-                told / 2,
+                acked / 2,
                 seconds(since)
             );
             return Some(Violation::new(ViolationKind::BeyondBound, key, message, [operation, by]));
@@ -152,9 +153,9 @@ fn named(operation: &Operation) -> String {
     }
 }
 
-/// The least revision that a change can make that was sent at this moment.
+/// The lowest revision that a write sent at `called` can create.
 pub(super) fn least_revision(acknowledged: &AcknowledgedPositions, called: Nanos) -> u64 {
-    let told = acknowledged.before(called).map_or(0, |(position, _)| position);
-    debug_assert!(change_at(told / 2 + 1) > told, "the change behind a place is behind it");
-    told / 2 + 1
+    let acked = acknowledged.before(called).map_or(0, |(position, _)| position);
+    debug_assert!(change_at(acked / 2 + 1) > acked, "the next revision comes after the acknowledged position");
+    acked / 2 + 1
 }

@@ -16,7 +16,7 @@ const PAGES_MAX: usize = 1_000;
 
 /// The state of a listing after one of its pages.
 struct ListingState<'a> {
-    /// The last key that was passed; `None` before the first page.
+    /// The last key that was returned; `None` before the first page.
     last: Option<&'a str>,
     /// Records so far.
     records: u64,
@@ -91,7 +91,7 @@ fn listing_state<'a>(
     Ok(listing_state)
 }
 
-/// What in a page can't be, whatever the store holds.
+/// Describes why a page is invalid regardless of the store's contents, if it is.
 fn contradiction(list: &List, page: &ListResponse, before: &ListingState<'_>) -> Option<String> {
     if let Some(revision) = before.revision.filter(|revision| *revision != page.revision) {
         return Some(format!(

@@ -25,22 +25,22 @@ use super::steps::KeySteps;
 pub(super) const TRIED_MAX: usize = if cfg!(test) { 50_000 } else { 1_000_000 };
 
 /// The most steps examined for one key, per search state that may be tried.
-const LOOKED_AT_MAX: usize = 64;
+const EXAMINED_MAX: usize = 64;
 
 /// The most lists that are searched for equivalent steps.
 const LISTS_MAX: usize = 64;
 
-/// The most situations, of those that have come as far and to the same state, with which further ones are compared.
+/// The most search states with the same [`Reached`] that are kept to prune later ones.
 const FIRST_MAX: usize = 64;
 
 /// The result of a search.
 pub(super) enum SearchResult<'a> {
-    /// There is such an order.
+    /// A valid order exists.
     Explained,
-    /// There is none; the step at which the longest attempt ended, if any did.
+    /// No valid order exists. Has the mismatch that ended the longest attempt, if any.
     Unexplained(Option<Box<Mismatch<'a>>>),
     /// The search reached its limit.
-    GivenUp,
+    LimitReached,
 }
 
 /// A search state: the steps taken, and the key's state.
@@ -48,16 +48,16 @@ pub(super) enum SearchResult<'a> {
 struct SearchState<'a> {
     /// How many positioned steps were taken.
     positioned: usize,
-    /// Which of the loose and then of the unknown ones were taken.
+    /// A bit set of the steps taken: first the unpositioned steps, then those with unknown outcome.
     taken: Box<[u64]>,
-    /// How many of the loose ones were taken.
+    /// How many unpositioned steps were taken.
     unpositioned: usize,
-    /// The first this many unpositioned steps, in call order, were all taken.
+    /// The length of the prefix of unpositioned steps, in call order, that were all taken.
     begun: usize,
-    /// The first this many unpositioned steps, in return order, were all taken.
+    /// The length of the prefix of unpositioned steps, in return order, that were all taken.
     settled: usize,
     state: State<'a>,
-    /// The last revision that is used up.
+    /// The highest revision that the steps taken have used.
     revision: u64,
     remover: Option<usize>,
 }
@@ -65,27 +65,27 @@ struct SearchState<'a> {
 /// How many positioned and unpositioned steps were taken, and the key's state.
 type Reached<'a> = (usize, usize, State<'a>);
 
-/// Which ones were taken, and the last revision that is used up.
+/// The bit set of the steps taken, and the highest revision used.
 type Used = (Box<[u64]>, u64);
 
 /// The search states that were visited.
 #[derive(Debug, Default)]
 struct VisitedStates<'a> {
     all: HashSet<(Reached<'a>, Used)>,
-    /// The first ones of each kind, which have used least as a rule.
+    /// The first states visited for each [`Reached`]. They have usually used the fewest steps and revisions.
     first: HashMap<Reached<'a>, Vec<Used>>,
 }
 
 impl<'a> VisitedStates<'a> {
-    /// Takes note of a situation, unless it can go on in no way in which one that was tried could not: one that had come as
-    /// far, to the same state, with no step and no revision more.
+    /// Records a search state. Returns `false` if a visited state dominates it, that is, has the same [`Reached`], took
+    /// a subset of its steps, and used no higher revision.
     fn insert(&mut self, node: &SearchState<'a>) -> bool {
         let reached = (node.positioned, node.unpositioned, node.state);
         if !self.all.insert((reached, (node.taken.clone(), node.revision))) {
             return false;
         }
         let first = self.first.entry(reached).or_default();
-        // As many loose ones, and none that this one has not: the same.
+        // Both took equally many unpositioned steps, so a subset has the same unpositioned steps.
         let within = |taken: &[u64]| taken.iter().zip(&node.taken).all(|(taken, all)| taken & !all == 0);
         if first.iter().any(|(taken, revision)| *revision <= node.revision && within(taken)) {
             return false;
@@ -114,14 +114,14 @@ struct Search<'s, 'a> {
     unknown: &'s [Step<'a>],
     /// For each positioned step, the earliest return time of it and all later ones.
     first_returns: Vec<Nanos>,
-    /// Loose steps in the order of their returns.
+    /// The indexes of the unpositioned steps, in return order.
     unpositioned_returns: Vec<usize>,
     /// The least revision that each unknown step can have.
     least: Vec<u64>,
-    /// The unknown step that belongs to the other branch of the same transaction: only one of the two was done.
-    others: Vec<Option<usize>>,
-    /// Unknown steps that are as good as each other, in the order of their calls: of each list only the first is tried.
-    alike: Vec<Vec<usize>>,
+    /// For each unknown step, the step of the other branch of its transaction. At most one of the two was applied.
+    other_branches: Vec<Option<usize>>,
+    /// Groups of interchangeable unknown steps, each in call order. Only the first remaining step of a group is tried.
+    interchangeable: Vec<Vec<usize>>,
 }
 
 /// Searches. The steps must be sorted.
@@ -138,10 +138,19 @@ pub(super) fn search<'a>(
     let mut unpositioned_returns: Vec<usize> = (0..unpositioned.len()).collect();
     unpositioned_returns.sort_by_key(|at| unpositioned[*at].returned);
     let least = unknown.iter().map(|step| least_revision(acknowledged, step.called)).collect();
-    let others: Vec<Option<usize>> = (0..unknown.len()).map(|at| other_branch(unknown, at)).collect();
-    let alike = alike(steps, &others);
-    let search =
-        Search { index, positioned, unpositioned, unknown, first_returns, unpositioned_returns, least, others, alike };
+    let other_branches: Vec<Option<usize>> = (0..unknown.len()).map(|at| other_branch(unknown, at)).collect();
+    let interchangeable = interchangeable(steps, &other_branches);
+    let search = Search {
+        index,
+        positioned,
+        unpositioned,
+        unknown,
+        first_returns,
+        unpositioned_returns,
+        least,
+        other_branches,
+        interchangeable,
+    };
     search.run()
 }
 
@@ -154,7 +163,7 @@ fn other_branch(unknown: &[Step<'_>], at: usize) -> Option<usize> {
 /// Groups interchangeable steps with unknown outcome. A step that may happen at some time may also happen later. For
 /// deletes with the same condition, only the number taken thus matters. The same holds for puts whose values look the
 /// same to every step that does not identify the writer. A step that excludes another is not grouped.
-fn alike(steps: &KeySteps<'_>, others: &[Option<usize>]) -> Vec<Vec<usize>> {
+fn interchangeable(steps: &KeySteps<'_>, other_branches: &[Option<usize>]) -> Vec<Vec<usize>> {
     let KeySteps { positioned, unpositioned, unknown } = steps;
     let seen = positioned.iter().chain(unpositioned).chain(unknown).flat_map(|step| &step.before);
     let by_value = seen.filter_map(|seen| match seen {
@@ -163,11 +172,12 @@ fn alike(steps: &KeySteps<'_>, others: &[Option<usize>]) -> Vec<Vec<usize>> {
         _ => None,
     });
     let by_value: HashSet<(Comparison, &str)> = by_value.collect();
-    let look = |value: &str| -> Vec<bool> { by_value.iter().map(|(op, with)| op.holds(value.cmp(with))).collect() };
-    // What a step counts as; `None` if it counts alone.
+    let comparison_results =
+        |value: &str| -> Vec<bool> { by_value.iter().map(|(op, with)| op.holds(value.cmp(with))).collect() };
+    // The equivalence class of a step; `None` if the step must not be grouped.
     let kind = |at: usize| match unknown[at].change {
-        _ if others[at].is_some() => None,
-        Some(Change::Put(value)) => Some(Some(look(value))),
+        _ if other_branches[at].is_some() => None,
+        Some(Change::Put(value)) => Some(Some(comparison_results(value))),
         Some(Change::Delete) | None => Some(None),
     };
     let mut lists: Vec<(_, Vec<usize>)> = Vec::new();
@@ -202,14 +212,14 @@ impl<'a> Search<'_, 'a> {
         };
         let mut open = vec![start];
         let mut tried = VisitedStates::default();
-        let mut looked_at = 0;
+        let mut examined = 0;
         let mut furthest: (usize, Option<Box<Mismatch<'a>>>) = (0, None);
         while let Some(node) = open.pop() {
             if node.positioned == self.positioned.len() && node.unpositioned == self.unpositioned.len() {
                 return (SearchResult::Explained, tried.all.len());
             }
-            if tried.all.len() == TRIED_MAX || looked_at > TRIED_MAX * LOOKED_AT_MAX {
-                return (SearchResult::GivenUp, tried.all.len());
+            if tried.all.len() == TRIED_MAX || examined > TRIED_MAX * EXAMINED_MAX {
+                return (SearchResult::LimitReached, tried.all.len());
             }
             if !tried.insert(&node) {
                 continue;
@@ -220,7 +230,7 @@ impl<'a> Search<'_, 'a> {
             {
                 furthest = (depth, Some(Box::new(mismatch)));
             }
-            looked_at += self.alike.len() + self.expand(&node, &mut open);
+            examined += self.interchangeable.len() + self.expand(&node, &mut open);
         }
         (SearchResult::Unexplained(furthest.1), tried.all.len())
     }
@@ -230,82 +240,82 @@ impl<'a> Search<'_, 'a> {
     fn expand(&self, node: &SearchState<'a>, open: &mut Vec<SearchState<'a>>) -> usize {
         let first_return = self.first_return(node);
         let known = self.positioned.get(node.positioned).filter(|step| step.called <= first_return);
-        let by_place = known.and_then(|step| self.take_positioned(node, step).ok());
-        // This excludes a step that observes nothing, such as one of a transaction without a response: it fits
-        // everywhere, and would use up the revisions before it.
-        let at_once = |step: &Step<'a>, behind: &SearchState<'a>| {
-            step.change.is_none() && step.before.iter().any(Observation::is_exact) && behind.state == node.state
+        let after_positioned = known.and_then(|step| self.take_positioned(node, step).ok());
+        // A step that changes nothing and observes exactly the current state is taken without trying alternatives. This
+        // excludes a step that observes nothing, such as one of a transaction without a response: it fits everywhere,
+        // and would use up the revisions before it.
+        let is_forced = |step: &Step<'a>, successor: &SearchState<'a>| {
+            step.change.is_none() && step.before.iter().any(Observation::is_exact) && successor.state == node.state
         };
-        if let (Some(step), Some(behind)) = (known, &by_place)
-            && at_once(step, behind)
+        if let (Some(step), Some(successor)) = (known, &after_positioned)
+            && is_forced(step, successor)
         {
-            open.extend(by_place);
+            open.extend(after_positioned);
             return 1;
         }
-        let (start, mut looked_at) = (open.len(), 1);
+        let (start, mut examined) = (open.len(), 1);
         for (bit, step) in self.unpositioned.iter().enumerate().skip(node.begun) {
-            looked_at += 1;
+            examined += 1;
             if step.called > first_return {
                 break;
             }
             if node.has(bit) {
                 continue;
             }
-            let mut behind = self.with_unpositioned(node, bit);
-            if self.take(&mut behind, step, RevisionBound::Above(node.revision)).is_err() {
+            let mut successor = self.with_unpositioned(node, bit);
+            if self.take(&mut successor, step, RevisionBound::Above(node.revision)).is_err() {
                 continue;
             }
-            if at_once(step, &behind) {
+            if is_forced(step, &successor) {
                 open.truncate(start);
-                open.push(behind);
-                return looked_at;
+                open.push(successor);
+                return examined;
             }
-            open.push(behind);
+            open.push(successor);
         }
-        for list in &self.alike {
+        for list in &self.interchangeable {
             let Some(at) = list.iter().copied().find(|at| !node.has(self.unpositioned.len() + at)) else { continue };
             let (bit, step) = (self.unpositioned.len() + at, &self.unknown[at]);
-            if step.called > first_return || self.is_idle(node, step) {
+            if step.called > first_return || self.is_noop(node, step) {
                 continue;
             }
-            let mut behind = node.clone();
-            behind.set(bit);
-            if let Some(other) = self.others[at] {
-                behind.set(self.unpositioned.len() + other);
+            let mut successor = node.clone();
+            successor.set(bit);
+            if let Some(other) = self.other_branches[at] {
+                successor.set(self.unpositioned.len() + other);
             }
             // Without any known position, revisions carry no information.
             let revision = match self.positioned.is_empty() {
                 true => 0,
                 false => self.next_free(self.least[at].max(node.revision + 1)),
             };
-            if self.take(&mut behind, step, RevisionBound::Above(revision.saturating_sub(1))).is_ok() {
-                behind.revision = revision;
-                open.push(behind);
+            if self.take(&mut successor, step, RevisionBound::Above(revision.saturating_sub(1))).is_ok() {
+                successor.revision = revision;
+                open.push(successor);
             }
         }
-        // The first state pushed is tried last, so reverse the order to try unknown, then unpositioned, then positioned
-        // steps.
+        // `open` is a stack, so this order tries the positioned step first, then unpositioned ones, then unknown ones.
         open[start..].reverse();
-        open.extend(by_place);
-        looked_at
+        open.extend(after_positioned);
+        examined
     }
 
-    /// The situation with one more loose step taken.
+    /// The search state with one more unpositioned step marked as taken.
     fn with_unpositioned(&self, node: &SearchState<'a>, bit: usize) -> SearchState<'a> {
-        let mut behind = node.clone();
-        behind.set(bit);
-        behind.unpositioned += 1;
-        while behind.begun < self.unpositioned.len() && behind.has(behind.begun) {
-            behind.begun += 1;
+        let mut successor = node.clone();
+        successor.set(bit);
+        successor.unpositioned += 1;
+        while successor.begun < self.unpositioned.len() && successor.has(successor.begun) {
+            successor.begun += 1;
         }
-        while self.unpositioned_returns.get(behind.settled).is_some_and(|bit| behind.has(*bit)) {
-            behind.settled += 1;
+        while self.unpositioned_returns.get(successor.settled).is_some_and(|bit| successor.has(*bit)) {
+            successor.settled += 1;
         }
-        behind
+        successor
     }
 
-    /// A delete of what is not there is as good as none.
-    fn is_idle(&self, node: &SearchState<'a>, step: &Step<'a>) -> bool {
+    /// Whether the step deletes an absent key, which has no effect.
+    fn is_noop(&self, node: &SearchState<'a>, step: &Step<'a>) -> bool {
         step.change == Some(Change::Delete) && node.state.is_none()
     }
 
@@ -326,18 +336,18 @@ impl<'a> Search<'_, 'a> {
         step: &Step<'a>,
     ) -> Result<SearchState<'a>, Option<Observation<'a>>> {
         let position = step.position.unwrap_or_default();
-        // What is used up must be before it.
+        // No revision used so far may come after this step.
         if node.revision.saturating_mul(2) > position {
             return Err(None);
         }
-        let mut behind = node.clone();
-        behind.positioned += 1;
-        self.take(&mut behind, step, RevisionBound::Known(position / 2)).map_err(Some)?;
-        behind.revision = position / 2;
-        Ok(behind)
+        let mut successor = node.clone();
+        successor.positioned += 1;
+        self.take(&mut successor, step, RevisionBound::Known(position / 2)).map_err(Some)?;
+        successor.revision = position / 2;
+        Ok(successor)
     }
 
-    /// Holds a step against the state and changes that.
+    /// Checks a step's observations against the state, and applies its change.
     fn take(&self, node: &mut SearchState<'a>, step: &Step<'a>, at: RevisionBound) -> Result<(), Observation<'a>> {
         let free = |revision: u64| self.index.is_free(revision);
         for seen in &step.before {
@@ -345,7 +355,7 @@ impl<'a> Search<'_, 'a> {
                 return Err(*seen);
             }
         }
-        // A revision that was only now learned must be one from before.
+        // A revision that this step has just revealed must not come after the step.
         if let (Some(position), Some(Version { modified: RevisionBound::Known(revision), .. })) =
             (step.position, node.state)
             && change_at(revision) > position
@@ -373,7 +383,7 @@ impl<'a> Search<'_, 'a> {
             let seen = self.take_positioned(node, step).err()?;
             return Some(Mismatch { step: step.clone(), seen, state: node.state, remover: node.remover });
         }
-        // Of the loose ones the one that returned first has to come at some time.
+        // The unpositioned step that returned first must be taken eventually.
         let bit = self.unpositioned_returns.get(node.settled).copied()?;
         let step = self.unpositioned.get(bit).filter(|step| step.called <= first_return)?;
         let seen = self.take(&mut node.clone(), step, RevisionBound::Above(node.revision)).err()?;

@@ -25,17 +25,17 @@ pub(super) const fn state_at(revision: u64) -> Position {
 pub(super) struct Step<'a> {
     /// The index of the operation.
     pub(super) operation: usize,
-    /// From when on it can have been done: 0 for reads that may be of the past.
+    /// The earliest time at which the step can take effect; 0 for a read that may return an old revision.
     pub(super) called: Nanos,
-    /// Until when; `None` for ever.
+    /// The latest time at which the step can take effect; `None` if the outcome is unknown.
     pub(super) returned: Option<Nanos>,
     /// Its position, if known.
     pub(super) position: Option<Position>,
-    /// What it found.
+    /// The observations before the change.
     pub(super) before: Vec<Observation<'a>>,
-    /// What it did then.
+    /// The change, if any.
     pub(super) change: Option<Change<'a>>,
-    /// What it observed after its own change.
+    /// The observations after the change.
     pub(super) after: Vec<Observation<'a>>,
 }
 
@@ -84,9 +84,9 @@ pub(super) enum Observation<'a> {
     At(Option<u64>),
     /// Any mod revision but this, or no such key.
     NotAt(u64),
-    /// That there is such a key, or not.
+    /// Whether the key exists.
     Exists(bool),
-    /// That a comparison holds, or not.
+    /// Whether a comparison holds.
     Compared(&'a Compare, bool),
 }
 
@@ -99,8 +99,8 @@ pub(super) enum RevisionBound {
 }
 
 impl RevisionBound {
-    /// Whether it can be this revision; from then on it is.
-    fn is(&mut self, revision: u64, free: &impl Fn(u64) -> bool) -> bool {
+    /// Whether the bound allows `revision`. If so, the bound becomes exactly that revision.
+    fn unify(&mut self, revision: u64, free: &impl Fn(u64) -> bool) -> bool {
         match *self {
             Self::Known(known) => known == revision,
             Self::Above(low) => {
@@ -114,7 +114,7 @@ impl RevisionBound {
     }
 }
 
-/// What is at a key.
+/// One version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Version<'a> {
     pub(super) value: &'a str,
@@ -127,16 +127,16 @@ pub(super) struct Version<'a> {
 
 impl Version<'_> {
     fn is_modified_at(&mut self, revision: u64, free: &impl Fn(u64) -> bool) -> bool {
-        let fits = self.modified.is(revision, free) && self.version_fits();
-        fits && (self.version > 1 || self.created.is(revision, &|_| true))
+        let fits = self.modified.unify(revision, free) && self.version_fits();
+        fits && (self.version > 1 || self.created.unify(revision, &|_| true))
     }
 
     fn is_created_at(&mut self, revision: u64, free: &impl Fn(u64) -> bool) -> bool {
-        let fits = self.created.is(revision, free) && self.version_fits();
-        fits && (self.version > 1 || self.modified.is(revision, &|_| true))
+        let fits = self.created.unify(revision, free) && self.version_fits();
+        fits && (self.version > 1 || self.modified.unify(revision, &|_| true))
     }
 
-    /// The first version is the one that was created, and a later one is of a later revision.
+    /// Whether the revisions agree with the version: after version 1, the mod revision is above the create revision.
     fn version_fits(&self) -> bool {
         match (self.created, self.modified) {
             (RevisionBound::Known(created), RevisionBound::Known(modified)) if self.version > 1 => created < modified,
@@ -145,7 +145,7 @@ impl Version<'_> {
     }
 }
 
-/// What is at a key; `None` if there is no such key.
+/// The state of a key; `None` if it does not exist.
 pub(super) type State<'a> = Option<Version<'a>>;
 
 impl<'a> Observation<'a> {
@@ -156,11 +156,11 @@ impl<'a> Observation<'a> {
             (Self::Is(None) | Self::At(None) | Self::Exists(false), state) => state.is_none(),
             (Self::Exists(true), state) => state.is_some(),
             (Self::Is(Some(_)) | Self::At(Some(_)), None) => false,
-            (Self::Is(Some(told)), Some(state)) => {
-                state.value == told.value
-                    && told.version.is_none_or(|version| version == state.version)
-                    && told.mod_revision.is_none_or(|revision| state.is_modified_at(revision, free))
-                    && told.create_revision.is_none_or(|revision| state.is_created_at(revision, free))
+            (Self::Is(Some(observed)), Some(state)) => {
+                state.value == observed.value
+                    && observed.version.is_none_or(|version| version == state.version)
+                    && observed.mod_revision.is_none_or(|revision| state.is_modified_at(revision, free))
+                    && observed.create_revision.is_none_or(|revision| state.is_created_at(revision, free))
             }
             (Self::Before { version, .. }, None) => version.is_none_or(|version| version == 1),
             (Self::Before { create_revision, version }, Some(state)) => {
@@ -170,7 +170,7 @@ impl<'a> Observation<'a> {
             (Self::At(Some(revision)), Some(state)) => state.is_modified_at(revision, free),
             (Self::NotAt(_), None) => true,
             (Self::NotAt(revision), Some(state)) => state.modified != RevisionBound::Known(revision),
-            // If it holds, it determines the revision.
+            // A successful equality comparison reveals the mod revision.
             (
                 Self::Compared(
                     Compare {
@@ -185,14 +185,14 @@ impl<'a> Observation<'a> {
             ) => state.is_modified_at(*revision, free),
             (Self::Compared(compare, expected), state) => match compared(compare, state, free) {
                 Some(holds) => holds == expected,
-                // Not known well enough to contradict it.
+                // The revision is not known well enough to contradict the observation.
                 None => true,
             },
         }
     }
 
-    /// Whether a state that it can be seen in is the only one: what does not change anything and sees this can be taken at
-    /// once.
+    /// Whether only one state of the key fits this observation. The search takes a read-only step with such an
+    /// observation without trying alternatives.
     pub(super) const fn is_exact(&self) -> bool {
         match self {
             Self::Is(_) | Self::At(_) | Self::Exists(false) => true,

@@ -7,7 +7,7 @@ use super::super::{
     Action, Delete, DeleteResponse, FailedResponse, Operation, Outcome, Put, PutResponse, Response, Txn, TxnOp,
     TxnResponse, TxnResult,
 };
-use super::index::{Index, done};
+use super::index::{Index, executed_ops};
 use super::order::is_fresh;
 use super::step::{Change, Observation, ObservedRecord, Step};
 
@@ -46,7 +46,7 @@ pub(super) fn of_all_keys<'a>(index: &Index<'a>) -> Vec<KeySteps<'a>> {
     keys
 }
 
-/// A step that does and sees nothing yet.
+/// A step without observations or a change.
 pub(super) fn empty_step<'a>(index: &Index<'a>, at: usize) -> Step<'a> {
     let operation = &index.operations[at];
     let called = if is_fresh(operation) { operation.called } else { 0 };
@@ -61,49 +61,55 @@ pub(super) fn empty_step<'a>(index: &Index<'a>, at: usize) -> Step<'a> {
     }
 }
 
-/// What an operation means that was done, by its answer or by who saw it.
+/// The steps of an operation that took effect, as shown by its response or by a read of its value.
 fn known_steps<'a>(index: &Index<'a>, at: usize) -> Vec<(&'a str, Step<'a>)> {
     let operation: &'a Operation = &index.operations[at];
     let mut step = empty_step(index, at);
     match (&operation.action, operation.response()) {
-        (Action::Put(put), answer) => {
-            step.before.extend(condition(put.if_revision, put.if_absent, answer));
-            match answer {
+        (Action::Put(put), result) => {
+            step.before.extend(condition(put.if_revision, put.if_absent, result));
+            match result {
                 Some(Response::Failed(_)) => {}
                 Some(Response::Put(PutResponse { revision: Some(revision), create_revision, version })) => {
-                    wrote(&mut step, &put.value, *revision, *create_revision, *version);
+                    observe_put(&mut step, &put.value, *revision, *create_revision, *version);
                     step.change = Some(Change::Put(&put.value));
                 }
                 _ => step.change = Some(Change::Put(&put.value)),
             }
             vec![(&put.key, step)]
         }
-        (Action::Delete(delete), answer) => {
-            step.before.extend(condition(delete.if_revision, false, answer));
-            if let Some(Response::Delete(DeleteResponse { deleted, .. })) = answer {
+        (Action::Delete(delete), result) => {
+            step.before.extend(condition(delete.if_revision, false, result));
+            if let Some(Response::Delete(DeleteResponse { deleted, .. })) = result {
                 step.before.push(Observation::Exists(*deleted));
                 step.change = deleted.then_some(Change::Delete);
             }
             vec![(&delete.key, step)]
         }
-        (Action::Get(get), Some(Response::Get(answer))) => {
-            step.before.push(Observation::Is(answer.record.as_ref().map(Into::into)));
+        (Action::Get(get), Some(Response::Get(result))) => {
+            step.before.push(Observation::Is(result.record.as_ref().map(Into::into)));
             vec![(&get.key, step)]
         }
-        (Action::Txn(txn), answer) => {
-            let answer = match answer {
-                Some(Response::Txn(answer)) => Some(answer),
+        (Action::Txn(txn), result) => {
+            let result = match result {
+                Some(Response::Txn(result)) => Some(result),
                 _ => None,
             };
-            txn_steps(txn, index.known[at].succeeded, answer, &step)
+            txn_steps(txn, index.known[at].succeeded, result, &step)
         }
-        // Pages are taken apart where all of a listing is known.
+        // `pages` splits listings into steps, because that needs the earlier pages.
         (Action::Get(_) | Action::List(_), _) => Vec::new(),
     }
 }
 
 /// The record in a put's response also implies something about the previous record.
-fn wrote<'a>(step: &mut Step<'a>, value: &'a str, revision: u64, create_revision: Option<u64>, version: Option<u64>) {
+fn observe_put<'a>(
+    step: &mut Step<'a>,
+    value: &'a str,
+    revision: u64,
+    create_revision: Option<u64>,
+    version: Option<u64>,
+) {
     step.before.push(Observation::Before { create_revision, version });
     step.after.push(Observation::Is(Some(ObservedRecord {
         value,
@@ -113,9 +119,9 @@ fn wrote<'a>(step: &mut Step<'a>, value: &'a str, revision: u64, create_revision
     })));
 }
 
-/// What the condition of a put or delete says of the state before it.
-fn condition<'a>(if_revision: Option<u64>, if_absent: bool, answer: Option<&Response>) -> Vec<Observation<'a>> {
-    let Some(Response::Failed(FailedResponse { revision, mod_revision })) = answer else {
+/// The observations that the precondition of a put or delete makes about the previous state.
+fn condition<'a>(if_revision: Option<u64>, if_absent: bool, result: Option<&Response>) -> Vec<Observation<'a>> {
+    let Some(Response::Failed(FailedResponse { revision, mod_revision })) = result else {
         let revision = if_revision.filter(|_| !if_absent).map(|revision| Observation::At(Some(revision)));
         return if_absent.then_some(Observation::Exists(false)).into_iter().chain(revision).collect();
     };
@@ -124,15 +130,15 @@ fn condition<'a>(if_revision: Option<u64>, if_absent: bool, answer: Option<&Resp
     revision.map(|_| Observation::At(*mod_revision)).into_iter().chain(refused).collect()
 }
 
-/// What a transaction means whose branch is known; without its answer for one that was seen.
+/// The steps of a transaction whose branch is known. `result` is `None` if only a read revealed that it was applied.
 fn txn_steps<'a>(
     txn: &'a Txn,
     succeeded: bool,
-    answer: Option<&'a TxnResult>,
+    result: Option<&'a TxnResult>,
     empty: &Step<'a>,
 ) -> Vec<(&'a str, Step<'a>)> {
     let mut steps: Vec<(&'a str, Step<'a>)> = Vec::new();
-    let of = |steps: &mut Vec<(&'a str, Step<'a>)>, key: &'a str| {
+    let step_index = |steps: &mut Vec<(&'a str, Step<'a>)>, key: &'a str| {
         let found = steps.iter().position(|(known, _)| *known == key);
         found.unwrap_or_else(|| {
             steps.push((key, empty.clone()));
@@ -142,14 +148,14 @@ fn txn_steps<'a>(
     // If several comparisons do not all hold, it is unknown which one failed.
     if succeeded || txn.compare.len() == 1 {
         for compare in &txn.compare {
-            let at = of(&mut steps, &compare.key);
+            let at = step_index(&mut steps, &compare.key);
             steps[at].1.before.push(Observation::Compared(compare, succeeded));
         }
     }
     let branch = if succeeded { &txn.success } else { &txn.failure };
-    let told = answer.into_iter().flat_map(|answer| done(txn, answer)).map(|(_, response)| Some(response));
-    for (op, response) in branch.iter().zip(told.chain(std::iter::repeat(None))) {
-        let at = of(&mut steps, op.key());
+    let responses = result.into_iter().flat_map(|result| executed_ops(txn, result)).map(|(_, response)| Some(response));
+    for (op, response) in branch.iter().zip(responses.chain(std::iter::repeat(None))) {
+        let at = step_index(&mut steps, op.key());
         let step = &mut steps[at].1;
         match (op, response) {
             (TxnOp::Get { .. }, Some(TxnResponse::Get { record })) => {
@@ -158,9 +164,9 @@ fn txn_steps<'a>(
             }
             (TxnOp::Put { value, .. }, response) => {
                 if let (Some(TxnResponse::Put { create_revision, version }), Some(revision)) =
-                    (response, answer.and_then(|answer| answer.revision))
+                    (response, result.and_then(|result| result.revision))
                 {
-                    wrote(step, value, revision, *create_revision, *version);
+                    observe_put(step, value, revision, *create_revision, *version);
                 }
                 step.change = Some(Change::Put(value));
             }
@@ -168,7 +174,7 @@ fn txn_steps<'a>(
                 step.before.push(Observation::Exists(*deleted));
                 step.change = deleted.then_some(Change::Delete);
             }
-            // Deletes nothing if there is nothing.
+            // The key may be absent, in which case the delete has no effect.
             (TxnOp::Delete { .. }, _) => step.change = Some(Change::Delete),
             (TxnOp::Get { .. }, _) => {}
         }

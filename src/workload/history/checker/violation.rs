@@ -14,31 +14,31 @@ use super::super::Operation;
 pub enum ViolationKind {
     /// A read missed a write that was acknowledged before the read was sent.
     StaleRead,
-    /// What was acknowledged is not there.
+    /// An acknowledged write is missing.
     LostWrite,
-    /// A write was done more than once.
+    /// A write was applied more than once.
     AppliedTwice,
     /// A value was read that no operation wrote, or whose write was rejected.
     Phantom,
-    /// A key is there again that was deleted.
+    /// A deleted key has reappeared.
     Resurrected,
     /// One part of a transaction was seen without another.
     SplitTransaction,
     /// The pages of a listing, or the records of one page, are not of one revision.
     MixedPage,
-    /// A bounded read was answered from further back than its bound, or than the answer itself says.
+    /// A read was staler than its bound, or than its response reported.
     BeyondBound,
-    /// A write was there before it was sent.
+    /// A write was visible before it was sent.
     SeenTooEarly,
     /// A read returned a revision below its `min_revision`.
     WentBack,
     /// Two writes reported the same revision.
     RevisionTwice,
-    /// An answer contradicts the state at its revision in another way.
+    /// A response contradicts the state at its revision in another way.
     WrongAnswer,
     /// A response is malformed: a value is not text, or a required field is missing.
     MalformedAnswer,
-    /// No order of the operations explains the answers.
+    /// No order of the operations explains the responses.
     NotLinearizable,
     /// The checker can't decide: the search reached its limit, or the history has too little information.
     Undecided,
@@ -68,18 +68,18 @@ impl ViolationKind {
     }
 }
 
-/// Something that is wrong with a history.
+/// An anomaly in a history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
 #[error("{}", self.line())]
 pub struct Violation {
-    /// What kind of thing.
+    /// The kind of anomaly.
     pub kind: ViolationKind,
-    /// The key, where it is about one.
+    /// The affected key, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// What was seen, and what would have been allowed.
     pub message: String,
-    /// The ids of the operations that it takes to see it.
+    /// The ids of the conflicting operations.
     pub operations: Vec<u64>,
 }
 

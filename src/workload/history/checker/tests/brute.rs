@@ -11,7 +11,7 @@ use super::super::order::is_fresh;
 /// Key to value, mod revision, create revision and version.
 type Store = BTreeMap<String, (String, u64, u64, u64)>;
 
-/// Whether there is an order that explains all answers.
+/// Whether any order explains all responses.
 pub(super) fn explained(operations: &[Operation]) -> bool {
     let relevant = |operation: &&Operation| match operation.outcome {
         Outcome::Done(_) => true,
@@ -19,14 +19,14 @@ pub(super) fn explained(operations: &[Operation]) -> bool {
         Outcome::Refused(_) => false,
     };
     let left: Vec<&Operation> = operations.iter().filter(relevant).collect();
-    let told: Vec<u64> = left.iter().filter_map(|operation| operation.response()?.revision()).collect();
-    let most = told.iter().max().copied().unwrap_or(0);
-    let claims_kept = left.iter().all(|operation| keeps_claims(operation));
-    claims_kept && goes_on(&left, &Store::new(), 0, most)
+    let reported: Vec<u64> = left.iter().filter_map(|operation| operation.response()?.revision()).collect();
+    let most = reported.iter().max().copied().unwrap_or(0);
+    let revisions_match = left.iter().all(|operation| has_requested_revision(operation));
+    revisions_match && has_valid_order(&left, &Store::new(), 0, most)
 }
 
-/// What an answer must keep by itself.
-fn keeps_claims(operation: &Operation) -> bool {
+/// Whether the revision of a read satisfies its `min_revision` and `at_revision`.
+fn has_requested_revision(operation: &Operation) -> bool {
     let (Some(freshness), Some(Response::Get(answer))) = (operation.action.freshness(), operation.response()) else {
         return true;
     };
@@ -35,7 +35,7 @@ fn keeps_claims(operation: &Operation) -> bool {
         && freshness.at_revision.is_none_or(|at| revision == at)
 }
 
-/// From when on an operation can take place.
+/// The earliest time at which an operation can take effect.
 fn called(operation: &Operation) -> u64 {
     match operation.action.freshness() {
         _ if is_fresh(operation) => operation.called,
@@ -44,7 +44,7 @@ fn called(operation: &Operation) -> u64 {
     }
 }
 
-fn goes_on(left: &[&Operation], store: &Store, current: u64, most: u64) -> bool {
+fn has_valid_order(left: &[&Operation], store: &Store, current: u64, most: u64) -> bool {
     if left.iter().all(|operation| operation.returned.is_none()) {
         return true;
     }
@@ -55,20 +55,21 @@ fn goes_on(left: &[&Operation], store: &Store, current: u64, most: u64) -> bool 
             return false;
         }
         let rest: Vec<&Operation> = left.iter().filter(|other| other.id != operation.id).copied().collect();
-        let told = operation.response().and_then(Response::revision);
-        // Others may take revisions in between.
-        let revisions = told.map_or_else(|| current + 1..=most, |told| told..=told);
+        let reported = operation.response().and_then(Response::revision);
+        // Writers outside the history may use up revisions in between.
+        let revisions = reported.map_or_else(|| current + 1..=most, |reported| reported..=reported);
         revisions.into_iter().any(|revision| {
-            let Some((behind, changed)) = applied(operation, store, revision) else { return false };
+            let Some((after, changed)) = applied(operation, store, revision) else { return false };
             let fits = if changed { revision > current } else { revision >= current };
-            fits && goes_on(&rest, &behind, revision, most)
+            fits && has_valid_order(&rest, &after, revision, most)
         })
     })
 }
 
-/// The store behind an operation at a revision, if its answer fits, and whether it changed anything.
+/// Applies an operation at a revision. Returns the new store and whether it changed; `None` if the response does not
+/// fit.
 fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store, bool)> {
-    let mut behind = store.clone();
+    let mut after = store.clone();
     let answer = operation.response();
     let current = |key: &str| store.get(key);
     let at = |key: &str| current(key).map(|record| record.1);
@@ -78,13 +79,13 @@ fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store
                 && !(put.if_absent && current(&put.key).is_some());
             match answer {
                 Some(Response::Failed(failed)) => !holds && failed.mod_revision == at(&put.key),
-                Some(Response::Put(told)) => {
-                    set(&mut behind, &put.key, &put.value, revision);
-                    let (_, _, create, version) = behind[&put.key];
-                    holds && (told.create_revision, told.version) == (Some(create), Some(version))
+                Some(Response::Put(reported)) => {
+                    set(&mut after, &put.key, &put.value, revision);
+                    let (_, _, create, version) = after[&put.key];
+                    holds && (reported.create_revision, reported.version) == (Some(create), Some(version))
                 }
                 _ => {
-                    set(&mut behind, &put.key, &put.value, revision);
+                    set(&mut after, &put.key, &put.value, revision);
                     holds
                 }
             }
@@ -93,46 +94,48 @@ fn applied(operation: &Operation, store: &Store, revision: u64) -> Option<(Store
             let holds = delete.if_revision.is_none_or(|wanted| at(&delete.key) == Some(wanted));
             match answer {
                 Some(Response::Failed(failed)) => !holds && failed.mod_revision == at(&delete.key),
-                Some(Response::Delete(told)) => holds && behind.remove(&delete.key).is_some() == told.deleted,
-                // One that deletes nothing is as good as none.
-                _ => holds && behind.remove(&delete.key).is_some(),
+                Some(Response::Delete(reported)) => holds && after.remove(&delete.key).is_some() == reported.deleted,
+                // A delete with unknown outcome that deletes nothing equals one that was never applied.
+                _ => holds && after.remove(&delete.key).is_some(),
             }
         }
-        (Action::Get(get), Some(Response::Get(told))) => is(current(&get.key), told.record.as_ref()),
-        (Action::Txn(txn), _) => return applied_txn(txn, answer, &behind, revision),
-        other => panic!("not made here: {other:?}"),
+        (Action::Get(get), Some(Response::Get(reported))) => {
+            matches_record(current(&get.key), reported.record.as_ref())
+        }
+        (Action::Txn(txn), _) => return applied_txn(txn, answer, &after, revision),
+        other => panic!("not generated by these tests: {other:?}"),
     };
-    let changed = behind != *store;
-    done.then_some((behind, changed))
+    let changed = after != *store;
+    done.then_some((after, changed))
 }
 
 fn applied_txn(txn: &Txn, answer: Option<&Response>, store: &Store, revision: u64) -> Option<(Store, bool)> {
-    let mut behind = store.clone();
+    let mut after = store.clone();
     let holds = |compare: &Compare| {
         let record = store.get(&compare.key);
         let property = match compare.target {
             Target::ModRevision => record.map_or(0, |record| record.1),
             Target::Version => record.map_or(0, |record| record.3),
-            other => panic!("not made here: {other:?}"),
+            other => panic!("not generated by these tests: {other:?}"),
         };
-        let Operand::Number(operand) = compare.value else { panic!("not made here") };
+        let Operand::Number(operand) = compare.value else { panic!("not generated by these tests") };
         compare.op.holds(property.cmp(&operand))
     };
     let succeeded = txn.compare.iter().all(holds);
-    let told = match answer {
-        Some(Response::Txn(told)) => Some(told),
+    let reported = match answer {
+        Some(Response::Txn(reported)) => Some(reported),
         _ => None,
     };
-    if told.is_some_and(|told| told.succeeded != succeeded) {
+    if reported.is_some_and(|reported| reported.succeeded != succeeded) {
         return None;
     }
     let branch = if succeeded { &txn.success } else { &txn.failure };
     for (at, op) in branch.iter().enumerate() {
-        let response = told.map(|told| &told.responses[at]);
+        let response = reported.map(|reported| &reported.responses[at]);
         let fits = match (op, response) {
             (TxnOp::Put { key, value }, response) => {
-                set(&mut behind, key, value, revision);
-                let (_, _, create, count) = behind[key];
+                set(&mut after, key, value, revision);
+                let (_, _, create, count) = after[key];
                 match response {
                     Some(TxnResponse::Put { create_revision, version }) => {
                         (*create_revision, *version) == (Some(create), Some(count))
@@ -140,20 +143,20 @@ fn applied_txn(txn: &Txn, answer: Option<&Response>, store: &Store, revision: u6
                     _ => true,
                 }
             }
-            (TxnOp::Delete { key }, Some(TxnResponse::Delete { deleted })) => behind.remove(key).is_some() == *deleted,
+            (TxnOp::Delete { key }, Some(TxnResponse::Delete { deleted })) => after.remove(key).is_some() == *deleted,
             (TxnOp::Delete { key }, _) => {
-                behind.remove(key);
+                after.remove(key);
                 true
             }
-            (TxnOp::Get { key }, Some(TxnResponse::Get { record })) => is(behind.get(key), record.as_ref()),
+            (TxnOp::Get { key }, Some(TxnResponse::Get { record })) => matches_record(after.get(key), record.as_ref()),
             (TxnOp::Get { .. }, _) => true,
         };
         if !fits {
             return None;
         }
     }
-    let changed = behind != *store;
-    Some((behind, changed))
+    let changed = after != *store;
+    Some((after, changed))
 }
 
 fn set(store: &mut Store, key: &str, value: &str, revision: u64) {
@@ -161,12 +164,12 @@ fn set(store: &mut Store, key: &str, value: &str, revision: u64) {
     store.insert(key.to_owned(), (value.to_owned(), revision, create, version));
 }
 
-fn is(record: Option<&(String, u64, u64, u64)>, told: Option<&Record>) -> bool {
-    match (record, told) {
+fn matches_record(record: Option<&(String, u64, u64, u64)>, reported: Option<&Record>) -> bool {
+    match (record, reported) {
         (None, None) => true,
-        (Some((value, modified, created, version)), Some(told)) => {
-            let numbers = (told.mod_revision, told.create_revision, told.version);
-            told.value == *value && numbers == (Some(*modified), Some(*created), Some(*version))
+        (Some((value, modified, created, version)), Some(reported)) => {
+            let numbers = (reported.mod_revision, reported.create_revision, reported.version);
+            reported.value == *value && numbers == (Some(*modified), Some(*created), Some(*version))
         }
         _ => false,
     }

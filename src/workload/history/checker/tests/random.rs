@@ -10,20 +10,20 @@ use super::super::{Verdict, check_history};
 use super::store::Store;
 use super::{Script, brute, delete, get, ms, put};
 
-/// What a random history is made of.
+/// The parameters of a random history.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     operations: usize,
     keys: usize,
     clients: usize,
-    /// How likely a write is of unknown outcome, in percent.
+    /// The probability that a write has an unknown outcome, in percent.
     unknown: u32,
-    /// How likely somebody else takes a revision, in percent.
+    /// The probability that a writer outside the history uses up a revision, in percent.
     others: u32,
 }
 
-/// What a stale read finds at some past moment.
-fn of_the_past(store: &Store, get: &Get, random: &mut impl Rng) -> Response {
+/// The response to a stale read, at a random past revision.
+fn stale_response(store: &Store, get: &Get, random: &mut impl Rng) -> Response {
     let revision = random.random_range(0..=store.revision);
     store.read(&Action::Get(get.clone()), revision, None)
 }
@@ -33,7 +33,7 @@ fn action(shape: Shape, number: usize, store: &Store, random: &mut impl Rng) -> 
     let mut own = SmallRng::seed_from_u64(random.random());
     let (first, second) = (key(&mut own), key(&mut own));
     let value = format!("v{number}");
-    // What somebody may have seen, or nearly.
+    // The key's mod revision, or sometimes one more, so that some conditions fail.
     let at = store.at(&first).unwrap_or(0).saturating_add(u64::from(own.random_bool(0.3))).max(1);
     let txn_put = |key: &str, value: String| TxnOp::Put { key: key.to_owned(), value };
     match own.random_range(0..11) {
@@ -64,13 +64,13 @@ fn action(shape: Shape, number: usize, store: &Store, random: &mut impl Rng) -> 
     }
 }
 
-/// A history of a store that does one thing at a time, for clients whose operations overlap. Times are milliseconds.
-fn right(shape: Shape, listings: bool, seed: u64) -> Vec<Operation> {
+/// A valid history of a sequential store with concurrent clients. Times are in milliseconds.
+fn valid_history(shape: Shape, listings: bool, seed: u64) -> Vec<Operation> {
     let random = &mut SmallRng::seed_from_u64(seed);
     let mut store = Store::default();
     let mut script = Script::default();
     let mut free = vec![0_u64; shape.clients];
-    // What is done later than anybody waited for.
+    // Writes that are applied after their clients have timed out.
     let mut late: Vec<Action> = Vec::new();
     let mut moment: u64 = 1;
     for number in 0..shape.operations {
@@ -100,7 +100,7 @@ fn right(shape: Shape, listings: bool, seed: u64) -> Vec<Operation> {
             script.unknown(called, action)
         } else if let (Action::Get(get), true) = (&mut action, random.random_bool(0.3)) {
             get.consistency = Consistency::Stale;
-            let answer = of_the_past(&store, get, random);
+            let answer = stale_response(&store, get, random);
             script.done(called, returned, action, answer)
         } else {
             let answer = store.apply(&action);
@@ -110,8 +110,8 @@ fn right(shape: Shape, listings: bool, seed: u64) -> Vec<Operation> {
     script.0
 }
 
-/// One thing about an answer, or its time, is another one.
-fn change(operations: &mut [Operation], random: &mut impl Rng) {
+/// Mutates one field of a random response, or the timing of an operation.
+fn mutate(operations: &mut [Operation], random: &mut impl Rng) {
     let at = random.random_range(0..operations.len());
     let other = random.random_range(0..operations.len());
     let step = |number: &mut Option<u64>, random: &mut dyn rand::RngCore| {
@@ -161,8 +161,8 @@ fn change(operations: &mut [Operation], random: &mut impl Rng) {
     }
 }
 
-/// Whether all is judged: not what several keys need of one operation of unknown outcome, nor all that answers tell of the
-/// revisions of several changes that nobody saw.
+/// Whether the checker must detect every violation in this history. It does not check an operation with unknown outcome
+/// across keys, nor everything that responses imply about the revisions of several unobserved changes.
 fn is_exact(history: &[Operation]) -> bool {
     let unknown = || history.iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown(_)));
     let is_txn = |operation: &Operation| matches!(operation.action, Action::Txn(_));
@@ -177,25 +177,25 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn histories_of_one_copy_are_right(
+    fn histories_of_a_sequential_store_pass(
         seed in any::<u64>(), operations in 1..400_usize, keys in 1..6_usize, clients in 1..10_usize, unknown in 0..40_u32,
         others in 0..30_u32,
     ) {
-        let history = right(Shape { operations, keys, clients, unknown, others }, true, seed);
-        let judgement = check_history(&history);
-        // Where every third write may have been done or not, an order can be too hard to find; then that is what is said.
+        let history = valid_history(Shape { operations, keys, clients, unknown, others }, true, seed);
+        let result = check_history(&history);
+        // With many unknown outcomes, the search may reach its limit.
         let allowed: &[Verdict] = if unknown < 10 { &[Verdict::Right] } else { &[Verdict::Right, Verdict::Undecided] };
-        prop_assert!(allowed.contains(&judgement.verdict), "{:#?}", judgement.violations);
+        prop_assert!(allowed.contains(&result.verdict), "{:#?}", result.violations);
     }
 
     #[test]
-    fn short_histories_are_judged_as_if_everything_were_tried(
+    fn short_histories_get_the_verdict_of_the_brute_force_checker(
         seed in any::<u64>(), operations in 1..8_usize, keys in 1..3_usize, unknown in 0..50_u32, others in 0..20_u32,
         changes in 0..3_usize,
     ) {
-        let mut history = right(Shape { operations, keys, clients: 4, unknown, others }, false, seed);
+        let mut history = valid_history(Shape { operations, keys, clients: 4, unknown, others }, false, seed);
         let random = &mut SmallRng::seed_from_u64(seed);
-        (0..changes).for_each(|_| change(&mut history, random));
+        (0..changes).for_each(|_| mutate(&mut history, random));
         prop_assume!(history.iter().all(|operation| operation.validate().is_ok()));
         let (verdict, explained) = (check_history(&history).verdict, brute::explained(&history));
         if explained {

@@ -17,33 +17,33 @@ use super::super::{Verdict, check_history};
 use super::ms;
 use super::store::Store;
 
-/// How many are judged where nothing else is asked for.
+/// The default number of histories to check.
 const HISTORIES: u64 = 1_000;
 
-/// The longest that something waits before it is done, in milliseconds.
+/// The longest delay before an operation with unknown outcome is applied, in milliseconds.
 const LATE_MAX: u64 = 30_000;
 
-/// What a client keeps in mind, as a recorder's does.
+/// How many records and revisions a client remembers, as in the recorder.
 const REMEMBERED: usize = 16;
 
-/// What a history is made of.
+/// The parameters of a history.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     operations: usize,
     clients: usize,
     groups: u64,
     keys: u64,
-    /// The longest way there or back, and the longest pause of a client, in milliseconds.
-    way: u64,
+    /// The longest one-way network latency, and the longest pause of a client, in milliseconds.
+    latency: u64,
     pause: u64,
-    /// How likely an operation is of unknown outcome while faults last, and refused, in percent.
+    /// The probabilities that an operation has an unknown outcome, or is rejected, during a fault, in percent.
     unknown: u32,
     refused: u32,
-    /// How likely a transaction is one that no recorder makes, in percent.
+    /// The probability that a transaction is harder than those of the recorder, in percent.
     hard: u32,
-    /// How likely somebody else takes a revision, in percent.
+    /// The probability that a writer outside the history uses up a revision, in percent.
     others: u32,
-    /// How long faults last, and how long there are none, in milliseconds.
+    /// The length of the alternating periods with and without faults, in milliseconds.
     faults: u64,
 }
 
@@ -55,7 +55,7 @@ impl Shape {
             clients: random.random_range(2..=24),
             groups: random.random_range(1..=2),
             keys: random.random_range(1..=8),
-            way: random.random_range(2..50),
+            latency: random.random_range(2..50),
             pause: *[2, 20, 200, 2_000].choose(random).unwrap(),
             unknown: random.random_range(10..70),
             refused: random.random_range(0..20),
@@ -66,21 +66,21 @@ impl Shape {
     }
 }
 
-/// The rest of a listing.
+/// Where a listing continues.
 #[derive(Debug, Clone)]
-struct Rest {
+struct NextPage {
     list: List,
     revision: u64,
     after: String,
 }
 
-/// What a client has been told.
+/// The records and revisions that a client has seen.
 #[derive(Debug, Default)]
 struct Client {
     records: VecDeque<(String, u64)>,
     revisions: VecDeque<u64>,
     newest: u64,
-    rest: Option<Rest>,
+    next_page: Option<NextPage>,
 }
 
 impl Client {
@@ -108,16 +108,16 @@ impl Client {
 enum Event {
     /// A client sends its next operation.
     Send(usize),
-    /// An operation is done; a further page knows the one before.
-    Done(usize, Option<Rest>),
+    /// The store executes an operation. A later page of a listing has its position.
+    Done(usize, Option<NextPage>),
 }
 
-/// A run: times are milliseconds.
+/// A simulated recording. Times are in milliseconds.
 struct Run {
     shape: Shape,
     random: SmallRng,
     store: Store,
-    /// The revision from which moment on.
+    /// Pairs of a time and the store's revision from that time on.
     revisions: Vec<(u64, u64)>,
     clients: Vec<Client>,
     operations: Vec<Operation>,
@@ -140,7 +140,7 @@ impl Run {
             now = moment;
             match event {
                 Event::Send(client) => run.send(now, client),
-                Event::Done(at, rest) => run.done(now, at, rest),
+                Event::Done(at, next_page) => run.done(now, at, next_page),
             }
         }
         run.finish(now);
@@ -157,7 +157,7 @@ impl Run {
         self.events.insert((moment, number), event);
     }
 
-    fn is_hit(&mut self, percent: u32) -> bool {
+    fn with_probability(&mut self, percent: u32) -> bool {
         self.random.random_ratio(percent, 100)
     }
 
@@ -168,16 +168,17 @@ impl Run {
     }
 
     fn send(&mut self, now: u64, client: usize) {
-        let rest = self.clients[client].rest.take();
-        let action = match &rest {
-            Some(rest) => Action::List(rest.list.clone()),
+        let next_page = self.clients[client].next_page.take();
+        let action = match &next_page {
+            Some(next_page) => Action::List(next_page.list.clone()),
             None => self.choose(client),
         };
         let broken = now / self.shape.faults % 2 == 1;
-        let (there, back) = (self.random.random_range(0..self.shape.way), self.random.random_range(0..self.shape.way));
+        let (there, back) =
+            (self.random.random_range(0..self.shape.latency), self.random.random_range(0..self.shape.latency));
         let cause = || FailureCause { code: "timeout".into() };
         let at = self.operations.len();
-        let (outcome, returned, next) = if broken && self.is_hit(self.shape.unknown) {
+        let (outcome, returned, next) = if broken && self.with_probability(self.shape.unknown) {
             let late = match self.random.random_range(0..4) {
                 0 => None,
                 1 => Some(there),
@@ -188,12 +189,12 @@ impl Run {
                 self.later(now + late, Event::Done(at, None));
             }
             (Outcome::Unknown(cause()), None, now + self.random.random_range(10..500))
-        } else if broken && self.is_hit(self.shape.refused) {
+        } else if broken && self.with_probability(self.shape.refused) {
             (Outcome::Refused(cause()), Some(now + back), now + back)
         } else {
-            self.later(now + there, Event::Done(at, rest));
+            self.later(now + there, Event::Done(at, next_page));
             let returned = now + there + back;
-            // Until it is done; nobody looks at it before.
+            // A placeholder, which is replaced when the operation is executed.
             (Outcome::Refused(cause()), Some(returned), returned)
         };
         let (called, returned) = (ms(now), returned.map(ms));
@@ -210,8 +211,8 @@ impl Run {
         self.later(next + pause, Event::Send(client));
     }
 
-    fn done(&mut self, now: u64, at: usize, rest: Option<Rest>) {
-        if self.is_hit(self.shape.others) {
+    fn done(&mut self, now: u64, at: usize, next_page: Option<NextPage>) {
+        if self.with_probability(self.shape.others) {
             self.store.revision += 1;
         }
         let Operation { action, client, .. } = self.operations[at].clone();
@@ -219,24 +220,24 @@ impl Run {
         if matches!(self.operations[at].outcome, Outcome::Unknown(_)) {
             self.store.apply(&action);
         } else {
-            let answer = self.answer(at, &action, rest.as_ref());
+            let answer = self.answer(at, &action, next_page.as_ref());
             self.clients[client].learn(&action, &answer);
             if let (Action::List(list), Response::List(page)) = (&action, &answer)
                 && page.more
-                && self.is_hit(80)
+                && self.with_probability(80)
             {
                 let list = List { continues: Some(at as u64), consistency: Consistency::default(), ..list.clone() };
                 let after = page.records.last().unwrap().key.clone();
-                self.clients[client].rest = Some(Rest { list, revision: page.revision, after });
+                self.clients[client].next_page = Some(NextPage { list, revision: page.revision, after });
             }
             self.operations[at].outcome = Outcome::Done(answer);
         }
         self.revisions.push((now, self.store.revision));
     }
 
-    fn answer(&mut self, at: usize, action: &Action, rest: Option<&Rest>) -> Response {
-        if let Some(rest) = rest {
-            return self.store.read(action, rest.revision, Some(&rest.after));
+    fn answer(&mut self, at: usize, action: &Action, next_page: Option<&NextPage>) -> Response {
+        if let Some(next_page) = next_page {
+            return self.store.read(action, next_page.revision, Some(&next_page.after));
         }
         let Some(freshness) = action.freshness() else { return self.store.apply(action) };
         let called = self.operations[at].called / ms(1);
@@ -263,17 +264,17 @@ impl Run {
         answer
     }
 
-    /// What is still on its way is not waited for; then everything is read once more.
+    /// Completes the operations that get a response, drops delayed writes, and then reads every key.
     fn finish(&mut self, now: u64) {
         let under_way = std::mem::take(&mut self.events);
         for ((moment, _), event) in under_way {
-            if let Event::Done(at, rest) = event
+            if let Event::Done(at, next_page) = event
                 && moment <= self.operations[at].returned.map_or(now, |returned| returned / ms(1))
             {
-                self.done(moment, at, rest);
+                self.done(moment, at, next_page);
             }
         }
-        let now = now + 2 * self.shape.way;
+        let now = now + 2 * self.shape.latency;
         for group in 0..self.shape.groups {
             for key in 0..self.shape.keys {
                 let id = self.operations.len() as u64;
@@ -297,7 +298,7 @@ impl Run {
         record.unwrap_or_else(|| (keys[0].clone(), known.newest.max(1)))
     }
 
-    /// What a client does next: as the recorder chooses.
+    /// Chooses a client's next action, like the recorder.
     fn choose(&mut self, client: usize) -> Action {
         let prefix = format!("g{}/", self.random.random_range(0..self.shape.groups));
         let mut keys: Vec<String> = (0..self.shape.keys).map(|key| format!("{prefix}{key}")).collect();
@@ -316,7 +317,7 @@ impl Run {
                 let (key, at) = self.remembered(client, &keys);
                 Action::Delete(Delete { key, if_revision: Some(at) })
             }
-            40..56 if self.is_hit(self.shape.hard) => Action::Txn(self.hard_txn(&keys)),
+            40..56 if self.with_probability(self.shape.hard) => Action::Txn(self.hard_txn(&keys)),
             40..56 => {
                 keys.truncate(3);
                 Action::Txn(self.txn(client, &keys))
@@ -327,7 +328,7 @@ impl Run {
                 Action::Get(Get { consistency: Consistency::Bounded, max_staleness_ms, ..get })
             }
             82..90 => {
-                let min_revision = self.is_hit(50).then_some(self.clients[client].newest);
+                let min_revision = self.with_probability(50).then_some(self.clients[client].newest);
                 Action::Get(Get { consistency: Consistency::Stale, min_revision, ..get })
             }
             90..94 => {
@@ -336,7 +337,8 @@ impl Run {
                 Action::Get(Get { at_revision, min_revision: at_revision, ..get })
             }
             _ => {
-                let consistency = if self.is_hit(50) { Consistency::Stale } else { Consistency::Linearizable };
+                let consistency =
+                    if self.with_probability(50) { Consistency::Stale } else { Consistency::Linearizable };
                 Action::List(List { prefix, limit: 3, consistency, ..List::default() })
             }
         }
@@ -374,7 +376,7 @@ impl Run {
         Txn { compare, success: self.branch(keys), failure: self.branch(keys) }
     }
 
-    /// A comparison that often holds, and often nearly.
+    /// A random comparison whose operand is equal or close to the actual value.
     fn compare(&mut self, keys: &[String]) -> Compare {
         let key = keys[self.random.random_range(0..keys.len().min(3))].clone();
         let targets = [Target::Value, Target::Version, Target::CreateRevision, Target::ModRevision];
@@ -397,7 +399,7 @@ impl Run {
             Target::CreateRevision => record.create_revision,
             Target::ModRevision => record.mod_revision,
         };
-        let value = Operand::Number(number.unwrap_or_default() + u64::from(self.is_hit(20)));
+        let value = Operand::Number(number.unwrap_or_default() + u64::from(self.with_probability(20)));
         Compare { key, target, op, value }
     }
 
@@ -417,20 +419,20 @@ impl Run {
 }
 
 #[test]
-fn histories_with_faults_are_right_however_much_is_not_known() {
+fn valid_histories_with_many_unknown_outcomes_pass() {
     let wanted = std::env::var("JUDGED_HISTORIES").map_or(HISTORIES, |count| count.parse().unwrap());
     let (mut wrong, mut undecided) = (Vec::new(), Vec::new());
     let (mut searched, mut tried) = (0, 0);
     for seed in 0..wanted {
         let (shape, history) = Run::recorded(seed);
-        let judgement = check_history(&history);
-        searched += judgement.summary.keys_by_search;
-        tried += judgement.summary.search_tried;
-        match judgement.verdict {
+        let result = check_history(&history);
+        searched += result.summary.keys_by_search;
+        tried += result.summary.search_tried;
+        match result.verdict {
             Verdict::Right => {}
-            // Where a key has a hundred transactions of unknown outcome that are all different, tests give up early.
+            // Many distinct transactions with unknown outcome on one key can exceed the lower search limit of tests.
             Verdict::Undecided if shape.hard > 0 => undecided.push(seed),
-            _ => wrong.push((seed, shape, judgement.violations.first().map(ToString::to_string))),
+            _ => wrong.push((seed, shape, result.violations.first().map(ToString::to_string))),
         }
     }
     println!("{wanted} judged, {searched} keys searched, {tried} tried, {} undecided: {undecided:?}", undecided.len());

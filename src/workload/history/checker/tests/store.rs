@@ -9,12 +9,12 @@ use super::super::super::*;
 #[derive(Debug, Default)]
 pub(super) struct Store {
     pub(super) revision: u64,
-    /// By key: what became of it, at which revision.
+    /// The changes of each key: the revision, and the new record or `None` for a delete.
     changes: BTreeMap<String, Vec<(u64, Option<Record>)>>,
 }
 
 impl Store {
-    /// What was there at a revision.
+    /// The record of a key at a revision.
     pub(super) fn found(&self, key: &str, revision: u64) -> Option<&Record> {
         let changes = self.changes.get(key)?;
         let count = changes.partition_point(|(at, _)| *at <= revision);
@@ -54,7 +54,7 @@ impl Store {
         deleted
     }
 
-    /// Does something, now.
+    /// Executes an action on the current state.
     pub(super) fn apply(&mut self, action: &Action) -> Response {
         let next = self.revision + 1;
         let unmet = |at: Option<u64>, wanted: Option<u64>| wanted.is_some_and(|wanted| Some(wanted) != at);
@@ -82,7 +82,7 @@ impl Store {
         }
     }
 
-    /// What a read finds at a revision; a page has what is behind `after`.
+    /// Executes a read at a revision. A page starts after the key `after`.
     pub(super) fn read(&self, action: &Action, revision: u64, after: Option<&str>) -> Response {
         match action {
             Action::Get(get) => {
@@ -104,7 +104,7 @@ impl Store {
                 let more = rest.next().is_some();
                 Response::List(ListResponse { revision, staleness_ms: None, count, records, more })
             }
-            other => panic!("reads nothing: {other:?}"),
+            other => panic!("not a read: {other:?}"),
         }
     }
 

@@ -14,10 +14,10 @@ fn compare(key: &str, target: Target, op: Comparison, value: Operand) -> Compare
     Compare { key: key.into(), target, op, value }
 }
 
-/// As a recorder with paused nodes met it: a put that was sent long ago belongs between two changes, and what stands directly
-/// before the second one is a transaction of which nobody was told what it read there.
+/// From a recording with paused nodes: an old, unobserved put belongs between two changes. Directly before the second
+/// change is a transaction that read the key, but whose response was lost.
 #[test]
-fn a_put_that_nobody_saw_comes_before_a_transaction_that_reads_the_key_and_told_nobody() {
+fn an_unobserved_put_may_precede_a_transaction_whose_read_result_was_lost() {
     let base = || {
         let mut script = Script::default().unknown(1, put("k", "unseen"));
         for (revision, version) in (1780..=1783).zip(1..) {
@@ -33,16 +33,16 @@ fn a_put_that_nobody_saw_comes_before_a_transaction_that_reads_the_key_and_told_
         script.unknown(60, txn(vec![get_op("k"), put_op("k", "late"), put_op("n", "late")]))
     };
     let seen = |version| base().get((120, 130), "k", 1797, record("late", 1797, 1780, version));
-    tells_apart(seen(6), seen(7), ViolationKind::AppliedTwice, &[15, 16]);
+    assert_detects(seen(6), seen(7), ViolationKind::AppliedTwice, &[15, 16]);
     assert_eq!(check_history(&seen(5).0).verdict, Verdict::Right);
-    // What was read there, told by its answer, leaves no room.
+    // A read that returns the old value at that revision leaves no revision for the unobserved put.
     let stale = Get { consistency: Consistency::Stale, ..get("k") };
     let script = seen(6).get_as((140, 150), stale, 1796, record("v4", 1783, 1780, 4));
     assert_eq!(check_history(&script.0).verdict, Verdict::Violated);
 }
 
 #[test]
-fn a_comparison_with_a_value_tells_apart_what_nobody_saw() {
+fn a_value_comparison_distinguishes_unobserved_puts() {
     let greater = |than: &str| {
         let compare = vec![compare("k", Target::Value, Comparison::Greater, Operand::Text(than.into()))];
         Action::Txn(Txn { compare, success: vec![put_op("l", "x")], failure: Vec::new() })
@@ -54,17 +54,17 @@ fn a_comparison_with_a_value_tells_apart_what_nobody_saw() {
         let answer = Response::Txn(TxnResult { revision: Some(3), succeeded: true, responses });
         script.done(20, 30, greater(than), answer)
     };
-    tells_apart(history("m"), history("zz"), ViolationKind::WrongAnswer, &[0, 3]);
+    assert_detects(history("m"), history("zz"), ViolationKind::WrongAnswer, &[0, 3]);
 }
 
 #[test]
-fn a_change_that_nobody_saw_can_be_why_several_comparisons_did_not_hold() {
+fn an_unobserved_put_can_explain_a_failed_transaction_with_several_comparisons() {
     let version_one = |key| compare(key, Target::Version, Comparison::Equal, Operand::Number(1));
     let both = || Action::Txn(Txn { compare: vec![version_one("k"), version_one("l")], ..Txn::default() });
     let failed = Response::Txn(TxnResult { revision: Some(3), succeeded: false, responses: Vec::new() });
     let base = || Script::default().put((0, 5), "k", "a", (1, 1, 1)).put((6, 10), "l", "a", (2, 2, 1));
     let history = |script: Script| script.done(20, 30, both(), failed.clone()).delete((40, 50), "k", 4, true);
-    tells_apart(
+    assert_detects(
         history(base().unknown(11, put("k", "u"))),
         history(base().refused(11, 12, put("k", "u"))),
         ViolationKind::WrongAnswer,
@@ -73,13 +73,13 @@ fn a_change_that_nobody_saw_can_be_why_several_comparisons_did_not_hold() {
 }
 
 #[test]
-fn a_transaction_that_nobody_saw_was_done_in_one_of_its_branches_only() {
+fn an_unobserved_transaction_runs_at_most_one_branch() {
     let compare = vec![compare("k", Target::Version, Comparison::Equal, Operand::Number(1))];
     let branches = Txn { compare, success: vec![put_op("k", "yes")], failure: vec![put_op("k", "no")] };
     let base = || Script::default().put((0, 5), "k", "a", (1, 1, 1)).unknown(6, Action::Txn(branches.clone()));
-    let told = |version| base().put((20, 30), "k", "b", (4, 1, version));
-    assert_eq!(check_history(&told(2).0).verdict, Verdict::Right);
-    tells_apart(told(3), told(4), ViolationKind::AppliedTwice, &[0, 2]);
+    let with_version = |version| base().put((20, 30), "k", "b", (4, 1, version));
+    assert_eq!(check_history(&with_version(2).0).verdict, Verdict::Right);
+    assert_detects(with_version(3), with_version(4), ViolationKind::AppliedTwice, &[0, 2]);
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod compaction;
 mod compat;
 mod config;
 mod context;
+mod convert;
 mod counted;
 mod credentials;
 mod cursor;

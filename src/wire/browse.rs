@@ -7,8 +7,7 @@ use utoipa::ToSchema;
 use super::byte_fields::{self, KeyField, NameField, ValueField};
 use super::kv::any_of;
 use super::{LeasesReply, Listing, Record};
-use crate::state;
-use crate::types::{Key, LeaseId, Revision, WallTime};
+use crate::types::Revision;
 
 /// The responses of `GET /v1/kv`, for the OpenAPI document.
 pub(crate) struct AnyListing;
@@ -143,44 +142,6 @@ pub struct KeyVersion {
     pub time_min_unix_ms: Option<u64>,
     /// The latest time that the change can have; `null` if unknown. The time is exact if the two are equal.
     pub time_max_unix_ms: Option<u64>,
-}
-
-impl KeyVersion {
-    fn new(state::KeyVersion { revision, put, time }: state::KeyVersion) -> Self {
-        let meta = put.as_ref().map(|put| put.meta);
-        let lease = meta.map(|meta| meta.lease);
-        Self {
-            kind: if put.is_some() { VersionKind::Put } else { VersionKind::Delete },
-            mod_revision: revision.get(),
-            create_revision: meta.map(|meta| meta.create_revision.get()),
-            version: meta.map(|meta| meta.version),
-            lease: lease.map(LeaseId::get),
-            lease_string: lease.filter(|lease| *lease != LeaseId::ZERO).map(|lease| lease.signed().to_string()),
-            value_bytes: put.as_ref().map(|put| put.value_bytes),
-            value: put.and_then(|put| put.value),
-            time_min_unix_ms: time.earliest.map(WallTime::get),
-            time_max_unix_ms: time.latest.map(WallTime::get),
-        }
-    }
-}
-
-impl HistoryPage {
-    pub(crate) fn new(key: Key, revision: Revision, history: state::KeyHistory) -> Self {
-        let (older, next_revision) = match history.older {
-            state::OlderVersions::Kept(next) => (OlderVersions::Kept, Some(next.get())),
-            state::OlderVersions::None => (OlderVersions::None, None),
-            state::OlderVersions::Compacted => (OlderVersions::Compacted, None),
-            state::OlderVersions::Unknown => (OlderVersions::Unknown, None),
-        };
-        Self {
-            key: key.into_bytes(),
-            revision: revision.get(),
-            compacted_revision: history.compacted.get(),
-            versions: history.versions.into_iter().map(KeyVersion::new).collect(),
-            next_revision,
-            older,
-        }
-    }
 }
 
 /// A page of leases with their remaining times and first keys.

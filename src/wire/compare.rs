@@ -12,10 +12,7 @@ use super::Selector;
 use super::bytestring::{self, KEY, VALUE};
 use super::kv::schema_of;
 use super::lease_id::{self, RequestedId};
-use super::problem::Invalid;
-use crate::state;
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{self, Key, LeaseId, Revision};
 
 /// A comparison, with the key's property on the left of the operator and the operand on the right.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -205,43 +202,4 @@ impl Serialize for Compare {
 schema_of!(Compare, CompareFields, "Compare");
 
 /// The error for a range comparison that is nested in another.
-const RANGE_IN_RANGE: &str = "the target of a comparison over a range is a property";
-
-impl Compare {
-    pub(super) fn into_state(self) -> Result<state::Compare, Invalid> {
-        let operator = match self.op {
-            CompareOperator::Equal => state::CompareOperator::Equal,
-            CompareOperator::NotEqual => state::CompareOperator::NotEqual,
-            CompareOperator::Less => state::CompareOperator::Less,
-            CompareOperator::Greater => state::CompareOperator::Greater,
-            CompareOperator::LessOrEqual => state::CompareOperator::LessOrEqual,
-            CompareOperator::GreaterOrEqual => state::CompareOperator::GreaterOrEqual,
-        };
-        let (key, target) = match self.target {
-            CompareTarget::Every { of, target } => {
-                let (start, end) = match of.into_state()? {
-                    types::Selector::Key(key) => types::KeyRange::single(&key).into(),
-                    types::Selector::Range(range) => range.into(),
-                };
-                // No key sorts before this one.
-                let start = if start.is_empty() { Bytes::from_static(b"\0") } else { start };
-                (start, state::CompareTarget::Every { end, target: Box::new(target.into_state()?) })
-            }
-            target => (self.key, target.into_state()?),
-        };
-        Ok(state::Compare { key: Key::new(key).map_err(Invalid::key)?, target, operator })
-    }
-}
-
-impl CompareTarget {
-    fn into_state(self) -> Result<state::CompareTarget, Invalid> {
-        Ok(match self {
-            Self::Value(value) => state::CompareTarget::Value(value),
-            Self::Version(version) => state::CompareTarget::Version(version),
-            Self::CreateRevision(revision) => state::CompareTarget::CreateRevision(Revision::new(revision)),
-            Self::ModRevision(revision) => state::CompareTarget::ModRevision(Revision::new(revision)),
-            Self::Lease(lease) => state::CompareTarget::Lease(LeaseId::new(lease)),
-            Self::Every { .. } => return Err(Invalid::request(RANGE_IN_RANGE)),
-        })
-    }
-}
+pub(crate) const RANGE_IN_RANGE: &str = "the target of a comparison over a range is a property";

@@ -10,8 +10,6 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::bytestring::{self, LAST};
 use super::kv::schema_of;
-use crate::state::Digest;
-use crate::types::Revision;
 
 /// A hash of keys and values.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -75,15 +73,5 @@ impl Serialize for DigestReply {
             bytestring::put(&mut out, LAST, last)?;
         }
         out.end()
-    }
-}
-
-impl DigestReply {
-    /// Converts a digest that the state machine computed at `revision`.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(revision: Revision, digest: Digest) -> Self {
-        let (keys, text) = (digest.keys, digest.to_hex());
-        Self { revision: revision.get(), keys, digest: text, last: digest.last.map(crate::types::Key::into_bytes) }
     }
 }

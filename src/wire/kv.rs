@@ -13,8 +13,6 @@ use utoipa::{PartialSchema, ToSchema};
 use super::bytestring::{self, Encoded, KEY, VALUE};
 use super::lease_id;
 use super::size::Encoding;
-use crate::state;
-use crate::types::Key;
 
 /// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -95,20 +93,6 @@ impl Record {
         out.serialize_field("version", &self.version)?;
         lease_id::put(out, lease_id::LEASE, self.lease)
     }
-
-    /// Converts a record of the state machine, with or without its value.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(record: state::Record, keys_only: bool) -> Self {
-        Self {
-            key: record.key.into_bytes(),
-            value: (!keys_only).then_some(record.value),
-            create_revision: record.meta.create_revision.get(),
-            mod_revision: record.meta.mod_revision.get(),
-            version: record.meta.version,
-            lease: record.meta.lease.get(),
-        }
-    }
 }
 
 /// The response to a put: the key and its new metadata.
@@ -167,21 +151,6 @@ impl Serialize for PutReply {
         out.serialize_field("version", &self.version)?;
         lease_id::put(&mut out, lease_id::LEASE, self.lease)?;
         out.end()
-    }
-}
-
-impl PutReply {
-    /// Converts the state machine's result of a put.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(key: Key, meta: state::RecordMeta) -> Self {
-        Self {
-            key: key.into_bytes(),
-            create_revision: meta.create_revision.get(),
-            mod_revision: meta.mod_revision.get(),
-            version: meta.version,
-            lease: meta.lease.get(),
-        }
     }
 }
 

@@ -1,8 +1,11 @@
 //! The JSON types of the HTTP API, shared by the server and the client.
 //!
 //! Byte strings are plain strings if they are UTF-8, and base64 in `…_base64` otherwise. Numbers in requests are below
-//! 2^53; a larger lease id is a string. Unknown fields are an error in a request and are ignored in a response, so an older client can talk to a newer
-//! server. Configurable limits are checked on conversion to the types of the state machine.
+//! 2^53; a larger lease id is a string. Unknown fields are an error in a request and are ignored in a response, so an
+//! older client can talk to a newer server.
+//!
+//! This module does not depend on the server's internals. `api::convert` converts from and to their types, and checks
+//! the configurable limits.
 
 mod backups;
 mod browse;
@@ -54,6 +57,7 @@ pub use cluster::{
     LevelRequest, MemberInfo, MemberRole, NodeRole, PeerInfo, PendingChange, QuorumInfo, SizesInfo, StatusReply,
     Timers, ViewSource,
 };
+pub(crate) use compare::RANGE_IN_RANGE;
 pub use compare::{Compare, CompareOperator, CompareTarget};
 pub(crate) use digest::ConfirmedDigest;
 pub use digest::DigestReply;

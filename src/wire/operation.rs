@@ -1,7 +1,6 @@
 //! JSON types of the operations in a transaction.
 //!
-//! Options added after the first release use the same JSON operation names but separate Rust types. Conversion checks
-//! the limits of a single operation; `txn` checks those of the whole transaction.
+//! Options added after the first release use the same JSON operation names but separate Rust types.
 
 use std::borrow::Cow;
 
@@ -15,11 +14,7 @@ use utoipa::{PartialSchema, ToSchema};
 use super::bytestring::{self, KEY, VALUE, number_if_any};
 use super::kv::schema_of;
 use super::lease_id::{self, RequestedId};
-use super::problem::Invalid;
 use super::{Selector, TxnRequest};
-use crate::state::{self, Span};
-use crate::types::limits::{PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
-use crate::types::{self, LeaseId, Revision};
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize)]
@@ -511,74 +506,5 @@ impl Serialize for TxnDeleteWithPrev {
         self.selector.put(&mut out)?;
         out.serialize_field("prev", &true)?;
         out.end()
-    }
-}
-
-impl TxnOp {
-    /// Converts the operation to the state machine's type, and checks the limits of a single operation.
-    pub(super) fn into_state(self, value_bytes_max: usize) -> Result<state::TxnOp, Invalid> {
-        match self {
-            Self::Put(put) => {
-                check_value(&put.value, value_bytes_max)?;
-                let key = types::Key::new(put.key).map_err(Invalid::key)?;
-                Ok(state::TxnOp::Put { key, value: put.value, lease: LeaseId::new(put.lease) })
-            }
-            Self::Update(TxnUpdate { key, value, lease, prev }) => {
-                value.as_ref().map_or(Ok(()), |value| check_value(value, value_bytes_max))?;
-                let key = types::Key::new(key).map_err(Invalid::key)?;
-                Ok(state::TxnOp::Update { key, value, lease: lease.map(LeaseId::new), previous: prev })
-            }
-            Self::Get(get) => {
-                let limit = get.limit()?;
-                Ok(state::TxnOp::Get { selector: get.selector.into_state()?, limit, keys_only: get.keys_only })
-            }
-            Self::Query(query) => Ok(state::TxnOp::Query(Box::new(query.into_state()?))),
-            Self::Delete(delete) => Ok(state::TxnOp::Delete { selector: delete.selector.into_state()? }),
-            Self::Take(take) => Ok(state::TxnOp::Take { selector: take.selector.into_state()? }),
-            Self::Txn(txn) => match txn.into_parts(value_bytes_max) {
-                Ok(txn) => Ok(state::TxnOp::Txn(Box::new(txn))),
-                Err(invalid) => Err(Invalid { detail: format!("txn.{}", invalid.detail), ..invalid }),
-            },
-        }
-    }
-}
-
-fn check_value(value: &Bytes, value_bytes_max: usize) -> Result<(), Invalid> {
-    if value.len() > value_bytes_max {
-        let detail = format!("the value has {} bytes; at most {value_bytes_max} are allowed", value.len());
-        return Err(Invalid::too_large(detail));
-    }
-    Ok(())
-}
-
-impl TxnGet {
-    fn limit(&self) -> Result<u32, Invalid> {
-        let limit = self.limit.unwrap_or(PAGE_RECORDS_DEFAULT as u64);
-        let allowed = (1..=PAGE_RECORDS_MAX as u64).contains(&limit).then(|| u32::try_from(limit).ok()).flatten();
-        allowed.ok_or_else(|| Invalid::request(format!("`limit` is {limit}; 1 to {PAGE_RECORDS_MAX} are allowed")))
-    }
-}
-
-impl TxnQuery {
-    fn into_state(self) -> Result<state::Query, Invalid> {
-        let Self { get, options } = self;
-        let revision = |revision: Option<u64>| Revision::new(revision.unwrap_or_default());
-        let span = |min, max| Span { min: revision(min), max: revision(max) };
-        Ok(state::Query {
-            limit: if options.count_only { 0 } else { get.limit()? },
-            selector: get.selector.into_state()?,
-            keys_only: get.keys_only,
-            revision: revision(options.revision),
-            modified: span(options.min_mod_revision, options.max_mod_revision),
-            created: span(options.min_create_revision, options.max_create_revision),
-            sort: match options.sort {
-                None | Some(SortBy::Key) => state::SortBy::Key,
-                Some(SortBy::Version) => state::SortBy::Version,
-                Some(SortBy::CreateRevision) => state::SortBy::CreateRevision,
-                Some(SortBy::ModRevision) => state::SortBy::ModRevision,
-                Some(SortBy::Value) => state::SortBy::Value,
-            },
-            descending: options.order == Some(SortOrder::Desc),
-        })
     }
 }

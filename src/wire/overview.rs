@@ -14,7 +14,6 @@ use super::{
     ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,
     SyncsReply, ViewSource,
 };
-use crate::node;
 
 /// The responses of `POST /v1/cluster/leader`, for the OpenAPI document.
 pub(crate) struct AnyTransferReply;
@@ -129,15 +128,6 @@ pub struct TransferPreview {
     pub warnings: Vec<String>,
 }
 
-impl TransferPreview {
-    pub(crate) fn new(preview: node::TransferPreview) -> Self {
-        let node::TransferPreview { leader, target, term, lag_entries, warnings } = preview;
-        let would_move = leader.0 != target.0;
-        let (leader, to) = (leader.into(), target.into());
-        Self { dry_run: true, leader, to, term: term.get(), would_move, lag_entries, warnings }
-    }
-}
-
 /// What can be restored from an archive, and what `quorate restore` needs for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
@@ -191,18 +181,6 @@ pub struct ArchivedFull {
     pub point: ArchivePoint,
     /// Its stored size in bytes.
     pub bytes: u64,
-}
-
-impl BackupWindowsReply {
-    pub(crate) fn new(name: &str, archive: node::ArchiveWindows) -> Self {
-        let node::ArchiveWindows { url, cluster, encrypted, store_options, windows, fulls, truncated } = archive;
-        let point =
-            |node::ArchivePoint { index, revision, time_unix_ms }| ArchivePoint { index, revision, time_unix_ms };
-        let windows =
-            windows.into_iter().map(|(from, to)| RestoreWindow { from: point(from), to: point(to) }).collect();
-        let fulls = fulls.into_iter().map(|(at, bytes)| ArchivedFull { point: point(at), bytes }).collect();
-        Self { name: name.to_owned(), url, cluster, encrypted, store_options, windows, fulls, truncated }
-    }
 }
 
 /// All syncs, with the lag that the leader reports.

@@ -10,7 +10,6 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::bytestring::{self, PREFIX};
 use super::kv::schema_of;
-use crate::state;
 
 /// A quota and its usage.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -63,13 +62,6 @@ impl Serialize for QuotaInfo {
 }
 
 schema_of!(QuotaInfo, QuotaFields, "QuotaInfo");
-
-impl From<state::Quota> for QuotaInfo {
-    fn from(quota: state::Quota) -> Self {
-        let state::Quota { prefix, limit_bytes, used_bytes } = quota;
-        Self { prefix, limit_bytes: Some(limit_bytes), used_bytes, counting: used_bytes.is_none() }
-    }
-}
 
 /// The whole store, and all quotas.
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]

@@ -6,7 +6,6 @@ use utoipa::ToSchema;
 
 use super::selector::Selector;
 use super::users::{RightFields, RightInfo, RightName};
-use crate::state::{Grant, KeyScope, ScopedGrant};
 
 /// A permission on one key or on a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -78,23 +77,6 @@ pub struct RoleDetails {
     pub ranges: Vec<RangeRight>,
 }
 
-impl RoleDetails {
-    pub(crate) fn new(name: &str, grants: &[ScopedGrant]) -> Self {
-        let mut role = Self { name: name.to_owned(), rights: Vec::new(), ranges: Vec::new() };
-        for grant in grants {
-            let right = grant.right.into();
-            match grant.scope.clone() {
-                KeyScope::Prefix(prefix) => role.rights.push(RightInfo { right, prefix }),
-                KeyScope::Key(key) => role.ranges.push(RangeRight { right, keys: Selector::Key(key) }),
-                KeyScope::Range { start, end } => {
-                    role.ranges.push(RangeRight { right, keys: Selector::Range { start, end } });
-                }
-            }
-        }
-        role
-    }
-}
-
 /// All roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = RolesReply)]
@@ -116,19 +98,4 @@ pub struct RoleRights {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<RangeRightFields>)]
     pub ranges: Vec<RangeRight>,
-}
-
-impl RoleRights {
-    pub(crate) fn into_grants(self) -> Vec<ScopedGrant> {
-        let on_range = |RangeRight { right, keys }| {
-            let scope = match keys {
-                Selector::Key(key) => KeyScope::Key(key),
-                Selector::Prefix(prefix) => KeyScope::Prefix(prefix),
-                Selector::Range { start, end } => KeyScope::Range { start, end: end.filter(|end| !end.is_empty()) },
-            };
-            ScopedGrant { right: right.into(), scope }
-        };
-        let on_prefixes = self.rights.into_iter().map(|info| ScopedGrant::from(&Grant::from(info)));
-        on_prefixes.chain(self.ranges.into_iter().map(on_range)).collect()
-    }
 }

@@ -10,7 +10,6 @@ use utoipa::{PartialSchema, ToSchema};
 use super::kv::schema_of;
 use super::lease_id;
 use super::{PutReply, Record};
-use crate::state;
 
 /// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -190,46 +189,6 @@ impl From<TxnOpReplyFields> for TxnOpReply {
             TxnOpReplyFields::Txn(inner) => Self::Txn(inner),
             TxnOpReplyFields::Grant(granted) => Self::Grant(granted),
             TxnOpReplyFields::Revoke(deleted) => Self::Revoke(deleted),
-        }
-    }
-}
-
-impl From<state::TxnReply> for TxnReply {
-    fn from(reply: state::TxnReply) -> Self {
-        Self {
-            succeeded: reply.succeeded,
-            revision: reply.revision.get(),
-            responses: reply.responses.into_iter().map(Into::into).collect(),
-        }
-    }
-}
-
-impl From<state::OpReply> for TxnOpReply {
-    fn from(reply: state::OpReply) -> Self {
-        let items = |records: Vec<state::Record>, keys_only| {
-            records.into_iter().map(|record| Record::from_state(record, keys_only)).collect::<Vec<_>>()
-        };
-        match reply {
-            state::OpReply::Put { key, meta } => Self::Put(PutReply::from_state(key, meta)),
-            state::OpReply::Get { records, count, keys_only } => {
-                Self::Get(GetReply { count, items: items(records, keys_only) })
-            }
-            state::OpReply::Delete { deleted } => Self::Delete(DeletedReply { deleted }),
-            state::OpReply::Updated { key, meta, previous } => {
-                let prev = Record::from_state(previous, false);
-                Self::Updated(UpdatedReply { put: PutReply::from_state(key, meta), prev })
-            }
-            state::OpReply::Found { records, count, more, keys_only } => {
-                Self::Found(QueryReply { count, more, items: items(records, keys_only) })
-            }
-            state::OpReply::Taken { records } => {
-                Self::Taken(DeletedWithPrevReply { deleted: records.len() as u64, prev: items(records, false) })
-            }
-            state::OpReply::Granted { lease } => Self::Grant(GrantedReply { lease: lease.get() }),
-            state::OpReply::Revoked { deleted, .. } => Self::Revoke(DeletedReply { deleted }),
-            state::OpReply::Txn { succeeded, responses } => {
-                Self::Txn(NestedTxnReply { succeeded, responses: responses.into_iter().map(Into::into).collect() })
-            }
         }
     }
 }

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::bytestring::{self, PREFIX};
-use crate::state::{Grant, Permission};
 
 /// Whether authentication is enabled, and who the caller is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -142,30 +141,6 @@ pub enum RightName {
     Admin,
 }
 
-impl From<Permission> for RightName {
-    fn from(right: Permission) -> Self {
-        match right {
-            Permission::Read => Self::Read,
-            Permission::Write => Self::Write,
-            Permission::Watch => Self::Watch,
-            Permission::Lock => Self::Lock,
-            Permission::Admin => Self::Admin,
-        }
-    }
-}
-
-impl From<RightName> for Permission {
-    fn from(right: RightName) -> Self {
-        match right {
-            RightName::Read => Self::Read,
-            RightName::Write => Self::Write,
-            RightName::Watch => Self::Watch,
-            RightName::Lock => Self::Lock,
-            RightName::Admin => Self::Admin,
-        }
-    }
-}
-
 /// A permission on a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "RightFields")]
@@ -203,18 +178,6 @@ impl Serialize for RightInfo {
         out.serialize_field("right", &self.right)?;
         bytestring::put(&mut out, PREFIX, &self.prefix)?;
         out.end()
-    }
-}
-
-impl From<&Grant> for RightInfo {
-    fn from(grant: &Grant) -> Self {
-        Self { right: grant.right.into(), prefix: grant.prefix.clone() }
-    }
-}
-
-impl From<RightInfo> for Grant {
-    fn from(info: RightInfo) -> Self {
-        Self { right: info.right.into(), prefix: info.prefix }
     }
 }
 

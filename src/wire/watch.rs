@@ -12,7 +12,6 @@ use super::bytestring::{self, Encoded, KEY, VALUE};
 use super::kv::schema_of;
 use super::size::Encoding;
 use super::{Invalid, LockReply, Record};
-use crate::state::{Change, VersionedRecord};
 
 /// A message of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
@@ -182,21 +181,6 @@ impl WatchEvent {
         *prev =
             Some(Record { key: key.clone(), value: None, create_revision: 0, mod_revision: 0, version: 0, lease: 0 });
         self
-    }
-
-    /// Converts a change of the state machine, without the previous record.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(record: &VersionedRecord) -> Self {
-        let (key, mod_revision) = (record.key.as_bytes().clone(), record.revision.get());
-        match &record.change {
-            Change::Put { create_revision, version, lease, value } => {
-                let (create_revision, version, lease) = (create_revision.get(), *version, lease.get());
-                let value = Some(value.clone());
-                Self::Put { record: Record { key, value, create_revision, mod_revision, version, lease }, prev: None }
-            }
-            Change::Delete => Self::Delete { key, mod_revision, prev: None },
-        }
     }
 }
 

@@ -42,7 +42,7 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 const AUTHENTICATE_PATH: &str = "/v3/auth/authenticate";
 
-/// The reasons for which etcd cancels a watch that a new token would be accepted for.
+/// The cancel reasons of a watch after which a new token may be accepted.
 const TOKEN_EXPIRED: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
 
 /// A client of one etcd.
@@ -55,7 +55,7 @@ pub struct Etcd {
     token: Arc<Mutex<Option<HeaderValue>>>,
 }
 
-/// Without the password.
+/// Omits the password.
 impl std::fmt::Debug for Etcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Etcd").field(&redact_url(&self.url)).finish()
@@ -76,9 +76,9 @@ pub struct EtcdKey {
 /// A change of a key without a lease. A key that gets a lease counts as deleted. Later changes of it are omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EtcdChange {
-    /// It was written.
+    /// A put, with its key and value.
     Put(Bytes, Bytes),
-    /// It was deleted.
+    /// A delete, with its key.
     Delete(Bytes),
 }
 

@@ -43,7 +43,7 @@ const META_BYTES: usize = 56;
 /// No tree that fits on a disk is deeper.
 const DEPTH_MAX: usize = 64;
 
-/// A revision: two numbers, with a separator between them.
+/// The length of an encoded revision: the main and the sub revision, with a separator between them.
 pub(super) const REVISION_BYTES: usize = 17;
 
 /// etcd's file has whole blocks of this size, unless a hash follows.
@@ -180,7 +180,7 @@ impl<'a> Database<'a> {
         self.pages_left.set(self.pages_left.get().checked_sub(1)?);
         let begin = usize::try_from(number).ok()?.checked_mul(self.page_bytes)?;
         let read = |len: usize| (begin.checked_add(len)? <= self.len).then(|| (self.read_at)(begin, len))?;
-        // A hole in a file has no number.
+        // Every page starts with its own number, which detects a zeroed hole in the file.
         let first = read(self.page_bytes).filter(|page| u64_at(page, 0) == Some(number))?;
         match u32_at(&first, 12)? as usize {
             0 => Some(first),
@@ -210,8 +210,8 @@ impl<'a> Database<'a> {
 
 /// The flags, key and value of the element at an offset.
 fn leaf_element(page: &[u8], element: usize) -> Option<(u32, &[u8], &[u8])> {
-    let [flags, place, key, value] = [0, 4, 8, 12].map(|at| u32_at(page, element + at));
-    let key_begins = element.checked_add(place? as usize)?;
+    let [flags, key_offset, key, value] = [0, 4, 8, 12].map(|at| u32_at(page, element + at));
+    let key_begins = element.checked_add(key_offset? as usize)?;
     let value_begins = key_begins.checked_add(key? as usize)?;
     let value_ends = value_begins.checked_add(value? as usize)?;
     Some((flags?, page.get(key_begins..value_begins)?, page.get(value_begins..value_ends)?))
@@ -226,8 +226,8 @@ fn meta(bytes: &[u8]) -> Option<(usize, u64)> {
         (is_whole && u32_at(meta, 4)? == VERSION && size.is_power_of_two()).then_some((txn, size, root))
     };
     // The second meta page follows the first, and the page size depends on the machine.
-    let places = std::iter::once(0).chain((9..=16).map(|bits| 1_usize << bits));
-    places.filter_map(meta).max().map(|(_, size, root)| (size, root))
+    let offsets = std::iter::once(0).chain((9..=16).map(|bits| 1_usize << bits));
+    offsets.filter_map(meta).max().map(|(_, size, root)| (size, root))
 }
 
 /// Reads the newest value of each key.
@@ -268,11 +268,11 @@ mod tests {
     fn leaf(number: u64, elements: &[(u32, Vec<u8>, Vec<u8>)]) -> Vec<u8> {
         let mut page =
             [&number.to_le_bytes()[..], &LEAF.to_le_bytes(), &(elements.len() as u16).to_le_bytes(), &[0; 4]].concat();
-        let mut place = elements.len() * ELEMENT;
+        let mut key_offset = elements.len() * ELEMENT;
         for (flags, key, value) in elements {
-            let numbers = [*flags, place as u32, key.len() as u32, value.len() as u32];
+            let numbers = [*flags, key_offset as u32, key.len() as u32, value.len() as u32];
             page.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
-            place = place + key.len() + value.len() - ELEMENT;
+            key_offset = key_offset + key.len() + value.len() - ELEMENT;
         }
         page.extend(elements.iter().flat_map(|(_, key, value)| [&key[..], value].concat()));
         assert!(page.len() <= PAGE);
@@ -289,7 +289,7 @@ mod tests {
         page
     }
 
-    fn kept(revision: u64, is_delete: bool, key: &str, value: &str, lease: u8) -> (u32, Vec<u8>, Vec<u8>) {
+    fn key_element(revision: u64, is_delete: bool, key: &str, value: &str, lease: u8) -> (u32, Vec<u8>, Vec<u8>) {
         let mark = if is_delete { &b"t"[..] } else { b"" };
         let name = [&revision.to_be_bytes()[..], b"_", &[0; 8], mark].concat();
         let field = |number: u8, text: &str| [&[number << 3 | 2, text.len() as u8], text.as_bytes()].concat();
@@ -300,12 +300,12 @@ mod tests {
     fn snapshot() -> Vec<u8> {
         let bucket = [3_u64, 0].map(u64::to_le_bytes).concat();
         let keys = [
-            kept(2, false, "a", "old", 0),
-            kept(3, false, "b", "gone", 0),
-            kept(4, false, "a", "new", 0),
-            kept(5, true, "b", "", 0),
-            kept(6, false, "worker", "here", 7),
-            kept(7, false, "c", "", 0),
+            key_element(2, false, "a", "old", 0),
+            key_element(3, false, "b", "gone", 0),
+            key_element(4, false, "a", "new", 0),
+            key_element(5, true, "b", "", 0),
+            key_element(6, false, "worker", "here", 7),
+            key_element(7, false, "c", "", 0),
         ];
         let root = leaf(2, &[(IS_BUCKET, b"key".into(), bucket), (0, b"meta".into(), vec![])]);
         [meta_page(0, 8, 9), meta_page(1, 9, 2), root, leaf(3, &keys)].concat()
@@ -336,7 +336,7 @@ mod tests {
         for end in (32..file.len()).step_by(7).filter(|end| end % BLOCK_BYTES != HASH_BYTES) {
             assert!(read_as_text(file[..end].to_vec()).is_err(), "{end}");
         }
-        // Whatever a byte becomes: no panic, and no endless tree.
+        // No changed byte may cause a panic or an endless walk.
         for at in 0..file.len() {
             for flip in [1, 0x80, 0xFF] {
                 let mut other = file.clone();

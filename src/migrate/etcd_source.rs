@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 
 use super::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey};
 use super::formats::{ItemError, Pair};
-use super::live::{Connection, Pager, SourceError, SourceOptions, Tracker, is_delete, with_patience};
+use super::live::{Connection, Pager, SourceError, SourceOptions, Tracker, is_delete, retry_while_unavailable};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::types::{Key, KeyRange};
@@ -27,7 +27,7 @@ pub(crate) struct EtcdSource {
     transport: Transport,
     /// Only keys with this prefix are read.
     prefix: Bytes,
-    /// With gRPC; it continues after the copy.
+    /// Only with gRPC: returns the changes after the copy.
     tracker: Option<Tracker>,
     revision: u64,
     pub(crate) pairs: Vec<Pair>,
@@ -227,7 +227,7 @@ type Values = BTreeMap<Bytes, Option<Bytes>>;
 async fn copy(tracker: &mut Tracker, keys: &mut Values, progress: impl Fn(usize)) -> Result<u64, Error> {
     let newest = tracker.newest();
     loop {
-        let events = with_patience(async || tracker.next().await).await?;
+        let events = retry_while_unavailable(async || tracker.next().await).await?;
         progress(events.len());
         for event in events {
             let (is_delete, kv) = (is_delete(&event), event.kv.unwrap_or_default());
@@ -243,7 +243,7 @@ async fn copy(tracker: &mut Tracker, keys: &mut Values, progress: impl Fn(usize)
     }
 }
 
-/// As [`copy`]. A compaction ends it.
+/// Like [`copy`], but fails if etcd compacts the revision meanwhile.
 async fn copy_through_gateway(
     etcd: &Etcd,
     prefix: &Bytes,

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use super::IMPORT_VALUE_BYTES_MAX;
 use super::formats::{ItemError, Pair, Parsed, excerpt, first_few};
 
-/// Files that tools leave in a folder. Other names with a dot count: `.dockerconfigjson` is a key of a Kubernetes Secret.
+/// Metadata files that tools leave in a folder. Other dotfiles are imported: `.dockerconfigjson` is a key of a
+/// Kubernetes Secret.
 const IGNORED: [&str; 7] = [".git", ".hg", ".svn", ".DS_Store", "Thumbs.db", "desktop.ini", "lost+found"];
 
 pub(crate) fn read(folder: &Path) -> io::Result<Parsed> {

@@ -74,7 +74,7 @@ impl Importer<'_> {
     }
 
     fn key_of(&self, Pair { key, value, .. }: &Pair) -> Result<Key, String> {
-        // With a prefix, the result would be a valid key.
+        // Check before adding the prefix, which would make an empty key valid.
         if key.is_empty() {
             return Err("the key is missing".to_owned());
         }

@@ -113,7 +113,9 @@ async fn check_source(node: &Node, files: &SyncFiles, declaration: &SyncDeclarat
 /// Checks both directions of a switchover.
 async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -> Result<(), Interrupt> {
     // The command reports an unknown sync, and repeating it during a switchover changes nothing.
-    let Some(mirror) = settled(node, name).await?.filter(|mirror| !mirror.is_switching) else { return Ok(()) };
+    let Some(mirror) = wait_until_healthy(node, name).await?.filter(|mirror| !mirror.is_switching) else {
+        return Ok(());
+    };
     let declaration = parse(&mirror.declaration)?;
     let reverse = ReverseMirror::new(node, name, &declaration).map_err(Interrupt::Failed)?;
     let (source, newest) = connect(node, files, &declaration, &mirror.progress).await?;
@@ -154,8 +156,8 @@ async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -
     )))
 }
 
-/// The mirror, once it is healthy.
-async fn settled(node: &Node, name: &str) -> Result<Option<Mirror>, Interrupt> {
+/// Waits up to [`SETTLE_TIME`] for the mirror to be healthy, and returns it; `None` if it does not exist.
+async fn wait_until_healthy(node: &Node, name: &str) -> Result<Option<Mirror>, Interrupt> {
     let began = clock::now();
     loop {
         let Some(mirror) = node.mirrors().get(name).cloned() else { return Ok(None) };

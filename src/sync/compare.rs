@@ -76,12 +76,12 @@ impl SyncRunner {
                 }
                 continue;
             }
-            let there =
+            let remote =
                 source_page(&mut self.pager, &source.client, part, &comparing, at.revision, &mut listing).await?;
-            let here = self.local_page(&part.into, comparing.behind.as_ref()).await?;
+            let local = self.local_page(&part.into, comparing.behind.as_ref()).await?;
             let (repaired, mut page) =
-                (comparing.repaired, there.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
-            let steps = differences(at, comparing, there, here, &part.into, self.is_first_copy());
+                (comparing.repaired, remote.digest(range(&part.from, comparing.behind.as_ref())?, part.from.len()));
+            let steps = differences(at, comparing, remote, local, &part.into, self.is_first_copy());
             page.repairs = steps.iter().flat_map(|step| &step.now.comparing).any(|now| now.repaired > repaired);
             if at.revision > Revision::ZERO && steps.iter().any(|step| !step.writes.is_empty()) {
                 Box::pin(self.confirm_page(source, page, at.revision, &mut fallback)).await?;
@@ -106,8 +106,8 @@ impl SyncRunner {
         if self.is_first_copy() {
             return;
         }
-        let named = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
-        for (key, value) in step.writes.iter().take(KEYS_LOGGED.saturating_sub(named) as usize) {
+        let logged = at.comparing.as_ref().map_or(0, |comparing| comparing.repaired);
+        for (key, value) in step.writes.iter().take(KEYS_LOGGED.saturating_sub(logged) as usize) {
             let by = if value.is_some() { "put" } else { "delete" };
             tracing::warn!(sync = self.name, key = %key.escape_ascii(), by, "repairing a key that differs from the source");
         }
@@ -127,15 +127,15 @@ impl SyncRunner {
             return Ok(DigestComparison::Differs(None));
         }
         let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
-        let there = range(&part.from, comparing.behind.as_ref())?;
-        let there = match source.digest(&there, part.from.len(), DIGEST_KEYS, read).await {
-            Ok(there) => there.value,
+        let remote = range(&part.from, comparing.behind.as_ref())?;
+        let remote = match source.digest(&remote, part.from.len(), DIGEST_KEYS, read).await {
+            Ok(remote) => remote.value,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
             // An earlier release has no digests.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),
             Err(error) => return Err(error.into()),
         };
-        let last = there.last.map(|last| without_prefix(&last, &part.from));
+        let last = remote.last.map(|last| without_prefix(&last, &part.from));
         let mut own = range(&part.into, comparing.behind.as_ref())?;
         if let Some(last) = &last {
             match KeyRange::new(own.start().clone(), Some(bound_after(&part.into, last))) {
@@ -145,13 +145,13 @@ impl SyncRunner {
             }
         }
         let (view, skip) = (self.view(None).await?, part.into.len());
-        let here = host::blocking(move || view.digest(&own, skip, there.keys as usize + 1, usize::MAX)).await;
-        let here = here.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))?;
+        let local = host::blocking(move || view.digest(&own, skip, remote.keys as usize + 1, usize::MAX)).await;
+        let local = local.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))?;
         // A local key with a lease must be written again.
-        if here.is_leased || here.keys != there.keys || here.to_hex() != there.digest {
+        if local.is_leased || local.keys != remote.keys || local.to_hex() != remote.digest {
             return Ok(DigestComparison::Differs(last));
         }
-        let equal = comparing.equal + here.keys;
+        let equal = comparing.equal + local.keys;
         Ok(DigestComparison::Equal(match last {
             Some(last) => ComparisonProgress { behind: Some(last), equal, ..comparing.clone() },
             None => ComparisonProgress { part: comparing.part + 1, behind: None, equal, ..comparing.clone() },
@@ -162,8 +162,9 @@ impl SyncRunner {
     async fn local_page(&self, prefix: &str, behind: Option<&Bytes>) -> Result<KeyPage, Interrupt> {
         let page = self.page(range(prefix, behind)?, None).await?;
         // A key with a lease would expire, so it counts as different and is written again.
-        let is_free = |one: &state::Record| one.meta.lease == LeaseId::ZERO;
-        let kept = |one: state::Record| (one.key.as_bytes().slice(prefix.len()..), is_free(&one).then_some(one.value));
+        let has_no_lease = |one: &state::Record| one.meta.lease == LeaseId::ZERO;
+        let kept =
+            |one: state::Record| (one.key.as_bytes().slice(prefix.len()..), has_no_lease(&one).then_some(one.value));
         Ok(KeyPage { records: page.records.into_iter().map(kept).collect(), more: page.more })
     }
 }
@@ -201,7 +202,8 @@ async fn source_page(
     Ok(side)
 }
 
-/// A page of one side: keys without their prefix, in order, with values; without one where it can't be equal to any.
+/// A page of local or source keys, in order and without their prefix. A value of `None` never compares equal to the
+/// source's.
 struct KeyPage {
     records: Vec<(Bytes, Option<Bytes>)>,
     more: bool,
@@ -228,28 +230,28 @@ impl KeyPage {
 fn differences(
     at: &MirrorProgress,
     mut comparing: ComparisonProgress,
-    there: KeyPage,
-    here: KeyPage,
+    remote: KeyPage,
+    local: KeyPage,
     prefix: &str,
     is_first_copy: bool,
 ) -> Vec<MirrorStep> {
-    let end = match (there.end(), here.end()) {
-        (Some(there), Some(here)) => Some(there.min(here).clone()),
+    let end = match (remote.end(), local.end()) {
+        (Some(remote), Some(local)) => Some(remote.min(local).clone()),
         (one, other) => one.or(other).cloned(),
     };
     let within = |(key, _): &(Bytes, Option<Bytes>)| end.as_ref().is_none_or(|end| key <= end);
-    let mut there = there.records.into_iter().take_while(within).peekable();
-    let mut here = here.records.into_iter().take_while(within).peekable();
+    let mut remote = remote.records.into_iter().take_while(within).peekable();
+    let mut local = local.records.into_iter().take_while(within).peekable();
     let (mut steps, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
     loop {
-        let order = match (there.peek(), here.peek()) {
-            (Some((there, _)), Some((here, _))) => there.cmp(here),
+        let order = match (remote.peek(), local.peek()) {
+            (Some((remote, _)), Some((local, _))) => remote.cmp(local),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (None, None) => break,
         };
-        let ours = if order == Ordering::Less { None } else { here.next() };
-        let theirs = if order == Ordering::Greater { None } else { there.next() };
+        let ours = if order == Ordering::Less { None } else { local.next() };
+        let theirs = if order == Ordering::Greater { None } else { remote.next() };
         let key = theirs.as_ref().or(ours.as_ref()).map(|(key, _)| key.clone()).unwrap_or_default();
         if ours == theirs {
             comparing.equal += 1;

@@ -17,7 +17,7 @@ use crate::wire::SyncDeclaration;
 /// The pause between retries, while the cluster bootstraps or its format level is too low.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Declares all of them, until the node stops.
+/// Adds the configured syncs to the cluster. Retries until that is done or the node stops.
 pub(crate) async fn declare(node: Node, syncs: Vec<(Name, SyncDeclaration)>, stopping: CancellationToken) {
     let work = async {
         for (name, declaration) in declaration_order(syncs) {

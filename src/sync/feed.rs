@@ -97,7 +97,7 @@ impl SyncRunner {
         connection.connect().await.map_err(Interrupt::Failed)?;
         let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
-            // A replica was wrong. The backlog is intact, but any earlier event may be wrong.
+            // A replica had corrupt data. The backlog is intact, but any earlier event may be wrong.
             if at.source == Some(ClusterId::ZERO) {
                 let to = at.revision.min(self.node.mirrors().fault_revision());
                 return self.report_gap_after(&mut connection, at, Revision::ZERO, to).await;

@@ -69,7 +69,7 @@ impl SyncFiles {
     }
 }
 
-/// Names the options of a sync in a TLS error, which names those of a client command.
+/// Rewrites the client flags in a TLS error, such as `--cacert`, to a sync's flags, such as `--remote-cacert`.
 pub(super) fn with_sync_options(error: &str) -> String {
     error.replace("--cacert", "--remote-cacert").replace("--cert", "--remote-cert")
 }

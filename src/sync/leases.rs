@@ -19,7 +19,7 @@ use crate::wire::{Code, Record, SyncPart};
 /// How many TTLs are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 32;
 
-/// With how many of its keys the TTL of a lease is asked for.
+/// The most keys of a lease that are tried when its TTL is looked up.
 const KEYS_TRIED: usize = 4;
 
 /// The keys in one page of a scan.

@@ -37,7 +37,8 @@ impl SyncRunner {
         let newest = match self.verify_source(source, parts, &progress).await {
             Ok(newest) => newest,
             Err(error) => {
-                // A source that is behind may have had a wrong replica, whose alarm can be gone once it has caught up.
+                // A source that is behind the mirror may have had a corrupt replica. Check now, because its alarm can
+                // be gone once it has caught up.
                 if self.status.at != contacted_at
                     && let Ok(Some(faults)) = source.new_faults(&self.handled_faults()).await
                 {

@@ -134,7 +134,7 @@ impl SyncRunner {
         }
     }
 
-    /// Never ends by itself.
+    /// Runs rounds until the task is cancelled.
     pub(super) async fn run(mut self) {
         let mut pause = RETRY_PAUSE_MIN;
         loop {

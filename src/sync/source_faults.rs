@@ -52,7 +52,7 @@ pub(super) struct HandledFaults {
 
 /// A page of keys that one member of the source has returned.
 pub(super) struct PageDigest {
-    /// It starts where the page starts.
+    /// The range from the start of the page to the end of the prefix.
     pub(super) range: KeyRange,
     pub(super) skip: usize,
     pub(super) digest: Digest,
@@ -61,7 +61,7 @@ pub(super) struct PageDigest {
     pub(super) repairs: bool,
 }
 
-/// What one comparison has done about unconfirmed pages.
+/// The state of one comparison's fallback for pages that no majority confirms.
 #[derive(Default)]
 pub(super) struct Fallback {
     /// `None` until the source was asked for a scrub.
@@ -143,7 +143,7 @@ impl SyncRunner {
         revision: Revision,
         fallback: &mut Fallback,
     ) -> Result<(), Interrupt> {
-        // The extra key shows if the last page lacks one.
+        // Ask for one more key on the last page, to detect a key that is missing from its end.
         let keys = (page.digest.keys as usize + usize::from(!page.has_more)).max(1);
         let is_confirmed = match source.client.confirmed_digest(&page.range, (page.skip, keys), revision.get()).await {
             Ok(there) if there.value.reply.digest == page.digest.to_hex() => there.value.confirmed == Some(true),
@@ -153,7 +153,7 @@ impl SyncRunner {
                 return Err(Interrupt::Failed(why.to_owned()));
             }
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
-            // An earlier release.
+            // An earlier release can't confirm digests.
             Err(error) if matches!(error.code(), Some(Code::BadRequest | Code::NotFound)) => false,
             Err(error) => return Err(error.into()),
         };

@@ -46,7 +46,7 @@ impl SwitchoverAttempt {
     }
 }
 
-/// How far a switchover has come at the source.
+/// The phase of a switchover, as the source's state shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The source accepts writes.

@@ -35,7 +35,7 @@ pub(crate) struct Migrated {
     pub(crate) warnings: Vec<String>,
 }
 
-/// What etcd has besides its keys.
+/// etcd's leases and authentication store.
 #[derive(Default)]
 struct Metadata {
     /// The granted TTL of each lease, in seconds.

@@ -24,7 +24,7 @@ use crate::etcd_proto::etcdserverpb::{
 use crate::etcd_proto::mvccpb::Event;
 use crate::migrate::Error;
 use crate::migrate::etcd_snapshot::Database;
-use crate::migrate::live::{Connection, RESPONSE_TIMEOUT, SourceError, Tracker, is_delete, with_patience};
+use crate::migrate::live::{Connection, RESPONSE_TIMEOUT, SourceError, Tracker, is_delete, retry_while_unavailable};
 
 /// How often the lag is measured and reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The cut-over waits until no client has written for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
-/// How long etcd has to show whether clients wrote to it after the cut-over.
+/// The timeout of the final check for writes that etcd received after the cut-over.
 const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of leases that are read concurrently.
@@ -61,7 +61,7 @@ pub(crate) enum MigrationEvent {
     StillWritten,
 }
 
-/// See the module.
+/// A migration from a running etcd. `R` receives its progress.
 pub(crate) struct LiveMigration<R> {
     connection: Connection,
     tracker: Tracker,
@@ -89,7 +89,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         let mut live = Self { connection, tracker, migration, spool, report, writes: 0 };
         // Fails before the copy if a permission is missing.
         live.has_users().await?;
-        with_patience(async || list_leases(&live.connection).await).await?;
+        retry_while_unavailable(async || list_leases(&live.connection).await).await?;
         while live.tracker.revision().is_none() {
             live.step().await?;
             (live.report)(MigrationEvent::Copying(live.writes));
@@ -100,7 +100,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
     }
 
     async fn step(&mut self) -> Result<(), Error> {
-        let events = with_patience(async || self.tracker.next().await).await?;
+        let events = retry_while_unavailable(async || self.tracker.next().await).await?;
         self.apply(&events)
     }
 
@@ -120,7 +120,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
 
     /// Applies all changes that etcd has now. Returns whether clients made any of them.
     async fn catch_up(&mut self) -> Result<bool, Error> {
-        let (newest, writes) = (with_patience(async || self.tracker.poll_newest().await).await?, self.writes);
+        let (newest, writes) = (retry_while_unavailable(async || self.tracker.poll_newest().await).await?, self.writes);
         while self.tracker.revision().is_none_or(|revision| revision < newest) {
             self.step().await?;
         }
@@ -168,7 +168,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
                     continue;
                 }
             }
-            if !with_patience(async || self.tracker.check_count().await).await? {
+            if !retry_while_unavailable(async || self.tracker.check_count().await).await? {
                 continue;
             }
             // Read after the keys, so every lease of a key is listed unless it has expired.
@@ -186,9 +186,9 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         let migrated = migration.finish(last, metadata, connection.prefix().is_empty()).await?;
         let late_writes = Cell::new(0);
         let check = async {
-            let newest = with_patience(async || tracker.poll_newest().await).await?;
+            let newest = retry_while_unavailable(async || tracker.poll_newest().await).await?;
             while tracker.revision().is_none_or(|revision| revision < newest) {
-                let events = with_patience(async || tracker.next().await).await?;
+                let events = retry_while_unavailable(async || tracker.next().await).await?;
                 late_writes.set(late_writes.get() + count_writes(&events));
             }
             Ok::<_, Error>(())
@@ -203,10 +203,10 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         let read = async |id| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             let call = async || connection.unary("/etcdserverpb.Lease/LeaseTimeToLive", request).await;
-            let lease: LeaseTimeToLiveResponse = with_patience(call).await?;
+            let lease: LeaseTimeToLiveResponse = retry_while_unavailable(call).await?;
             Ok::<_, Error>((id, lease.granted_ttl))
         };
-        let ids = with_patience(async || list_leases(connection).await).await?;
+        let ids = retry_while_unavailable(async || list_leases(connection).await).await?;
         let mut leases: BTreeMap<i64, i64> =
             stream::iter(ids).map(&read).buffer_unordered(LEASES_AT_ONCE).try_collect().await?;
         // These have expired since the listing.
@@ -223,7 +223,8 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
                 self.connection.unary("/etcdserverpb.Auth/RoleList", AuthRoleListRequest {}).await?;
             Ok(!users.users.is_empty() || !roles.roles.is_empty())
         };
-        Ok(self.migration.with_users && with_patience(has_any).await.map_err(|error| error.with(WITHOUT_USERS))?)
+        Ok(self.migration.with_users
+            && retry_while_unavailable(has_any).await.map_err(|error| error.with(WITHOUT_USERS))?)
     }
 
     /// Reads users and roles from a snapshot: no other method returns the password hashes.
@@ -233,7 +234,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         }
         let path = self.migration.builder.stage().join("etcd.db");
         let read = async {
-            let (file, len) = with_patience(async || download(&self.connection, &path).await).await?;
+            let (file, len) = retry_while_unavailable(async || download(&self.connection, &path).await).await?;
             EtcdAuth::read(&Database::open_file(&file, len)?)
         };
         read.await.map_err(|error| error.with("users are read from a snapshot; use --without-users to skip them"))

@@ -1,6 +1,6 @@
 //! Sorts changes by revision in a temporary file. etcd lists keys in key order, and a state is built in revision order.
 //!
-//! Only the position of each change is kept in memory. A few changes never reach the file.
+//! Only the position of each change is kept in memory. No file is created while the changes fit in the buffer.
 
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -14,11 +14,11 @@ use crate::etcd_proto::mvccpb::Event;
 /// Changes are written to the file in parts of this size.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
-/// See the module.
+/// A disk-backed buffer that returns changes in revision order.
 pub(super) struct Spool {
     path: PathBuf,
     file: Option<DataFile>,
-    /// The length of the file, and the bytes that follow it.
+    /// The length of the file. `buffer` has the bytes that follow.
     written: u64,
     buffer: Vec<u8>,
     /// The revision, offset and length of each change.

@@ -59,7 +59,7 @@ impl EtcdAuth {
         for user in self.users {
             counts.users += usize::from(editor.add_user(user)?);
         }
-        // A cluster must not be open to everybody without the operator having asked for that.
+        // Fail rather than silently create a cluster with authentication disabled.
         if self.is_enabled
             && let Err(reason) = editor.apply(UserEdit::Enable { user: ROOT_USER.to_owned() })?
         {

@@ -82,7 +82,7 @@ fn format_of_content(text: &str) -> Result<Format, String> {
     Err(format!("can't detect the format; use --format {candidates}"))
 }
 
-/// Flat `name: value` lines are valid Java properties too. Nested ones are not meant as such.
+/// Flat `name: value` lines are also valid Java properties, so only a nested document is detected as YAML.
 fn is_nested_yaml(text: &str) -> bool {
     yaml::parse(text).is_ok_and(|roots| {
         roots.first().is_some_and(|root| match &*root.value {

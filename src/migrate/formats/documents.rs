@@ -30,7 +30,8 @@ const RECORD_FIELDS: [&str; 9] = [
 /// Where the keys and values are in a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// Decided by the first document. One that has no known layout holds key paths, or else invalid records.
+    /// Detected from the first document. Without a known layout, it is read as key paths, or as records with
+    /// `fallback_to_records`.
     Detect {
         fallback_to_records: bool,
     },

@@ -156,7 +156,7 @@ impl<'a> Reader<'a> {
             rest = match (special, quote) {
                 _ if special == quote && is_end(after) => return Ok(value),
                 _ if special == quote => {
-                    // The text is not quoted, because it is often part of a password.
+                    // The error does not show the text, because it is often part of a password.
                     let reason = format!(
                         "unexpected text after the closing quote; put the whole value of line {first_line} in one pair \
                          of quotes, and write \\\" for a quote inside it"

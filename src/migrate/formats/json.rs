@@ -31,7 +31,7 @@ pub(super) fn parse(text: &str) -> impl Iterator<Item = Result<Node<'_>, TreeErr
     let lines = || text.lines().filter(|line| !line.trim().is_empty());
     let documents = match split(text, text) {
         Ok(documents) => documents.into_iter().map(Ok).collect(),
-        // JSON lines can be read on after an error.
+        // In JSON lines, parsing can continue with the line after an error.
         Err(_) if lines().take(2).any(|line| line.starts_with('{') && line.trim_end().ends_with('}')) => lines()
             .flat_map(|line| match split(text, line) {
                 Ok(documents) => documents.into_iter().map(Ok).collect(),

@@ -64,7 +64,7 @@ fn read_documents(text: &str, format: Format, is_explicit: bool) -> Result<Parse
     match roots {
         Ok(roots) => documents::read(text, syntax, layout, roots.into_iter().map(Ok)),
         Err(mut error) => {
-            // It looks like a space, so the parser's message makes no sense to the user.
+            // A no-break space looks like a space, so the parser's message alone would confuse the user.
             if let Some(at) = text.find('\u{a0}').filter(|at| *at <= error.at) {
                 let (line, _) = LineIndex::new(text).position(at);
                 error.reason.push_str(&format!("; line {line} has a no-break space (U+00A0), which may be the cause"));

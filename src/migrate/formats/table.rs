@@ -126,7 +126,7 @@ fn detect_separator(text: &str, format: Format, first_line: usize) -> Result<cha
     let most = samples.iter().map(|(_, rows)| rows.len()).max().unwrap_or(0);
     let best: Vec<_> = samples.iter().filter(|(_, rows)| rows.len() == most).collect();
     let first = text.chars().find(|character| SEPARATORS.contains(character)).unwrap_or(',');
-    // Of several that fit, the first in the row is the separator if the others are likely in a value.
+    // If several separators fit, choose the first in the row, provided that the others are plausibly part of the value.
     let is_likely = |(separator, rows): &(char, Vec<Row<'_>>)| {
         rows.iter().all(|row| {
             let is_number =
@@ -240,7 +240,7 @@ pub(super) fn read(text: &str, format: Format, options: TableOptions) -> Result<
     Ok(parsed)
 }
 
-/// A spreadsheet does not show such spaces, and the key would not be found under the name that it shows.
+/// A spreadsheet hides whitespace around a key, so the user would not find the key under the name that it shows.
 fn warn_of_spaced_keys(parsed: &mut Parsed) {
     let is_spaced = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| key.trim() != key);
     let lines: Vec<usize> = parsed.pairs.iter().filter(|pair| is_spaced(&pair.key)).map(|pair| pair.line).collect();
@@ -268,7 +268,7 @@ fn check_header(header: &Row<'_>, columns: &Columns, parsed: &mut Parsed) {
 fn pair(row: &Row<'_>, columns: &Columns) -> Result<(Vec<u8>, Vec<u8>), ItemError> {
     let error = |column: usize, reason: String| ItemError::at(row.line, column + 1, reason);
     let (count, width) = (row.cells.len(), columns.width());
-    // A cell under no name is as suspect as one beyond the header.
+    // A cell in an unnamed column is treated like one beyond the last column.
     let is_stray = |index: usize| index >= width || (index > 1 && columns.names[index].is_empty());
     if let Some(stray) = (0..count).find(|index| is_stray(*index) && !row.cells[*index].trim().is_empty()) {
         let hint = "put a value that contains the separator in quotes, or name the columns in a header";

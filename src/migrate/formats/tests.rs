@@ -58,7 +58,7 @@ fn written(format: Format, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<Ite
 
 proptest! {
     #[test]
-    fn what_is_written_comes_back_the_same(
+    fn every_format_round_trips_the_pairs_that_it_can_hold(
         all in prop::collection::btree_map(
             prop_oneof!["[a-zA-Z_][a-zA-Z0-9_]{0,9}", "\\PC{1,9}", "[ =:#!/a\\\\\"']{1,9}"].prop_map(String::into_bytes),
             prop_oneof![
@@ -181,7 +181,7 @@ fn a_table_is_read_whatever_spreadsheet_has_saved_it() {
 }
 
 #[test]
-fn what_kubernetes_and_consul_write_is_read() {
+fn kubernetes_manifests_and_consul_exports_are_read() {
     let map = r#"{"kind":"ConfigMap","metadata":{"name":"app"},"data":{"a":"1"},"binaryData":{"b":"Mg=="}}"#;
     let secret = r#"{"kind":"Secret","metadata":{"name":"db"},"data":{"password":"c2VjcmV0"}}"#;
     assert_eq!(pairs(Format::Configmap, map), [("a".into(), "1".into()), ("b".into(), "2".into())]);

@@ -80,7 +80,9 @@ impl From<SourceError> for Error {
 }
 
 /// Repeats an operation while etcd is unavailable, long enough for a restart.
-pub(crate) async fn with_patience<T>(mut operation: impl AsyncFnMut() -> Result<T, SourceError>) -> Result<T, Error> {
+pub(crate) async fn retry_while_unavailable<T>(
+    mut operation: impl AsyncFnMut() -> Result<T, SourceError>,
+) -> Result<T, Error> {
     let mut attempts = 0;
     loop {
         attempts += 1;
@@ -94,11 +96,11 @@ pub(crate) async fn with_patience<T>(mut operation: impl AsyncFnMut() -> Result<
     }
 }
 
-/// See the module. Clones share the connection and the token.
+/// A connection to one etcd endpoint. Clones share the channel and the token.
 #[derive(Clone)]
-pub(crate) struct Connection(Rc<Shared>);
+pub(crate) struct Connection(Rc<ConnectionState>);
 
-struct Shared {
+struct ConnectionState {
     options: SourceOptions,
     endpoint: Endpoint,
     address: (String, u16),
@@ -123,7 +125,7 @@ impl Connection {
         let tls = (url.scheme() == "https").then(|| options.tls.clone().map_or_else(|| ClientTls::new(None, None), Ok));
         let tls = tls.transpose().map_err(|error| invalid(&error))?.map(|tls| tls.for_http2());
         let host = if let Host::Ipv6(address) = host { address.to_string() } else { host.to_string() };
-        let connection = Self(Rc::new(Shared {
+        let connection = Self(Rc::new(ConnectionState {
             options,
             endpoint,
             address: (host, port),
@@ -149,7 +151,7 @@ impl Connection {
     }
 
     fn client(&self) -> Client {
-        let Shared { endpoint, address, tls, channel, .. } = &*self.0;
+        let ConnectionState { endpoint, address, tls, channel, .. } = &*self.0;
         let connect = || {
             let (address, tls) = (address.clone(), tls.clone());
             endpoint.connect_with_connector_lazy(tower::service_fn(move |_| connect(address.clone(), tls.clone())))

@@ -4,14 +4,14 @@
 //! has reached. The pass thus never needs an old revision, and a compaction does not interrupt it. If the watch loses
 //! history, or is not permitted, another pass finds the differences.
 //!
-//! The versions of each key are returned in order. Between passes, all events are.
+//! The versions of each key are returned in revision order. Between passes, that also holds across keys.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::connection::{Connection, RESPONSE_TIMEOUT, SourceError, with_patience};
+use super::connection::{Connection, RESPONSE_TIMEOUT, SourceError, retry_while_unavailable};
 use super::pager::Pager;
 use super::watch::{QUIET_INTERVAL, Watch, revision_of};
 use crate::etcd_proto::etcdserverpb::RangeRequest;
@@ -35,7 +35,7 @@ struct KnownVersion {
     lease: i64,
 }
 
-/// See the module.
+/// Lists the keys of an etcd, and then watches their changes.
 pub(crate) struct Tracker {
     connection: Connection,
     range: KeyRange,
@@ -62,7 +62,7 @@ impl Tracker {
     pub(crate) async fn open(connection: Connection, after: Option<i64>) -> Result<Self, Error> {
         let range = KeyRange::prefix(connection.prefix().clone());
         let range = range.map_err(|error| Error::invalid(format!("--source-prefix: {error}")))?;
-        let newest = with_patience(async || connection.revision().await).await?;
+        let newest = retry_while_unavailable(async || connection.revision().await).await?;
         let position = after.unwrap_or(0);
         let mut tracker = Self {
             watch: Some(Watch::new(connection.clone(), position, true)),
@@ -104,7 +104,7 @@ impl Tracker {
         Ok(newest)
     }
 
-    /// Starts another pass if etcd counts other keys than were returned. Returns whether the counts are equal.
+    /// Starts another pass if etcd's key count differs from that of the copy. Returns whether the counts are equal.
     pub(crate) async fn check_count(&mut self) -> Result<bool, SourceError> {
         let (key, range_end) = Pager::new(&self.range).next_range();
         let request = RangeRequest { key, range_end, revision: self.position, count_only: true, ..Default::default() };

@@ -25,7 +25,7 @@ const QUIET_INTERVALS_MAX: u32 = 6;
 /// After this many such watches in a row, the next revision counts as lost.
 const STALLS_MAX: u32 = 3;
 
-/// See the module.
+/// A watch on all keys that reconnects, and detects missing revisions.
 pub(super) struct Watch {
     connection: Connection,
     stream: Option<Streaming<WatchResponse>>,

@@ -25,19 +25,19 @@ fn keys() -> impl Strategy<Value = Keys> {
 proptest! {
     #[test]
     fn a_comparison_makes_both_sides_equal_and_counts_each_key_once(
-        there in keys(), here in keys(), there_at_once in 1..7_usize, here_at_once in 1..7_usize,
+        remote in keys(), local in keys(), remote_page_keys in 1..7_usize, local_page_keys in 1..7_usize,
         is_first_copy in any::<bool>(),
     ) {
-        let (mut now, mut repaired) = (MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() }, here.clone());
+        let (mut now, mut repaired) = (MirrorProgress { comparing: Some(ComparisonProgress::default()), ..MirrorProgress::default() }, local.clone());
         let counted = loop {
             let comparing = now.comparing.clone().unwrap();
             if comparing.part == 1 {
                 break comparing;
             }
             let behind = comparing.behind.clone();
-            let sides = (page(&there, behind.as_ref(), there_at_once), page(&repaired, behind.as_ref(), here_at_once));
+            let sides = (page(&remote, behind.as_ref(), remote_page_keys), page(&repaired, behind.as_ref(), local_page_keys));
             for step in differences(&now.clone(), comparing, sides.0, sides.1, "p/", is_first_copy) {
-                prop_assert_ne!(&step.now, &now, "it comes further");
+                prop_assert_ne!(&step.now, &now, "every step makes progress");
                 for (key, value) in step.writes {
                     let key = key.strip_prefix(b"p/").unwrap().to_vec();
                     match value {
@@ -48,10 +48,10 @@ proptest! {
                 now = step.now;
             }
         };
-        prop_assert_eq!(&repaired, &there);
-        let equal = there.iter().filter(|(key, value)| here.get(*key).map_or(is_first_copy, |own| own == *value));
+        prop_assert_eq!(&repaired, &remote);
+        let equal = remote.iter().filter(|(key, value)| local.get(*key).map_or(is_first_copy, |own| own == *value));
         let equal = equal.count() as u64;
-        let all = there.keys().chain(here.keys()).collect::<std::collections::BTreeSet<_>>().len() as u64;
+        let all = remote.keys().chain(local.keys()).collect::<std::collections::BTreeSet<_>>().len() as u64;
         prop_assert_eq!((counted.equal, counted.repaired), (equal, all - equal));
     }
 }

@@ -6,7 +6,7 @@ use crate::sync::runner::covering_range;
 use crate::wire::WatchEvent;
 
 #[test]
-fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
+fn one_watch_covers_all_prefixes_and_keys_between_them_are_dropped() {
     let part = |from: &str, into: &str| SyncPart { from: from.to_owned(), into: into.to_owned() };
     let parts = [part("b/", "x/"), part("d/", "d/")];
     let Ok(range) = covering_range(parts.iter().map(|part| part.from.as_str())) else { panic!() };
@@ -20,7 +20,7 @@ fn a_watch_goes_over_all_parts_and_what_lies_between_is_left_out() {
 }
 
 #[test]
-fn a_source_that_is_another_one_or_has_lost_data_stops_the_mirror() {
+fn a_source_that_was_replaced_or_has_lost_data_stops_the_mirror() {
     let cluster = ClusterId::new;
     let progress = MirrorProgress { source: Some(cluster(7)), revision: Revision::new(100), comparing: None };
     let check =

@@ -338,7 +338,7 @@ fn properties_have_the_line_ends_whitespace_and_encoding_of_java() {
 }
 
 #[test]
-fn errors_name_what_copying_from_a_web_page_or_a_script_leaves_behind() {
+fn errors_name_code_fences_no_break_spaces_and_nan() {
     assert_rejects("a.properties", "```\na=1\n```\n", "Markdown code block");
     assert_rejects("a.yaml", "a:\u{a0}1\nb: 2\n", "line 1 has a no-break space");
     assert_rejects("a.json", r#"{"a": NaN}"#, "JSON has no NaN");

@@ -11,8 +11,8 @@ use url::{ParseError, Url};
 use super::target::TargetError;
 use crate::types::redact_url;
 
-/// Reads where a store is, and gives it in its one spelling: without slashes that name nothing, and with each character of the
-/// path encoded as a URL must have it, or not at all.
+/// Parses a target URL into its canonical form: no empty path segments, and percent-encoding only where a URL requires
+/// it.
 ///
 /// # Errors
 /// [`TargetError::Url`].
@@ -37,27 +37,27 @@ pub fn parse(text: &str) -> Result<Url, TargetError> {
         "file" => return Err(wrong("what follows file:// is a host; a folder has three slashes, file:///FOLDER")),
         _ => return Err(wrong("the URL scheme is not supported")),
     };
-    let Ok(path) = percent_decode_str(url.path()).decode_utf8().map(|path| joined(&path)) else {
-        // What a file system takes, stores need not.
+    let Ok(path) = percent_decode_str(url.path()).decode_utf8().map(|path| without_empty_segments(&path)) else {
+        // A file system accepts paths that are not UTF-8; object stores may not.
         return if is_folder { Ok(url) } else { Err(wrong("its path is not valid UTF-8")) };
     };
     if !is_folder {
         Path::parse(&path).map_err(|error| wrong(&error.to_string()))?;
-        // No client heeds it.
+        // Every store client ignores the port.
         let _ = url.set_port(None);
     }
     url.set_path(&path.replace('%', "%25").replace('\\', "%5C"));
     Ok(url)
 }
 
-/// What stands for the store that a URL means, to be compared; of a text that means none, that text.
+/// The canonical form of a target URL, for comparisons. An invalid URL only loses its trailing slashes.
 #[must_use]
 pub fn normal(text: &str) -> String {
     let url = parse(text).map_or_else(|_| text.to_owned(), String::from);
     url.trim_end_matches('/').to_owned()
 }
 
-/// The URL without what may be secret in it.
+/// The URL without the parts that may hold secrets.
 pub(super) fn redacted(text: &str) -> String {
     match read(text) {
         Ok(mut url) if !url.cannot_be_a_base() => {
@@ -79,8 +79,7 @@ fn read(text: &str) -> Result<Url, ParseError> {
     Url::parse(text)
 }
 
-/// A path without the parts that have no name.
-fn joined(path: &str) -> String {
+fn without_empty_segments(path: &str) -> String {
     path.split('/').filter(|part| !part.is_empty()).fold(String::new(), |path, part| path + "/" + part)
 }
 
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_store_is_one_however_it_is_spelled() {
+    fn equivalent_urls_have_the_same_normal_form() {
         let spellings: [&[&str]; 6] = [
             &["s3://b/te%20am", "s3://b/te am", "S3://b/te%20am/", "s3://b//te am//", "s3://b:443/x/../te%20am"],
             &["s3://b/te%23am/%C3%BC", "s3://b/te%23am/ü", "s3://b/%74e%23am%2Fü"],
@@ -108,7 +107,7 @@ mod tests {
         for same in spellings {
             for spelling in same {
                 assert_eq!(normal(spelling), same[0], "{spelling}");
-                assert_eq!(normal(parse(spelling).unwrap().as_str()), same[0], "it stays so");
+                assert_eq!(normal(parse(spelling).unwrap().as_str()), same[0], "normalizing is idempotent");
             }
         }
         let others = [
@@ -126,8 +125,8 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_passed_over_in_silence_is_refused_with_its_cause() {
-        for (url, says) in [
+    fn invalid_urls_are_rejected_with_the_reason() {
+        for (url, expected) in [
             ("s3://b/team#1", "write %23"),
             ("file:///srv/team#1", "write %23"),
             ("s3://b/x#", "write %23"),
@@ -138,7 +137,7 @@ mod tests {
             ("s3://b/%FF", "UTF-8"),
         ] {
             let error = parse(url).unwrap_err().to_string();
-            assert!(error.contains(says) && error.contains("s3://BUCKET"), "{url}: {error}");
+            assert!(error.contains(expected) && error.contains("s3://BUCKET"), "{url}: {error}");
         }
     }
 }

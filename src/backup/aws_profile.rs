@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use super::target::Options;
 use super::text_file;
 
-/// The largest of these files that is read, in bytes.
+/// The size limit for each of the two files, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Where a profile has no name of its own.
+/// The profile that is used if the environment names none.
 const DEFAULT: &str = "default";
 
-/// What is taken of a profile, and the option that it becomes.
+/// The supported profile settings, each with the store option that it sets.
 const SETTINGS: [(&str, &str); 8] = [
     ("aws_access_key_id", "aws_access_key_id"),
     ("aws_secret_access_key", "aws_secret_access_key"),
@@ -29,7 +29,7 @@ const SETTINGS: [(&str, &str); 8] = [
 /// The options of the profile that the environment names, or of the default one; none if there is no such file.
 ///
 /// # Errors
-/// The profile was named, and is not there or has no credentials that can be used.
+/// A named profile does not exist, or has no usable credentials.
 pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Options, String> {
     let named = variables.get("AWS_PROFILE").or_else(|| variables.get("AWS_DEFAULT_PROFILE"));
     let name = named.map_or(DEFAULT, String::as_str);
@@ -37,14 +37,14 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
     let file = |set: &str, own: &str| variables.get(set).map_or_else(|| folder.join(own), PathBuf::from);
     let files = [file("AWS_CONFIG_FILE", "config"), file("AWS_SHARED_CREDENTIALS_FILE", "credentials")];
     let mut profile = Options::new();
-    let (mut is_there, mut unreadable) = (false, None);
+    let (mut exists, mut unreadable) = (false, None);
     for path in &files {
-        // As for AWS's tools, a file that can't be read is none.
+        // Like AWS's tools, treat an unreadable file as absent.
         let text = text_file::read(path, FILE_BYTES_MAX).unwrap_or_default();
         let section = section(&text, name, |line, why| {
             unreadable.get_or_insert_with(|| format!("{}:{line}: {why}", path.display()));
         });
-        is_there |= section.is_some();
+        exists |= section.is_some();
         profile.extend(section.unwrap_or_default());
     }
     let has = |key: &str| profile.contains_key(key);
@@ -58,7 +58,7 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
         None => return Ok(Options::new()),
         Some(name) => {
             let [config, credentials] = files.each_ref().map(|path| path.display());
-            return Err(match is_there {
+            return Err(match exists {
                 false => format!("AWS_PROFILE is {name}, and there is no such profile in {credentials} or {config}"),
                 true => format!(
                     "AWS_PROFILE is {name}, and that profile has no access key in {credentials} or {config}; add \
@@ -72,7 +72,8 @@ pub(super) fn options(variables: &Options, home: Option<PathBuf>) -> Result<Opti
     Ok(taken.collect())
 }
 
-/// The settings of one profile; nested ones apart. `unreadable` hears of values of which it can't be said where they end.
+/// The settings of one profile, except nested ones. Calls `unreadable` with the line and the reason for each supported
+/// value that can't be parsed.
 fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) -> Option<Options> {
     let mut found = None;
     let mut inside = false;
@@ -87,7 +88,7 @@ fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) ->
         } else if let (true, Some(settings), Some((key, value))) = (inside, &mut found, line.split_once('=')) {
             let key = key.trim().to_ascii_lowercase();
             match text_file::value(value) {
-                // As a variable that is set to nothing.
+                // An empty value is unset, as in the environment.
                 Ok("") => {}
                 Ok(value) => drop(settings.insert(key, value.to_owned())),
                 Err(why) if SETTINGS.iter().any(|(taken, _)| *taken == key) => {
@@ -122,7 +123,7 @@ mod tests {
          s3 =\n  region = nowhere\nendpoint_url = https://s3.example\n\n[profile login]\nsso_session = x\nregion = x\n";
 
     #[test]
-    fn a_profile_gives_its_key_and_where_to_use_it() {
+    fn a_profile_provides_credentials_region_and_endpoint() {
         let default =
             pairs(&[("aws_access_key_id", "one"), ("aws_region", "eu-west-1"), ("aws_secret_access_key", "first")]);
         assert_eq!(chosen(&[], CREDENTIALS, CONFIG).unwrap(), default);
@@ -141,15 +142,15 @@ mod tests {
     #[test]
     fn a_profile_without_a_key_is_an_error_only_if_it_was_named() {
         assert_eq!(chosen(&[], "", CONFIG).unwrap(), Options::new());
-        for (name, says) in [("login", "export-credentials"), ("bakcup", "no such profile")] {
+        for (name, expected) in [("login", "export-credentials"), ("bakcup", "no such profile")] {
             let error = chosen(&[("AWS_PROFILE", name)], CREDENTIALS, CONFIG).unwrap_err();
-            assert!(error.contains(says) && error.contains(name) && error.contains(".aws/credentials"), "{error}");
+            assert!(error.contains(expected) && error.contains(name) && error.contains(".aws/credentials"), "{error}");
         }
         let open = "[x]\naws_access_key_id=a\naws_secret_access_key=\"hunter2\n";
         let error = chosen(&[("AWS_PROFILE", "x")], open, "").unwrap_err();
         assert!(error.contains("credentials:3: the value of aws_secret") && !error.contains("hunter2"), "{error}");
         assert_eq!(chosen(&[], &open.replace('x', "default"), "").unwrap(), Options::new());
-        // The key would be that of somebody who may only take on the role.
+        // This key belongs to an identity that may only be allowed to assume the role.
         let assumed = "[x]\naws_access_key_id=a\naws_secret_access_key=b\nrole_arn=c\nsource_profile=default\n";
         assert!(chosen(&[("AWS_PROFILE", "x")], assumed, "").is_err());
     }

@@ -24,20 +24,20 @@ use crate::types::redact_urls;
 /// How long connecting to a store may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long one request may take: a part of a large object on a slow line. That the store says nothing is noticed earlier
-/// (`repository`). There is no limit for the time without a byte from the store: it would count while a part is sent, too.
+/// The timeout of one request, long enough to upload one part over a slow link. `repository` detects an unresponsive
+/// store earlier. There is no read timeout, because it would also run while a part is being sent.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often a request is repeated that a store could not serve for now.
+/// How many times a request is retried after a transient error.
 const RETRIES_MAX: usize = 5;
 
-/// How long it is repeated at most. Whoever asked tries again by itself, later and with news.
+/// The time limit for those retries. After it, the caller reports the failure and retries later.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The largest file with a key of Google that is read, in bytes.
+/// The size limit for a Google key file, in bytes.
 const KEY_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Whose buckets can hold an archive.
+/// A supported object store API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cloud {
     S3,
@@ -45,12 +45,12 @@ pub(super) enum Cloud {
     Google,
 }
 
-/// Names that its own tools give an option, and its client does not.
-const AZURE_TOOLS: [(&str, &str); 2] =
+/// Option names that only Azure's own tools use, each with the store client's name for it.
+const AZURE_ALIASES: [(&str, &str); 2] =
     [("azure_storage_account", "azure_storage_account_name"), ("azure_storage_key", "azure_storage_account_key")];
 
-/// Options that say the same in several ways, of which the client of a store prefers one, wherever it comes from.
-const RIVALS: [&[&str]; 3] = [
+/// Groups of alternative options. The store client prefers one of each group, regardless of where it was set.
+const ALTERNATIVE_OPTIONS: [&[&str]; 3] = [
     &["aws_endpoint", "aws_endpoint_url_s3"],
     &[
         "azure_storage_account_key",
@@ -67,7 +67,7 @@ pub(super) fn is_option(name: &str) -> bool {
     Cloud::ALL.iter().any(|cloud| cloud.option(name).is_some())
 }
 
-/// Whether two names are of one option of some cloud's store.
+/// Whether two names are aliases of the same option for any cloud.
 pub(super) fn is_same_option(one: &str, other: &str) -> bool {
     Cloud::ALL.iter().any(|cloud| cloud.option(one).is_some_and(|name| cloud.option(other) == Some(name)))
 }
@@ -75,7 +75,7 @@ pub(super) fn is_same_option(one: &str, other: &str) -> bool {
 impl Cloud {
     const ALL: [Self; 3] = [Self::S3, Self::Azure, Self::Google];
 
-    /// By the scheme of a URL.
+    /// The cloud for a URL scheme.
     pub(super) fn of(scheme: &str) -> Option<Self> {
         match scheme {
             "s3" => Some(Self::S3),
@@ -85,7 +85,7 @@ impl Cloud {
         }
     }
 
-    /// The one name of an option that may have several; `None` if the store has no such option.
+    /// The canonical name of an option; `None` if the store has no such option.
     pub(super) fn option(self, name: &str) -> Option<String> {
         fn known<K: FromStr + AsRef<str>>(name: &str) -> Option<String> {
             K::from_str(name).ok().map(|key| key.as_ref().to_owned())
@@ -94,53 +94,53 @@ impl Cloud {
         match self {
             Self::S3 => known::<AmazonS3ConfigKey>(&name),
             Self::Azure => {
-                let client = AZURE_TOOLS.iter().find(|(tools, _)| *tools == name).map(|(_, client)| *client);
+                let client = AZURE_ALIASES.iter().find(|(tools, _)| *tools == name).map(|(_, client)| *client);
                 known::<AzureConfigKey>(client.unwrap_or(&name))
             }
             Self::Google => known::<GoogleConfigKey>(&name),
         }
     }
 
-    /// What variables say, by the one name of each option.
+    /// The options that environment variables set, by canonical name.
     fn environment(self, variables: &Options) -> Options {
-        let (prefix, (more, its_option)) = match self {
+        let (prefix, (extra_variable, extra_option)) = match self {
             Self::S3 => ("AWS_", ("", "")),
             Self::Azure => ("AZURE_", ("IDENTITY_ENDPOINT", "azure_msi_endpoint")),
             Self::Google => ("GOOGLE_", ("SERVICE_ACCOUNT", "google_service_account")),
         };
         let mut found = Options::new();
-        for (name, value) in variables.iter().filter(|(name, _)| *name == more || name.starts_with(prefix)) {
-            let Some(option) = self.option(if name == more { its_option } else { name }) else { continue };
-            // Where two variables mean the same, that counts which is called so.
+        for (name, value) in variables.iter().filter(|(name, _)| *name == extra_variable || name.starts_with(prefix)) {
+            let Some(option) = self.option(if name == extra_variable { extra_option } else { name }) else { continue };
+            // Of two aliases, the variable with the canonical name wins.
             if name.eq_ignore_ascii_case(&option) || !found.contains_key(&option) {
                 found.insert(option, value.clone());
             }
         }
-        // The URL names it.
+        // The bucket comes from the URL.
         found.retain(|option, _| !matches!(option.as_str(), "aws_bucket" | "azure_container_name" | "google_bucket"));
         found
     }
 
-    /// Options above the environment.
+    /// Merges `options` into the environment's settings. `options` take precedence.
     fn merged(self, options: &Options, mut environment: Options) -> Options {
         let given: Options =
             options.iter().filter_map(|(name, value)| Some((self.option(name)?, value.clone()))).collect();
         let differs = |option: &str| {
-            given.get(option).zip(environment.get(option)).is_some_and(|(given, around)| given != around)
+            given.get(option).zip(environment.get(option)).is_some_and(|(given, from_env)| given != from_env)
         };
         if differs("aws_access_key_id") {
             environment.remove("aws_session_token");
         }
-        for rivals in RIVALS {
-            if rivals.iter().any(|option| given.contains_key(*option)) {
-                environment.retain(|option, _| !rivals.contains(&option.as_str()));
+        for alternatives in ALTERNATIVE_OPTIONS {
+            if alternatives.iter().any(|option| given.contains_key(*option)) {
+                environment.retain(|option, _| !alternatives.contains(&option.as_str()));
             }
         }
         environment.extend(given);
         environment
     }
 
-    /// The address that is set; `None` means the cloud's own.
+    /// The configured endpoint; `None` means the cloud's default.
     fn endpoint(self, settings: &Options) -> Option<&str> {
         let names: &[&str] = match self {
             Self::S3 => &["aws_endpoint_url_s3", "aws_endpoint"],
@@ -150,12 +150,12 @@ impl Cloud {
         names.iter().find_map(|name| settings.get(*name)).map(String::as_str)
     }
 
-    /// Adds what follows from the address, and from whether the system trusts anybody.
+    /// Adds the defaults that depend on the endpoint, and on whether the system has root certificates.
     fn complete(self, settings: &mut Options, has_roots: bool) -> Result<(), String> {
         let address = self.endpoint(settings).map(Url::parse);
         let is_web = |url: &Url| matches!(url.scheme(), "http" | "https");
         if address.as_ref().is_some_and(|address| !address.as_ref().is_ok_and(is_web)) {
-            // Without the address: who writes it in another way may have put credentials there.
+            // Don't quote the address: a malformed one may contain credentials.
             return Err("the address in its options or the environment must begin with https:// or http://".to_owned());
         }
         let address = address.and_then(Result::ok);
@@ -168,7 +168,7 @@ impl Cloud {
         if is_plain {
             default("allow_http", "true");
         }
-        // Some stores of others refuse any.
+        // Some S3-compatible stores reject every checksum.
         if self == Self::S3 && is_aws {
             default("aws_checksum_algorithm", "sha256");
         }
@@ -182,10 +182,10 @@ impl Cloud {
         Ok(())
     }
 
-    /// The client of a bucket. Nothing is sent yet. Options that the store does not have are passed over.
+    /// Builds the client for a bucket without sending a request. Options that the store does not have are ignored.
     ///
     /// # Errors
-    /// What stands in the way; without secrets.
+    /// A description of the invalid setting, without secrets.
     pub(super) fn open(self, bucket: &str, options: &Options) -> Result<Arc<dyn ObjectStore>, String> {
         let variables = variables();
         let mut settings = self.merged(options, self.environment(&variables));
@@ -200,10 +200,10 @@ impl Cloud {
             google_key(&mut settings)?;
         }
         self.complete(&mut settings, tls::has_roots())?;
-        self.built(bucket, settings).map_err(|error| redact_urls(&error.to_string()))
+        self.build_client(bucket, settings).map_err(|error| redact_urls(&error.to_string()))
     }
 
-    fn built(self, bucket: &str, settings: Options) -> object_store::Result<Arc<dyn ObjectStore>> {
+    fn build_client(self, bucket: &str, settings: Options) -> object_store::Result<Arc<dyn ObjectStore>> {
         let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
         let retry =
             RetryConfig { backoff: BackoffConfig::default(), max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
@@ -233,8 +233,8 @@ impl Cloud {
     }
 }
 
-/// Reads the file of a service account in its client's place, which takes UTF-8 without a byte order mark alone and does not name
-/// a file that is something else.
+/// Reads the service account key file on behalf of the store client. The client accepts only UTF-8 without a byte order
+/// mark, and its parse error does not name the file.
 fn google_key(settings: &mut Options) -> Result<(), String> {
     let named = ["google_service_account", "google_application_credentials"];
     let file = named.iter().find_map(|option| settings.get(*option).map(|path| (*option, path.clone())));
@@ -245,7 +245,7 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
     let text = text.map_err(|error| format!("can't read the key file {path}: {error}"))?;
     let key: serde_json::Value = serde_json::from_str(&text)
         .map_err(|error| format!("{path} is not a Google service account key file (JSON): {error}"))?;
-    // Other forms, such as what `gcloud auth` leaves for its user, stay with the client.
+    // Other credential types, such as those from `gcloud auth`, are left to the client.
     if option == "google_service_account" || key["type"] == "service_account" {
         settings.remove(option);
         settings.insert("google_service_account_key".to_owned(), key.to_string());
@@ -253,14 +253,14 @@ fn google_key(settings: &mut Options) -> Result<(), String> {
     Ok(())
 }
 
-/// The variables of the environment that say something.
+/// The environment variables that are not empty.
 fn variables() -> Options {
     let text = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let values = text.map(|(name, value)| (name, text_file::value(&value).unwrap_or(&value).to_owned()));
     values.filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// As the clients read it.
+/// Parses a boolean as the store clients do.
 fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y")
 }
@@ -307,27 +307,27 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_above_the_environment_whatever_they_are_called() {
-        let around = pairs(&[
+    fn options_override_the_environment_under_any_alias() {
+        let from_env = pairs(&[
             ("aws_access_key_id", "theirs"),
             ("aws_endpoint_url_s3", "https://theirs.example"),
             ("aws_region", "theirs"),
             ("aws_session_token", "theirs"),
         ]);
         let options = pairs(&[("access_key_id", "ours"), ("AWS_Endpoint_URL", "https://ours.example")]);
-        let merged = Cloud::S3.merged(&options, around.clone());
+        let merged = Cloud::S3.merged(&options, from_env.clone());
         let expected =
             pairs(&[("aws_access_key_id", "ours"), ("aws_endpoint", "https://ours.example"), ("aws_region", "theirs")]);
         assert_eq!(merged, expected);
-        let merged = Cloud::S3.merged(&pairs(&[("access_key_id", "theirs")]), around.clone());
-        assert_eq!(merged, around, "the token belongs to this key");
-        let around = pairs(&[("azure_storage_account_key", "theirs"), ("azure_storage_account_name", "theirs")]);
+        let merged = Cloud::S3.merged(&pairs(&[("access_key_id", "theirs")]), from_env.clone());
+        assert_eq!(merged, from_env, "the token belongs to this key");
+        let from_env = pairs(&[("azure_storage_account_key", "theirs"), ("azure_storage_account_name", "theirs")]);
         let expected = pairs(&[("azure_storage_account_name", "theirs"), ("azure_storage_sas_key", "ours")]);
-        assert_eq!(Cloud::Azure.merged(&pairs(&[("sas_token", "ours")]), around), expected);
+        assert_eq!(Cloud::Azure.merged(&pairs(&[("sas_token", "ours")]), from_env), expected);
     }
 
     #[test]
-    fn a_key_file_of_google_is_read_as_people_save_it() {
+    fn a_google_key_file_may_have_a_bom_or_be_utf16() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key.json").display().to_string();
         let read = |option: &str, bytes: &[u8]| {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_how_a_store_is_spoken_to() {
+    fn the_endpoint_determines_plaintext_and_checksum_defaults() {
         let plain = pairs(&[("allow_http", "true"), ("aws_endpoint", "http://minio:9000")]);
         assert_eq!(complete(Cloud::S3, &[("aws_endpoint", "http://minio:9000")], true).unwrap(), plain);
         for aws in ["https://s3.eu-central-1.amazonaws.com", "https://s3.cn-north-1.amazonaws.com.cn"] {
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn without_root_certificates_only_what_needs_them_is_refused_and_told_why() {
+    fn missing_root_certificates_are_an_error_only_if_tls_needs_them() {
         for (cloud, settings) in [
             (Cloud::S3, [("aws_endpoint", "http://minio:9000")]),
             (Cloud::S3, [("allow_invalid_certificates", "true")]),

@@ -26,17 +26,17 @@ use super::repository::{Repository, StoreError};
 use crate::clock;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
-/// The longest manifest that is read, in bytes: one that lists some hundred thousand objects.
+/// The size limit for a manifest, in bytes: enough to list several hundred thousand objects.
 pub const MANIFEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// So many manifests are read at a time.
+/// How many manifests are read concurrently.
 const READS_AT_ONCE: usize = 32;
 
-/// Each manifest whose number divides by this lists all that belongs to the archive.
+/// Every manifest whose number is a multiple of this is a base manifest: it lists all objects of the archive.
 pub const BASE_EVERY: u64 = 256;
 
-/// A walk looks at so many of the newest manifests at most: more than are written, at one a second, in the time for which
-/// superseded ones stay. Those before them were looked at before they were superseded (`trim`).
+/// A walk reads at most this many of the newest manifests. At one manifest per second, that covers more than the time
+/// for which superseded ones are kept. `trim` checked the older ones before they were superseded.
 pub const WALK_MAX: u64 = 32 * BASE_EVERY;
 
 /// The last manifest that is known.
@@ -50,22 +50,23 @@ pub struct Head {
     pub written_at: u64,
 }
 
-/// What belongs to the archive of one cluster.
+/// The objects in one cluster's archive, according to its manifest chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue {
     cluster: ClusterId,
     head: Option<Head>,
     objects: BTreeMap<String, Object>,
-    /// When the first object was stored, as the chain says.
+    /// When the first object was stored, as recorded in the chain.
     began: Option<WallTime>,
-    /// The number of the newest list, or of the first manifest of all. Without any: the one before that which will be it.
+    /// The number of the newest base manifest, or else of the first manifest. In an empty archive, one less than the
+    /// number that the first manifest will get.
     begin: u64,
 }
 
 /// Why the chain can't be read or continued.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CatalogueError {
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A manifest can't be used.
@@ -83,13 +84,13 @@ pub enum CatalogueError {
         /// Its number.
         seq: u64,
     },
-    /// A manifest does not name the one before it.
+    /// A manifest does not contain the hash of its predecessor.
     #[error("manifest {seq} does not continue the one before it: one of them was changed or replaced")]
     Unlinked {
         /// Its number.
         seq: u64,
     },
-    /// A manifest that lists all does not list what those before it amount to.
+    /// A base manifest's object list differs from the result of the earlier manifests.
     #[error(
         "manifest {seq} does not list the objects that the earlier manifests add up to: one of them was changed or \
              replaced"
@@ -98,22 +99,22 @@ pub enum CatalogueError {
         /// Its number.
         seq: u64,
     },
-    /// What belonged to the archive is not there any more, or other than it was.
+    /// A part of the archive is missing or has changed.
     #[error(
         "{name} is missing or has changed: the archive was emptied or replaced while it was in use; earlier data no \
          longer counts as archived"
     )]
     Replaced {
-        /// Which object, or what else.
+        /// The object's name, or a description of the missing data.
         name: String,
     },
-    /// Somebody else has appended first; what that was is known now.
+    /// Another writer appended first. The catalogue now includes its manifests.
     #[error("another writer has continued the chain")]
     Overtaken,
 }
 
 impl CatalogueError {
-    /// Whether what was archived may be lost, wholly or in part; trying again won't bring it back.
+    /// Whether archived data may be lost, so that retrying won't help.
     #[must_use]
     pub fn is_loss(&self) -> bool {
         match self {
@@ -130,8 +131,8 @@ impl CatalogueError {
         self.is_loss() || self.is_unreadable()
     }
 
-    /// Whether the chain can't be read as it is stored: nothing is added to it, nor is one begun in its place, until somebody
-    /// has repaired or removed it.
+    /// Whether the stored chain is unreadable. It is neither continued nor replaced until an operator repairs or
+    /// removes it.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
         match self {
@@ -143,27 +144,27 @@ impl CatalogueError {
 }
 
 impl Catalogue {
-    /// Of a cluster of which nothing is archived.
+    /// The catalogue of a cluster that has archived nothing.
     #[must_use]
     pub fn empty(cluster: ClusterId) -> Self {
         Self { cluster, head: None, objects: BTreeMap::new(), began: None, begin: 0 }
     }
 
-    /// One that lists these objects, of no chain.
+    /// A catalogue of these objects, without a manifest chain.
     #[cfg(test)]
     pub(super) fn of(cluster: ClusterId, objects: impl IntoIterator<Item = Object>) -> Self {
         let objects = objects.into_iter().map(|object| (object.name.clone(), object)).collect();
         Self { objects, ..Self::empty(cluster) }
     }
 
-    /// Reads the chain of a cluster, back to the newest manifest that lists all.
+    /// Reads a cluster's chain, back to the newest base manifest.
     ///
     /// # Errors
     /// [`CatalogueError`].
     pub async fn read(repository: &Repository, cluster: ClusterId) -> Result<Self, CatalogueError> {
         let mut seqs = seqs(repository, cluster, None).await?;
         let mut found: Vec<Vec<(Manifest, Sha)>> = Vec::new();
-        // None in front of the list: those may be removed at any time.
+        // Read nothing before the base manifest: older manifests may be trimmed at any time.
         while !seqs.is_empty() {
             let begin = seqs.iter().rposition(|seq| lists_all(*seq)).unwrap_or(0);
             let read = read_all(repository, cluster, seqs.split_off(begin)).await?;
@@ -180,11 +181,12 @@ impl Catalogue {
         Ok(catalogue)
     }
 
-    /// As [`Self::read`], to go on archiving. Where that only is left which came while somebody emptied the archive, a new one
-    /// begins beyond it.
+    /// Like [`Self::read`], for an archiver. If the only manifests left were appended while the archive was being
+    /// emptied, starts a new chain after them.
     ///
     /// # Errors
-    /// [`CatalogueError`]; where the chain can't be read, and full snapshots are there that it was built on, it can be repaired.
+    /// [`CatalogueError`]. An unreadable chain stays an error while full snapshots that it was built on exist, because
+    /// it can be repaired.
     pub async fn resume(repository: &Repository, cluster: ClusterId) -> Result<Self, CatalogueError> {
         let error = match Self::read(repository, cluster).await {
             Err(error) if error.is_unreadable() => error,
@@ -196,7 +198,7 @@ impl Catalogue {
         seqs.drain(..seqs.iter().rposition(|seq| lists_all(*seq)).unwrap_or(0));
         let begun = stored.iter().find(|(seq, _)| Some(seq) == seqs.first()).map(|(_, at)| *at);
         let left = match read_all(repository, cluster, seqs).await {
-            Err(damaged) if damaged.is_unreadable() => Vec::new(),
+            Err(corrupt) if corrupt.is_unreadable() => Vec::new(),
             read => read?,
         };
         let added: BTreeSet<&String> =
@@ -206,35 +208,35 @@ impl Catalogue {
             return Err(error);
         }
         let newest = stored.last().map_or(0, |(seq, _)| *seq);
-        // Not right behind them, or they would seem to belong together.
+        // Leave a gap in the numbers, or the old and new manifests would look like one chain.
         let first = (newest / BASE_EVERY + 2).checked_mul(BASE_EVERY).ok_or(error)?;
         Ok(Self { begin: first - 1, ..Self::empty(cluster) })
     }
 
-    /// Reads what was appended meanwhile; tells how many manifests it has read for that. The last manifest that was known is read
-    /// again, and must be the same, unless it was pruned behind a later one that lists all.
+    /// Reads newly appended manifests and returns their number. The last known manifest is read again and must be
+    /// unchanged, unless a later base manifest has allowed it to be trimmed.
     ///
     /// # Errors
-    /// [`CatalogueError`]; what was read before an error stays.
+    /// [`CatalogueError`]. Manifests that were applied before the error stay applied.
     pub async fn refresh(&mut self, repository: &Repository) -> Result<usize, CatalogueError> {
         let (known, layout) = (self.head, Layout::new(self.cluster));
-        // From the one before on, so that the last one known is among them.
+        // List from one earlier, so that the last known manifest is included.
         let seqs = seqs(repository, self.cluster, known.map(|head| head.seq.saturating_sub(1))).await?;
         let replaced = |seq: u64| CatalogueError::Replaced { name: layout.manifest(seq) };
         match (known, seqs.first()) {
             (Some(head), None) => return Err(replaced(head.seq)),
             (None, None) => return Ok(0),
             (_, Some(first)) if *first != known.map_or(1, |head| head.seq) => {
-                // What came in between was pruned, as it may be behind a manifest that lists all.
-                self.read_anew(repository).await?;
+                // The manifests in between were trimmed, which a later base manifest allows.
+                self.reload(repository).await?;
                 return Ok(seqs.len());
             }
             _ => {}
         }
         let mut read = match read_all(repository, self.cluster, seqs).await {
             Err(CatalogueError::Store(StoreError::Missing { .. })) => {
-                // Removed behind the listing: this was away for so long that what it knew is superseded.
-                self.read_anew(repository).await?;
+                // Trimmed since the listing: this catalogue is so old that its manifests are superseded.
+                self.reload(repository).await?;
                 return Ok(0);
             }
             read => read?.into_iter(),
@@ -251,7 +253,7 @@ impl Catalogue {
         Ok(count)
     }
 
-    async fn read_anew(&mut self, repository: &Repository) -> Result<(), CatalogueError> {
+    async fn reload(&mut self, repository: &Repository) -> Result<(), CatalogueError> {
         *self = match self.head {
             Some(_) => Self::read(repository, self.cluster).await?,
             None => Self::resume(repository, self.cluster).await?,
@@ -259,14 +261,16 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Reads the manifests that are there, oldest first, and shows each to `seen` with what belonged to the archive before
-    /// it: from the first of all on or, where that is gone or there are more than [`WALK_MAX`], from the oldest list of
-    /// all. Unlike [`Self::read`] this checks each against the one before it, and those that list all against the others, and
-    /// looks for a `hole` in front of them.
+    /// Reads the stored manifests, oldest first, and calls `seen` with each one and the catalogue before it. Starts at
+    /// the first manifest, or at the oldest base manifest in range if the first is gone or there are more than
+    /// [`WALK_MAX`].
+    ///
+    /// Unlike [`Self::read`], this checks every link, compares each base manifest with the earlier manifests, and looks
+    /// for a `hole` before the start.
     ///
     /// # Errors
-    /// [`CatalogueError`]; of a manifest that was listed and is gone [`StoreError::Missing`]: it may have been removed
-    /// meanwhile, as superseded.
+    /// [`CatalogueError`]. [`StoreError::Missing`] means that a manifest vanished after the listing, possibly because
+    /// it was trimmed.
     pub async fn walk(
         repository: &Repository,
         cluster: ClusterId,
@@ -283,7 +287,7 @@ impl Catalogue {
         }
     }
 
-    /// As [`Self::walk`], over manifests of these numbers, which follow each other.
+    /// Like [`Self::walk`], over the manifests with these consecutive numbers.
     pub(super) async fn walk_over(
         repository: &Repository,
         cluster: ClusterId,
@@ -295,7 +299,7 @@ impl Catalogue {
             for (manifest, sha) in read_all(repository, cluster, batch.to_vec()).await? {
                 if let (Some(base), Some(_)) = (&manifest.base, catalogue.head) {
                     let mut expected = catalogue.objects.clone();
-                    change(&mut expected, &Manifest { base: None, ..manifest.clone() });
+                    apply_manifest(&mut expected, &Manifest { base: None, ..manifest.clone() });
                     if !expected.values().eq(base) {
                         return Err(CatalogueError::Unequal { seq: manifest.seq });
                     }
@@ -310,9 +314,9 @@ impl Catalogue {
     /// Appends a manifest. Objects in `adds` must be stored already.
     ///
     /// # Errors
-    /// [`CatalogueError`]; on [`CatalogueError::Overtaken`] this knows what the other one has appended, nothing else is
-    /// changed, and whoever asked must look again whether what it wanted still is to be done. On
-    /// [`CatalogueError::Replaced`] what this was built on is gone, and nothing may be counted on.
+    /// [`CatalogueError`]. After [`CatalogueError::Overtaken`], the catalogue includes the other writer's manifests and
+    /// nothing else has changed; the caller must decide whether its append is still needed. After
+    /// [`CatalogueError::Replaced`], the chain is gone and no data counts as archived.
     pub async fn append(
         &mut self,
         repository: &Repository,
@@ -323,11 +327,11 @@ impl Catalogue {
         self.append_beside(repository, author, adds, drops, &[]).await
     }
 
-    /// As [`Self::append`]; `beside` are names of objects that must be there as well once the manifest is stored: an archive
-    /// is emptied one object after the other, and not in the order in which it was filled.
+    /// Like [`Self::append`], but the objects named in `beside` must also exist once the manifest is stored. An archive
+    /// is emptied object by object, in any order.
     ///
     /// # Errors
-    /// As of [`Self::append`].
+    /// See [`Self::append`].
     pub async fn append_beside(
         &mut self,
         repository: &Repository,
@@ -342,19 +346,19 @@ impl Catalogue {
         if let Some(name) = before.as_ref()
             && stored_at(repository, name).await?.is_none()
         {
-            return Err(self.gone(repository, name.clone(), seq - 1).await);
+            return Err(self.classify_missing(repository, name.clone(), seq - 1).await);
         }
-        let began = self.beginning(repository, seq, &adds).await?;
+        let began = self.start_time_to_record(repository, seq, &adds).await?;
         let manifest = self.manifest(seq, author, adds, drops, began);
         let bytes = manifest.encode();
         let sha = Sha::of(&bytes);
         match repository.create(&layout.manifest(seq), Bytes::from(bytes)).await {
             Ok(()) => {
-                // Who empties a place begins at either end, and nobody who reads can do without the oldest.
+                // Deletion may start at either end of the chain, and every reader needs the manifest at `begin`.
                 let begin = self.head.filter(|head| head.seq != self.begin).map(|_| layout.manifest(self.begin));
                 let all: Vec<String> = before.into_iter().chain(begin).chain(beside.iter().cloned()).collect();
                 match marker::missing(repository, &all).await? {
-                    Some(name) => Err(self.gone(repository, name, seq).await),
+                    Some(name) => Err(self.classify_missing(repository, name, seq).await),
                     None => self.link(manifest, sha),
                 }
             }
@@ -366,8 +370,9 @@ impl Catalogue {
         }
     }
 
-    /// What a manifest says of when the archive began, by the store's clock. The first one and those that list all do.
-    async fn beginning(
+    /// The archive's start time to record in manifest `seq`, by the store's clock. Only the first manifest and base
+    /// manifests record it.
+    async fn start_time_to_record(
         &self,
         repository: &Repository,
         seq: u64,
@@ -381,8 +386,8 @@ impl Catalogue {
         if lists_all(seq) { self.began(repository).await } else { Ok(None) }
     }
 
-    /// When the archive began, by the store's clock: what was stored before then is of none, or of another one that was here.
-    /// `None` if there is no archive.
+    /// When the archive began, by the store's clock; `None` if there is no archive. Older objects are orphans, or
+    /// belong to an earlier archive at this target.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -390,7 +395,7 @@ impl Catalogue {
         if self.began.is_some() || self.head.is_none() {
             return Ok(self.began);
         }
-        // Of a chain that does not say it, this much is known.
+        // The chain records no start time, so this is the best estimate.
         stored_at(repository, &Layout::new(self.cluster).manifest(self.begin)).await
     }
 
@@ -415,16 +420,16 @@ impl Catalogue {
             base: None,
         };
         if lists_all(seq) {
-            let mut behind = self.objects.clone();
-            change(&mut behind, &manifest);
-            manifest.base = Some(behind.into_values().collect());
+            let mut objects = self.objects.clone();
+            apply_manifest(&mut objects, &manifest);
+            manifest.base = Some(objects.into_values().collect());
         }
         manifest
     }
 
-    /// What it means that something is missing that this was built on: others have gone on beyond `own`, and removed what
-    /// they superseded, or the archive was emptied or replaced.
-    async fn gone(&mut self, repository: &Repository, name: String, own: u64) -> CatalogueError {
+    /// Classifies a missing object that an append depended on. Either other writers have continued past manifest `own`
+    /// and removed what they superseded, or the archive was emptied or replaced.
+    async fn classify_missing(&mut self, repository: &Repository, name: String, own: u64) -> CatalogueError {
         match Self::read(repository, self.cluster).await {
             Ok(now) if now.head.is_some_and(|head| head.seq > own) && now.object(&name).is_none() => {
                 *self = now;
@@ -440,11 +445,11 @@ impl Catalogue {
         match self.head {
             Some(head) if seq != head.seq + 1 => return Err(CatalogueError::Gap { seq: head.seq + 1 }),
             Some(head) if manifest.previous != Some(head.sha256) => return Err(CatalogueError::Unlinked { seq }),
-            // Older ones were deleted, or need not be read: only one that lists all may be begun with.
+            // If older manifests were deleted or skipped, reading must start at a base manifest.
             None if seq != 1 && manifest.base.is_none() => return Err(CatalogueError::Gap { seq: seq - 1 }),
             _ => {}
         }
-        change(&mut self.objects, &manifest);
+        apply_manifest(&mut self.objects, &manifest);
         if manifest.base.is_some() || self.head.is_none() {
             self.begin = seq;
         }
@@ -465,18 +470,18 @@ impl Catalogue {
         self.head
     }
 
-    /// The numbers of the manifests that whoever reads this needs.
+    /// The numbers of the manifests that a reader needs.
     #[must_use]
     pub fn manifests(&self) -> RangeInclusive<u64> {
         self.begin.max(1)..=self.head.map_or(0, |head| head.seq)
     }
 
-    /// All objects of data, by name.
+    /// All data objects, sorted by name.
     pub fn objects(&self) -> impl Iterator<Item = &Object> {
         self.objects.values()
     }
 
-    /// The object of a name.
+    /// The object with this name.
     #[must_use]
     pub fn object(&self, name: &str) -> Option<&Object> {
         self.objects.get(name)
@@ -506,8 +511,8 @@ impl Catalogue {
         objects
     }
 
-    /// The last entry up to which the log can be followed from `begin` on without a gap, and the pieces that are needed for
-    /// it, in order. Pieces may overlap.
+    /// The last entry that the log reaches from `begin_at` without a gap, and the segments that lead there, in order.
+    /// Segments may overlap.
     #[must_use]
     pub fn follow(&self, begin_at: LogPosition) -> (LogPosition, Vec<&Object>) {
         let mut segments: Vec<&Object> = self.objects().filter(|object| object.kind == Kind::Log).collect();
@@ -517,7 +522,7 @@ impl Catalogue {
         let (mut at, mut path, mut furthest) = (begin_at, Vec::new(), None::<&Object>);
         loop {
             while let Some(next) = rest.next_if(|object| begin(object) <= Some(at.index.get())) {
-                // A piece whose predecessor is another entry of the same index belongs to another history.
+                // A segment whose predecessor is a different entry with the same index belongs to another history.
                 let previous = next.previous.map(LogPosition::from);
                 let joins = previous.is_none_or(|previous| previous.index < at.index || previous == at);
                 if joins && furthest.is_none_or(|furthest| next.last.index > furthest.last.index) {
@@ -542,7 +547,7 @@ impl Catalogue {
     }
 }
 
-fn change(objects: &mut BTreeMap<String, Object>, manifest: &Manifest) {
+fn apply_manifest(objects: &mut BTreeMap<String, Object>, manifest: &Manifest) {
     if let Some(base) = &manifest.base {
         *objects = base.iter().map(|object| (object.name.clone(), object.clone())).collect();
         return;
@@ -555,12 +560,13 @@ fn change(objects: &mut BTreeMap<String, Object>, manifest: &Manifest) {
     }
 }
 
-/// Whether the manifest of this number lists all that belongs to the archive.
+/// Whether manifest `seq` is a base manifest, which lists all objects.
 pub(super) const fn lists_all(seq: u64) -> bool {
     seq.is_multiple_of(BASE_EVERY)
 }
 
-/// Those of consecutive numbers from which on manifests can be checked: the first of all, or the oldest that lists all.
+/// Shortens a run of consecutive numbers so that it starts where checking can start: at manifest 1, or else at the
+/// oldest base manifest.
 pub(super) fn from_beginning(mut seqs: Vec<u64>) -> Vec<u64> {
     if seqs.first() != Some(&1)
         && let Some(begin) = seqs.iter().position(|seq| lists_all(*seq))
@@ -590,21 +596,21 @@ async fn stored_at(repository: &Repository, name: &str) -> Result<Option<WallTim
     }
 }
 
-/// The numbers of the manifests there are, ascending: the newest ones, as far back as there is no gap. A reader needs what is
-/// behind the newest list alone; a gap in front of that a walk finds ([`hole`]), one behind it whoever reads.
+/// The newest run of consecutive manifest numbers, ascending. Readers start at the newest base manifest and detect any
+/// gap after it. A walk finds gaps before it ([`hole`]).
 async fn seqs(repository: &Repository, cluster: ClusterId, after: Option<u64>) -> Result<Vec<u64>, CatalogueError> {
     Ok(newest_run(numbers(&stored(repository, cluster, after).await?)))
 }
 
-/// All manifests there are, ascending, and when each was stored.
+/// The numbers of all stored manifests, ascending, and when each was stored.
 async fn stored(
     repository: &Repository,
     cluster: ClusterId,
     after: Option<u64>,
 ) -> Result<Vec<(u64, WallTime)>, StoreError> {
     let layout = Layout::new(cluster);
-    let behind = after.map(|seq| layout.manifest(seq));
-    let listed = repository.list(&layout.chain(), behind.as_deref()).await?;
+    let start_after = after.map(|seq| layout.manifest(seq));
+    let listed = repository.list(&layout.chain(), start_after.as_deref()).await?;
     Ok(listed.iter().filter_map(|object| Some((layout.manifest_seq(&object.name)?, object.stored_at))).collect())
 }
 
@@ -612,9 +618,11 @@ fn numbers(stored: &[(u64, WallTime)]) -> Vec<u64> {
     stored.iter().map(|(seq, _)| *seq).collect()
 }
 
-/// The number of a manifest that is missing in front of where a walk begins, though none of those in front of it was removed as
-/// superseded: those go first. What a writer left there that had slept, under a number that was free again, came later than
-/// what stands behind the gap, and is passed over. `stored` are all manifests, as they were just listed.
+/// The number of a manifest that is missing before the start of a walk while older ones exist. Trimming can't explain
+/// that, because it deletes the oldest first.
+///
+/// A manifest that a paused writer stored under a trimmed number is ignored: it is newer than those after the gap.
+/// `stored` is a fresh listing of all manifests.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -630,19 +638,19 @@ pub(super) async fn hole(
     let Some(at) = stored.iter().rposition(|(seq, at)| *seq < first && Some(*at) < begun) else { return Ok(None) };
     let follows = stored[at..].windows(2).take_while(|pair| pair[0].0 + 1 == pair[1].0).count();
     let before = stored[at + follows].0;
-    // One that was removed while the others were being listed: it looks as if the next one alone had gone.
+    // A trim during the listing can look like a hole, so check that the manifest before it still exists.
     let is_there = stored_at(repository, &Layout::new(cluster).manifest(before)).await?.is_some();
     let is_hole = is_there && !is_first(repository, cluster, begin.unwrap_or_default()).await?;
     Ok(is_hole.then_some(before + 1))
 }
 
-/// Whether a manifest names none before it: an archive was begun with it, beyond what was left of another.
+/// Whether a manifest has no predecessor: it started a new archive after the remains of another.
 async fn is_first(repository: &Repository, cluster: ClusterId, seq: u64) -> Result<bool, StoreError> {
     let bytes = repository.get(&Layout::new(cluster).manifest(seq), MANIFEST_BYTES_MAX).await?;
     Ok(Manifest::decode(&bytes, cluster, seq).is_ok_and(|manifest| manifest.previous.is_none()))
 }
 
-/// The last of ascending numbers, as far back as there is no gap.
+/// The longest suffix of ascending numbers that has no gap.
 pub(super) fn newest_run(mut seqs: Vec<u64>) -> Vec<u64> {
     let gap = seqs.windows(2).rposition(|pair| pair[0] + 1 != pair[1]);
     seqs.drain(..gap.map_or(0, |gap| gap + 1));
@@ -680,7 +688,7 @@ mod tests {
         Repository::new(Arc::new(InMemory::new()), Path::from("some/prefix"), "memory:")
     }
 
-    fn place(index: u64) -> ManifestPosition {
+    fn position(index: u64) -> ManifestPosition {
         ManifestPosition { term: 1, leader: 1, index }
     }
 
@@ -691,15 +699,15 @@ mod tests {
             bytes: 1,
             sha256: Sha([0; 32]),
             plain_bytes: 1,
-            previous: previous.map(place),
-            last: place(last),
+            previous: previous.map(position),
+            last: position(last),
             state: None,
             times: None,
         }
     }
 
     #[tokio::test]
-    async fn of_two_that_append_at_the_same_time_one_wins_and_the_other_knows() {
+    async fn one_of_two_concurrent_appends_wins_and_the_loser_catches_up() {
         let repository = repository();
         let (mut one, mut two) = (Catalogue::empty(CLUSTER), Catalogue::empty(CLUSTER));
         one.append(&repository, "n1", vec![object(Kind::Full, None, 3)], vec![]).await.unwrap();
@@ -714,7 +722,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_chain_is_read_back_to_the_last_manifest_that_lists_all() {
+    async fn a_long_chain_is_read_back_to_the_newest_base_manifest() {
         let repository = repository();
         let mut catalogue = Catalogue::empty(CLUSTER);
         catalogue.append(&repository, "n1", vec![object(Kind::Full, None, 0)], vec![]).await.unwrap();
@@ -723,7 +731,7 @@ mod tests {
             catalogue.append(&repository, "n1", vec![object(Kind::Log, Some(at - 1), at)], drops).await.unwrap();
         }
         assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap(), catalogue);
-        // What is older than the list is not needed.
+        // Manifests before the base manifest are not needed.
         for seq in 1..BASE_EVERY {
             repository.delete(&Layout::new(CLUSTER).manifest(seq)).await.unwrap();
         }
@@ -733,7 +741,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_goes_on_passes_over_what_came_while_an_archive_was_emptied_but_not_over_one_that_can_be_mended() {
+    async fn resume_skips_the_remains_of_an_emptied_archive_but_not_a_repairable_chain() {
         let (repository, layout) = (repository(), Layout::new(CLUSTER));
         let full = |last| Object { name: layout.full(last, 0, false), ..object(Kind::Full, None, last) };
         let mut old = Catalogue::empty(CLUSTER);
@@ -746,7 +754,7 @@ mod tests {
         }
         let resumed = Catalogue::resume(&repository, CLUSTER).await;
         assert!(matches!(resumed, Err(CatalogueError::Gap { seq: 5 })), "{resumed:?}");
-        // What the last two have added came while it was emptied.
+        // The last two snapshots were added while the archive was being emptied.
         for at in 0..5 {
             repository.delete(&full(at).name).await.unwrap();
         }
@@ -759,7 +767,7 @@ mod tests {
         assert_eq!(new.manifests(), 2 * BASE_EVERY..=2 * BASE_EVERY + 1);
         assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap(), new);
         assert_eq!(Catalogue::walk(&repository, CLUSTER, |_, _| ()).await.unwrap(), new, "nothing is missing");
-        // Another node that had found the same.
+        // Another node that resumed at the same time.
         let lost = late.append(&repository, "n3", vec![full(20)], vec![]).await;
         assert!(matches!(lost, Err(CatalogueError::Overtaken)) && late == new);
     }
@@ -783,7 +791,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_archive_that_was_emptied_or_replaced_is_noticed_by_who_knew_it() {
+    async fn refresh_and_append_detect_an_emptied_or_replaced_archive() {
         let repository = repository();
         let mut catalogue = Catalogue::empty(CLUSTER);
         for at in 0..3 {
@@ -796,7 +804,7 @@ mod tests {
         let is_replaced = |error: &CatalogueError| matches!(error, CatalogueError::Replaced { .. }) && error.is_loss();
         let error = catalogue.clone().refresh(&repository).await.unwrap_err();
         assert!(is_replaced(&error), "{error}");
-        // Another archive in its place, which is longer.
+        // A different, longer archive replaces it.
         let mut other = Catalogue::empty(CLUSTER);
         for at in 10..15 {
             other.append(&repository, "n1", vec![object(Kind::Full, None, at)], vec![]).await.unwrap();
@@ -815,7 +823,7 @@ mod tests {
         for at in 0..3 {
             catalogue.append(&repository, "n1", vec![object(Kind::Full, None, at)], vec![]).await.unwrap();
         }
-        // An object that was there beside the manifests is gone first.
+        // A required object is deleted before the manifests.
         let beside = ["full".to_owned()];
         repository.create("full", "x".into()).await.unwrap();
         catalogue.append_beside(&repository, "n1", vec![], vec![], &beside).await.unwrap();
@@ -827,8 +835,8 @@ mod tests {
         }
         let appended = catalogue.append(&repository, "n1", vec![], vec![]).await;
         assert!(matches!(appended, Err(CatalogueError::Replaced { name }) if name == layout.manifest(4)));
-        assert_eq!(repository.list(&layout.chain(), None).await.unwrap(), [], "it would be the first of nothing");
-        // What is begun there then is not taken for what was there.
+        assert_eq!(repository.list(&layout.chain(), None).await.unwrap(), [], "no orphan manifest is written");
+        // A new archive at the target is not mistaken for the old one.
         let mut other = Catalogue::empty(CLUSTER);
         for at in 0..2 {
             other.append(&repository, "n2", vec![object(Kind::Full, None, at)], vec![]).await.unwrap();
@@ -839,8 +847,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_manifest_that_is_missing_in_front_of_a_list_is_found_by_a_walk_and_what_came_there_later_is_passed_over()
-    {
+    async fn a_walk_finds_a_hole_before_the_base_manifest_and_ignores_late_writes() {
         let (repository, layout) = (repository(), Layout::new(CLUSTER));
         let mut catalogue = Catalogue::empty(CLUSTER);
         for _ in 0..2 * BASE_EVERY + 7 {
@@ -849,7 +856,7 @@ mod tests {
         let walk =
             async || Catalogue::walk(&repository, CLUSTER, |_, _| ()).await.map(|walked| walked.head.unwrap().seq);
         let end = catalogue.head.unwrap().seq;
-        // As it is while superseded ones are removed, or were until somebody was killed.
+        // The state during a trim, or after an interrupted one.
         for seq in 1..=60 {
             repository.delete(&layout.manifest(seq)).await.unwrap();
         }
@@ -862,13 +869,13 @@ mod tests {
             repository.create(&layout.manifest(missing), kept).await.unwrap();
             assert_eq!(walk().await.unwrap(), end);
         }
-        // What a writer adds that had slept while its number became free.
+        // A paused writer stores a manifest under a number that was trimmed in the meantime.
         repository.create(&layout.manifest(17), "what it wrote".into()).await.unwrap();
         assert_eq!(walk().await.unwrap(), end);
     }
 
     #[tokio::test]
-    async fn when_an_archive_began_is_known_though_its_first_manifests_are_gone() {
+    async fn the_start_time_survives_trimming_of_the_first_manifests() {
         let (repository, layout) = (repository(), Layout::new(CLUSTER));
         let first = object(Kind::Full, None, 3);
         repository.create(&first.name, "x".into()).await.unwrap();
@@ -889,7 +896,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_walk_reads_a_bounded_number_of_manifests_from_a_list_on() {
+    async fn a_walk_is_bounded_and_starts_at_a_base_manifest() {
         let repository = repository();
         let mut catalogue = Catalogue::empty(CLUSTER);
         for _ in 0..WALK_MAX + BASE_EVERY + 7 {
@@ -904,7 +911,7 @@ mod tests {
     fn the_log_is_followed_over_overlaps_and_not_over_gaps_or_other_histories() {
         let mut catalogue = Catalogue::empty(CLUSTER);
         let other =
-            Object { previous: Some(ManifestPosition { term: 9, ..place(20) }), ..object(Kind::Log, Some(20), 40) };
+            Object { previous: Some(ManifestPosition { term: 9, ..position(20) }), ..object(Kind::Log, Some(20), 40) };
         for object in [
             object(Kind::Full, None, 5),
             object(Kind::Log, Some(2), 9),
@@ -915,9 +922,9 @@ mod tests {
         ] {
             catalogue.objects.insert(object.name.clone(), object);
         }
-        let (end, path) = catalogue.follow(place(5).into());
-        assert_eq!(end, place(20).into());
+        let (end, path) = catalogue.follow(position(5).into());
+        assert_eq!(end, position(20).into());
         assert_eq!(path.iter().map(|object| object.last.index).collect::<Vec<_>>(), [12, 20]);
-        assert_eq!(catalogue.end(), Some(place(20).into()));
+        assert_eq!(catalogue.end(), Some(position(20).into()));
     }
 }

@@ -26,19 +26,20 @@ use crate::clock;
 use crate::codec::sha256::Sha256;
 use crate::types::{ClusterId, WallTime};
 
-/// A manifest of the copy names so many new objects at most, so that an interruption costs little.
-const OBJECTS_A_MANIFEST: usize = 16;
+/// The most objects that one manifest of the copy adds, so that an interruption loses little work.
+const OBJECTS_PER_MANIFEST: usize = 16;
 
-/// And is written after this time at the latest: what was stored long ago may be taken for left over (`prune`).
-const NAME_AFTER: Duration = Duration::from_secs(NAME_WITHIN.as_secs() / 4);
+/// The longest wait before a copied object is listed in a manifest. `prune` treats old unlisted objects as orphans.
+const LIST_AFTER: Duration = Duration::from_secs(NAME_WITHIN.as_secs() / 4);
 
-/// What an earlier copy has left is named if it is younger than this; older objects are stored once more.
-const TAKEN_OVER_MAX: Duration = Duration::from_secs(NAME_WITHIN.as_secs() / 2);
+/// An unlisted object, also one from an earlier run, is listed only if it is younger than this. Older ones are uploaded
+/// again.
+const UNLISTED_AGE_MAX: Duration = Duration::from_secs(NAME_WITHIN.as_secs() / 2);
 
-/// So many objects are stored once more before they are named, at most: each of a manifest twice.
-const STORED_ANEW_MAX: usize = 2 * OBJECTS_A_MANIFEST;
+/// The most repeated uploads for one manifest: two per object.
+const REUPLOADS_MAX: usize = 2 * OBJECTS_PER_MANIFEST;
 
-/// How often the manifest is tried again when others append at the same time.
+/// How many times an append is attempted when other writers keep appending first.
 const APPENDS_MAX: usize = 10;
 
 /// The keys for re-encrypting an archive while it is copied.
@@ -63,33 +64,33 @@ pub struct CopySummary {
     pub present: u64,
 }
 
-/// Why an archive was not copied to its end.
+/// Why a copy did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// What is to be copied is no repository.
+    /// The source is not a repository.
     #[error(transparent)]
     Source(#[from] MarkerError),
-    /// The other place can hold no copy.
+    /// The destination is not suitable for an archive.
     #[error(transparent)]
     Target(#[from] ProbeError),
     /// There is no archive of this cluster.
     #[error("{url} holds no archive of cluster {cluster}")]
     NoArchive {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// Which was asked for.
+        /// The requested cluster.
         cluster: String,
     },
-    /// The chain of what is to be copied can't be read.
+    /// The source's chain can't be read.
     #[error(transparent)]
     Catalogue(#[from] CatalogueError),
     /// The chain of the copy can't be read or continued.
     #[error(transparent)]
     TargetCatalogue(CatalogueError),
-    /// The store to copy from refused.
+    /// A request to the source store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store to copy to refused.
+    /// A request to the destination store failed.
     #[error(transparent)]
     TargetStore(StoreError),
     /// An object can't be fetched or opened.
@@ -100,8 +101,8 @@ pub enum CopyError {
     Put(#[from] StoreDataError),
 }
 
-/// Copies the archive of a cluster. `by` stands in the manifests of the copy, `progress` hears of objects and bytes done
-/// and to do.
+/// Copies the archive of a cluster. `by` is recorded as the author in the copy's manifests. `progress` receives the
+/// summary so far and the total bytes to copy.
 ///
 /// # Errors
 /// [`CopyError`]; what was copied until then stays, and need not be copied again.
@@ -123,26 +124,26 @@ pub async fn copy(
     let present: BTreeSet<ContentId> = target.objects().map(ContentId::of).collect();
     let mut missing: Vec<&Object> =
         source.objects().filter(|object| !present.contains(&ContentId::of(object))).collect();
-    // So that whatever an interruption leaves can be restored: snapshots before the log behind them.
+    // Copy each snapshot before the log after it, so that an interrupted copy can be restored.
     missing.sort_by_key(|object| (object.last.index, object.kind == Kind::Log));
     let mut done = CopySummary { present: present.len() as u64, ..CopySummary::default() };
-    // The numbers of manifests are anybody's.
+    // Sizes in manifests are untrusted, so the sum could overflow.
     let bytes_total = missing.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
     let copier = Copier { from, to, cluster, reseal, by };
     let mut batch: Vec<UnlistedCopy<'_>> = Vec::new();
     for (left, object) in (0..missing.len()).rev().zip(missing) {
         let is_large = object.bytes > PART_BYTES as u64;
         if is_large && !batch.is_empty() {
-            // Nobody knows how long this one will take.
-            copier.name(&mut target, &source, std::mem::take(&mut batch)).await?;
+            // List the batch first: the large upload may take arbitrarily long.
+            copier.list_in_manifest(&mut target, &source, std::mem::take(&mut batch)).await?;
         }
         batch.push(copier.store(object, false).await?);
         done.objects += 1;
         done.bytes += object.bytes;
         progress(done, bytes_total);
-        let waits_long = batch.first().is_some_and(|first| first.age() >= NAME_AFTER);
-        if left == 0 || batch.len() == OBJECTS_A_MANIFEST || is_large || waits_long {
-            copier.name(&mut target, &source, std::mem::take(&mut batch)).await?;
+        let waits_long = batch.first().is_some_and(|first| first.age() >= LIST_AFTER);
+        if left == 0 || batch.len() == OBJECTS_PER_MANIFEST || is_large || waits_long {
+            copier.list_in_manifest(&mut target, &source, std::mem::take(&mut batch)).await?;
         }
     }
     Ok(done)
@@ -150,7 +151,7 @@ pub async fn copy(
 
 /// A copied object that no manifest lists yet.
 struct UnlistedCopy<'a> {
-    /// What it is a copy of.
+    /// The source object.
     of: &'a Object,
     object: Object,
     /// When it was stored.
@@ -158,13 +159,13 @@ struct UnlistedCopy<'a> {
 }
 
 impl UnlistedCopy<'_> {
-    /// How long ago it was stored, by a clock that goes on where this machine sleeps.
+    /// The time since the upload, by the wall clock, which keeps running while the machine is suspended.
     fn age(&self) -> Duration {
         Duration::from_millis(clock::wall().get().saturating_sub(self.at.get()))
     }
 }
 
-/// From where to where.
+/// The source, destination and options of one copy.
 struct Copier<'a> {
     from: &'a Repository,
     to: &'a Repository,
@@ -174,32 +175,31 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    /// Stores the copy of an object; `anew` takes over nothing that is there.
-    async fn store<'a>(&self, object: &'a Object, anew: bool) -> Result<UnlistedCopy<'a>, CopyError> {
+    /// Uploads a copy of `object`. With `force_upload`, an object left by an earlier run is not reused.
+    async fn store<'a>(&self, object: &'a Object, force_upload: bool) -> Result<UnlistedCopy<'a>, CopyError> {
         let &Self { from, to, cluster, reseal, .. } = self;
         let (copy, at) = match reseal {
             Some(reseal) => (copy_reencrypted(from, to, cluster, object, reseal).await?, clock::wall()),
-            None => copy_verbatim(from, to, cluster, object, clock::wall(), anew).await?,
+            None => copy_verbatim(from, to, cluster, object, clock::wall(), force_upload).await?,
         };
         Ok(UnlistedCopy { of: object, object: copy, at })
     }
 
-    /// Names in a manifest what was stored. What was stored so long ago that a prune may have taken it for left over is stored
-    /// once more before.
-    async fn name(
+    /// Lists the batch in a manifest. Objects that are old enough to be pruned as orphans are first uploaded again.
+    async fn list_in_manifest(
         &self,
         target: &mut Catalogue,
         source: &Catalogue,
         mut batch: Vec<UnlistedCopy<'_>>,
     ) -> Result<(), CopyError> {
-        for _ in 0..STORED_ANEW_MAX {
-            let Some(old) = batch.iter_mut().find(|stored| stored.age() >= TAKEN_OVER_MAX) else {
+        for _ in 0..REUPLOADS_MAX {
+            let Some(old) = batch.iter_mut().find(|stored| stored.age() >= UNLISTED_AGE_MAX) else {
                 let adds = batch.into_iter().map(|stored| stored.object).collect();
                 return append(self.to, target, source, adds, self.by).await;
             };
             *old = self.store(old.of, true).await?;
         }
-        let minutes = TAKEN_OVER_MAX.as_secs() / 60;
+        let minutes = UNLISTED_AGE_MAX.as_secs() / 60;
         let why = format!(
             "objects that were stored more than {minutes} minutes ago can't be added to a manifest, and the upload \
              takes longer than that"
@@ -224,7 +224,7 @@ impl ContentId {
     }
 }
 
-/// Adds to the copy what was stored, and takes out the log segments that the new ones replace.
+/// Appends `adds` to the copy's chain, and drops the log segments that they replace.
 async fn append(
     to: &Repository,
     target: &mut Catalogue,
@@ -232,7 +232,7 @@ async fn append(
     adds: Vec<Object>,
     by: &str,
 ) -> Result<(), CopyError> {
-    let still: BTreeSet<ContentId> = source.objects().map(ContentId::of).collect();
+    let in_source: BTreeSet<ContentId> = source.objects().map(ContentId::of).collect();
     for _ in 0..APPENDS_MAX {
         let within = |piece: &Object| {
             let begin = |object: &Object| object.previous.map(|previous| previous.index);
@@ -242,7 +242,7 @@ async fn append(
             adds.iter().find(holds).is_some()
         };
         let replaced =
-            |piece: &&Object| piece.kind == Kind::Log && !still.contains(&ContentId::of(piece)) && within(piece);
+            |piece: &&Object| piece.kind == Kind::Log && !in_source.contains(&ContentId::of(piece)) && within(piece);
         let drops = target.objects().filter(replaced).map(|piece| piece.name.clone()).collect();
         match target.append(to, by, adds.clone(), drops).await {
             Ok(()) => return Ok(()),
@@ -254,28 +254,28 @@ async fn append(
 }
 
 /// Copies an object byte for byte, and returns the copy with its upload time. `now` is by the destination's clock. With
-/// `anew`, an object left by an earlier run is not reused.
+/// `force_upload`, an object left by an earlier run is not reused.
 async fn copy_verbatim(
     from: &Repository,
     to: &Repository,
     cluster: ClusterId,
     object: &Object,
     now: WallTime,
-    anew: bool,
+    force_upload: bool,
 ) -> Result<(Object, WallTime), CopyError> {
-    let damaged = |why: String| FetchError::Damaged { name: object.name.clone(), why };
+    let corrupt = |why: String| FetchError::Damaged { name: object.name.clone(), why };
     let mut copy = object.clone();
     match to.head(&object.name).await {
-        // An earlier copy got no further than this.
-        _ if anew => copy.name = another_name(cluster, object),
-        Ok(found) if now.get().saturating_sub(found.stored_at.get()) < millis(TAKEN_OVER_MAX) => {
+        // If the object exists, an earlier run was interrupted before it listed the object.
+        _ if force_upload => copy.name = another_name(cluster, object),
+        Ok(found) if now.get().saturating_sub(found.stored_at.get()) < millis(UNLISTED_AGE_MAX) => {
             let sha = sha_of(to, &object.name).await.map_err(CopyError::TargetStore)?;
             if sha == object.sha256 {
                 return Ok((copy, found.stored_at));
             }
             return Err(CopyError::TargetStore(StoreError::Exists { name: object.name.clone() }));
         }
-        // Or, so long ago that it may be deleted at any time.
+        // Too old to reuse: pruning may delete it at any time.
         Ok(_) => copy.name = another_name(cluster, object),
         Err(StoreError::Missing { .. }) => {}
         Err(error) => return Err(CopyError::TargetStore(error)),
@@ -283,7 +283,7 @@ async fn copy_verbatim(
     if object.bytes <= PART_BYTES as u64 {
         let content = from.get(&object.name, PART_BYTES).await?;
         if Sha::of(&content) != object.sha256 {
-            return Err(damaged("its SHA-256 does not match the manifest".into()).into());
+            return Err(corrupt("its SHA-256 does not match the manifest".into()).into());
         }
         let at = clock::wall();
         to.create(&copy.name, content).await.map_err(CopyError::TargetStore)?;
@@ -308,12 +308,12 @@ async fn copy_verbatim(
         Ok::<(), CopyError>(())
     };
     let copied = copied.await;
-    let whole = Sha(hash.finalize()) == object.sha256 && bytes == object.bytes;
+    let is_intact = Sha(hash.finalize()) == object.sha256 && bytes == object.bytes;
     match copied {
-        Ok(()) if whole => upload.complete().await.map_err(CopyError::TargetStore)?,
+        Ok(()) if is_intact => upload.complete().await.map_err(CopyError::TargetStore)?,
         Ok(()) => {
             upload.abort().await;
-            return Err(damaged("its SHA-256 does not match the manifest".into()).into());
+            return Err(corrupt("its SHA-256 does not match the manifest".into()).into());
         }
         Err(error) => {
             upload.abort().await;
@@ -327,7 +327,7 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A new name for what an object holds.
+/// A fresh name for an object with the same content.
 fn another_name(cluster: ClusterId, object: &Object) -> String {
     let (layout, encrypted) = (layout::Layout::new(cluster), layout::is_encrypted(&object.name));
     match object.kind {
@@ -348,7 +348,7 @@ async fn sha_of(repository: &Repository, name: &str) -> Result<Sha, StoreError> 
     Ok(Sha(hash.finalize()))
 }
 
-/// A file that is removed when it is let go.
+/// A file that is deleted on drop.
 struct LocalFile(PathBuf);
 
 impl Drop for LocalFile {

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use super::target::Options;
 use super::{bucket, text_file};
 
-/// The largest file of credentials that is read, in bytes.
+/// The size limit for a credentials file, in bytes.
 const CREDENTIALS_BYTES_MAX: u64 = 64 * 1024;
 
-/// What the names of variables may begin with: others are nobody's business, and what is named here is sent to a store.
+/// The allowed prefixes of variable names. Values are sent to a store, so other variables must stay out of reach.
 const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "QUORATE_BACKUP_"];
 
-/// What the name of a variable has in it if that holds a secret that must not be sent as it is.
+/// Words in a variable name that mark its value as a secret that must never be sent.
 const SECRET_WORDS: [&str; 4] = ["SECRET", "PASSWORD", "PRIVATE", "ACCOUNT_KEY"];
 
-/// What the name of an option has in it whose value is only signed with, and its exceptions.
+/// Words in the name of an option whose value is only used to sign requests. `NOT_SIGNING` lists the exceptions.
 const SIGNING_WORDS: [&str; 2] = ["secret", "key"];
 const NOT_SIGNING: [&str; 5] = ["access_key_id", "kms_key_id", "sas_key", "encryption_key", "customer_key_base64"];
 
@@ -28,15 +28,15 @@ const NOT_SIGNING: [&str; 5] = ["access_key_id", "kms_key_id", "sas_key", "encry
 pub struct Credentials {
     /// A file of `NAME=VALUE` lines.
     pub file: Option<PathBuf>,
-    /// Options of the store, by the name of the variable that holds each.
+    /// Maps each store option to the environment variable that holds its value.
     pub variables: BTreeMap<String, String>,
 }
 
 impl Credentials {
-    /// What they are at present, on this machine.
+    /// Reads the current values on this machine.
     ///
     /// # Errors
-    /// Why they can't be had; without any value.
+    /// Why a value can't be read. The message contains no value.
     pub fn resolve(&self) -> Result<Options, String> {
         let mut options = match &self.file {
             Some(path) => read(path)?,
@@ -58,10 +58,11 @@ impl Credentials {
         Ok(options)
     }
 
-    /// Whether a variable may become an option: no store gets as a name or a token what is a secret to sign with.
+    /// Checks that `variable` may supply `option`, so that a signing secret is never sent to a store as a name or
+    /// token.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Why the pair is not allowed.
     pub fn check_pair(option: &str, variable: &str) -> Result<(), String> {
         Self::check_variable(variable)?;
         let (option, own) = (option.to_ascii_lowercase(), variable.to_ascii_lowercase());
@@ -82,10 +83,10 @@ impl Credentials {
         Ok(())
     }
 
-    /// Whether a variable may be named.
+    /// Checks that a variable name is well-formed and has an allowed prefix.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A message that states the naming rule.
     pub fn check_variable(name: &str) -> Result<(), String> {
         let plain = name.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_');
         if plain && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
@@ -99,13 +100,13 @@ impl Credentials {
     }
 }
 
-/// What shells want in front of a variable that is set, in small letters: AWS shows credentials in all of these forms.
-const SHELLS: [&str; 3] = ["export ", "set ", "$env:"];
+/// Shell prefixes of a variable assignment, in lower case. AWS shows credentials in all of these forms.
+const SHELL_PREFIXES: [&str; 3] = ["export ", "set ", "$env:"];
 
-/// Reads `KEY=VALUE` lines, as files for the environment have them. Never shows a value.
+/// Reads `KEY=VALUE` lines in the format of an environment file. Errors never show a value.
 ///
 /// # Errors
-/// Which line is none, or why the file can't be read.
+/// Which line is invalid, or why the file can't be read.
 pub fn read(path: &Path) -> Result<Options, String> {
     let shown = path.display();
     let text = text_file::read(path, CREDENTIALS_BYTES_MAX);
@@ -129,23 +130,25 @@ pub fn read(path: &Path) -> Result<Options, String> {
             is_in_section = true;
             continue;
         }
-        let (key, value) = pair(content).map_err(|why| format!("{shown}:{line}: {why}"))?;
-        // As a variable that is set to nothing.
+        let (key, value) = parse_line(content).map_err(|why| format!("{shown}:{line}: {why}"))?;
+        // An empty value is unset, as in the environment.
         if !value.is_empty() {
             options.insert(key, value.to_owned());
         }
     }
     if options.is_empty() {
-        // Without a key a client looks for the role of the machine, which nobody meant who names a file.
+        // Without a key the client would fall back to the instance role, which an operator who names a file does not
+        // intend.
         return Err(format!("{shown} has no credentials in it; leave credentials_file out to use the machine's role"));
     }
     Ok(options)
 }
 
-/// One line. What stands there may be a secret in another form: it is not shown.
-fn pair(line: &str) -> Result<(String, &str), String> {
-    let shell =
-        SHELLS.iter().find(|shell| line.get(..shell.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(shell)));
+/// Parses one line. Errors don't quote it, because a malformed line may contain a secret.
+fn parse_line(line: &str) -> Result<(String, &str), String> {
+    let shell = SHELL_PREFIXES
+        .iter()
+        .find(|shell| line.get(..shell.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(shell)));
     let (key, value) = line[shell.map_or(0, |shell| shell.len())..].split_once('=').unwrap_or_default();
     let key = key.trim().to_ascii_lowercase();
     if !bucket::is_option(&key) {
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_from_a_file_as_people_save_it() {
+    fn common_credentials_file_formats_are_accepted() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("keys");
         let read = |text: &str| {
@@ -195,7 +198,7 @@ mod tests {
         ] {
             assert_eq!(read(text).as_ref(), Ok(&expected), "{text}");
         }
-        for (text, says) in [
+        for (text, message) in [
             ("AWS_ACCESS_KEY_ID=me\nAWS_SECRET_ACCESS_KEY=\"hunter2\n", "keys:2: the value of aws_secret_access_key"),
             ("AWS_ACCESS_KEY_ID: me\n", "keys:1: expected KEY=VALUE"),
             ("[one]\naws_access_key_id=me\n[two]\naws_access_key_id=hunter2\n", "keys:3: a second section"),
@@ -204,12 +207,12 @@ mod tests {
             ("# later\nAWS_ACCESS_KEY_ID=\n", "no credentials in it"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.contains(says) && !error.contains("hunter2"), "{text}: {error}");
+            assert!(error.contains(message) && !error.contains("hunter2"), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_variable_that_is_secret_by_its_name_goes_into_no_option_that_is_sent_in_clear() {
+    fn a_secret_variable_cannot_supply_an_option_that_is_sent_in_plaintext() {
         for (option, variable) in [
             ("aws_secret_access_key", "AWS_SECRET_ACCESS_KEY"),
             ("secret_access_key", "QUORATE_BACKUP_SECRET"),

@@ -1,12 +1,12 @@
 //! The names of objects in a repository.
 //!
 //! ```text
-//! <prefix>/quorate-repository.json                          what this is, for people and for a probe
+//! <prefix>/quorate-repository.json                          the repository marker
 //! <prefix>/<cluster>/chain/<seq>.json                       manifests: what belongs to the archive, in order
 //! <prefix>/<cluster>/log/<first>-<last>-<random>.log.zst[.age]      entries of the log
 //! <prefix>/<cluster>/full/<last>-<random>.snapshot.zst[.age]        full snapshots
 //! <prefix>/<cluster>/audit/<node>/<log>/<first>-<last>.jsonl.zst[.age]  records of a node's audit log
-//! <prefix>/<cluster>/proof/<time>-<kind>-<passed|failed>-<random>.json      what verify, drill and prune found and did
+//! <prefix>/<cluster>/proof/<time>-<kind>-<passed|failed>-<random>.json      verify, drill and prune reports
 //! ```
 //!
 //! A cluster id has 16 hexadecimal digits. Numbers have 20 decimal digits, so that names sort numerically. Every
@@ -23,7 +23,7 @@ pub const REPOSITORY: &str = "quorate-repository.json";
 /// The end of the name of an encrypted object.
 const AGE: &str = ".age";
 
-/// Where one cluster's objects lie, below the prefix of the repository.
+/// The names of one cluster's objects, relative to the repository's prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout(ClusterId);
 
@@ -47,7 +47,7 @@ impl fmt::Display for Kind {
 }
 
 impl Layout {
-    /// Of this cluster.
+    /// The layout of this cluster's archive.
     #[must_use]
     pub const fn new(cluster: ClusterId) -> Self {
         Self(cluster)
@@ -65,7 +65,7 @@ impl Layout {
         format!("{}/chain", self.folder())
     }
 
-    /// Whether a folder in that of the cluster, by its own name, is one of those that an archive is made of.
+    /// Whether `name` is one of the subfolders that an archive has in the cluster's folder.
     #[must_use]
     pub fn is_part(&self, name: &str) -> bool {
         let parts = [self.chain(), self.data(Kind::Log), self.data(Kind::Full), self.proofs(), self.audits()];
@@ -78,7 +78,7 @@ impl Layout {
         format!("{}/{seq:020}.json", self.chain())
     }
 
-    /// The folder of what verifications and drills found.
+    /// The folder of the verification, drill and pruning reports.
     #[must_use]
     pub fn proofs(&self) -> String {
         format!("{}/proof", self.folder())
@@ -96,7 +96,7 @@ impl Layout {
         format!("{}/{node}/{log:016x}", self.audits())
     }
 
-    /// The name of these records in the folder of their log.
+    /// The name of the object for audit records `first` to `last`, in the `folder` of their log.
     #[must_use]
     pub fn audit_object(folder: &str, first: u64, last: u64, encrypted: bool) -> String {
         format!("{folder}/{first:020}-{last:020}.jsonl.zst{}", age(encrypted))
@@ -143,7 +143,8 @@ impl Layout {
         Some((first.parse().ok()?, last.parse().ok()?))
     }
 
-    /// Whether a name below the prefix is that of data of this cluster, which alone may be deleted.
+    /// Whether `name`, relative to the prefix, is a log segment or snapshot of this cluster. Pruning deletes no other
+    /// data.
     #[must_use]
     pub fn is_data(&self, name: &str) -> bool {
         let ends = |kind: Kind, end: &str| {
@@ -184,7 +185,7 @@ mod tests {
     const LAYOUT: Layout = Layout::new(ClusterId::new(0xAB));
 
     #[test]
-    fn names_sort_as_what_they_name_and_tell_what_they_are() {
+    fn object_names_are_zero_padded_and_parse_back() {
         assert_eq!(LAYOUT.manifest(7), "00000000000000ab/chain/00000000000000000007.json");
         assert_eq!(
             LAYOUT.log(5, 12, 0xF, true),

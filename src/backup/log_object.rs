@@ -20,10 +20,10 @@ use crate::host;
 use crate::state::LogEntry;
 use crate::types::{ClusterId, LogPosition};
 
-/// Pieces of entries that may wait to be packed.
-const PIECES_WAITING: usize = 1;
+/// How many batches of entries may wait to be compressed.
+const BATCHES_WAITING: usize = 1;
 
-/// What an object will hold.
+/// Describes a log object before it is uploaded.
 pub(super) struct LogObject {
     pub(super) cluster: ClusterId,
     /// The entry right before the first.
@@ -32,7 +32,7 @@ pub(super) struct LogObject {
     pub(super) first: u64,
     /// The last entry.
     pub(super) last: LogPosition,
-    /// The state behind it, where it is known.
+    /// The state after the last entry, if known.
     pub(super) state: Option<StateMark>,
 }
 
@@ -40,16 +40,16 @@ type PackedSegment = (SegmentEnd, SealSummary, Option<TimeRange>);
 
 /// A log object that is being uploaded.
 pub(super) struct LogObjectWriter {
-    of: LogObject,
+    description: LogObject,
     name: String,
-    pieces: mpsc::Sender<Vec<LogEntry>>,
+    batches: mpsc::Sender<Vec<LogEntry>>,
     parts: mpsc::Receiver<Bytes>,
     packing: JoinHandle<io::Result<PackedSegment>>,
     upload: Upload,
 }
 
 impl LogObject {
-    /// Begins to store it.
+    /// Starts the upload.
     ///
     /// # Errors
     /// [`StoreDataError`].
@@ -61,7 +61,7 @@ impl LogObject {
         let last = self.last.index.get();
         let name = Layout::new(self.cluster).log(self.first, last, host::random(), !keys.is_empty());
         let upload = repository.upload(&name).await?;
-        let (pieces, mut arriving) = mpsc::channel::<Vec<LogEntry>>(PIECES_WAITING);
+        let (batches, mut arriving) = mpsc::channel::<Vec<LogEntry>>(BATCHES_WAITING);
         let (packed, parts) = mpsc::channel(PARTS_WAITING);
         let (keys, header, state) =
             (keys.clone(), SegmentHeader { cluster: self.cluster, previous: self.previous }, self.state);
@@ -83,7 +83,7 @@ impl LogObject {
             parts.send()?;
             Ok((end, sealed, all_times))
         });
-        Ok(LogObjectWriter { of: self, name, pieces, parts, packing, upload })
+        Ok(LogObjectWriter { description: self, name, batches, parts, packing, upload })
     }
 }
 
@@ -97,10 +97,10 @@ impl LogObjectWriter {
         loop {
             tokio::select! {
                 biased;
-                room = self.pieces.reserve() => {
-                    // Without a receiver packing has failed, and says why at the end.
-                    if let Ok(room) = room {
-                        room.send(entries);
+                permit = self.batches.reserve() => {
+                    // A closed channel means that packing has failed. `finish` returns its error.
+                    if let Ok(permit) = permit {
+                        permit.send(entries);
                     }
                     return Ok(sent);
                 }
@@ -112,25 +112,25 @@ impl LogObjectWriter {
         }
     }
 
-    /// Ends the object.
+    /// Completes the upload.
     ///
     /// # Errors
-    /// [`StoreDataError`]; nothing appears then.
+    /// [`StoreDataError`]; the object does not appear in the store.
     pub(super) async fn finish(self) -> Result<Object, StoreDataError> {
-        let Self { of, name, pieces, mut parts, packing, mut upload } = self;
-        drop(pieces);
+        let Self { description, name, batches, mut parts, packing, mut upload } = self;
+        drop(batches);
         while let Some(part) = parts.recv().await {
             upload.part(part).await?;
         }
         let packed = packing.await.map_err(io::Error::other).flatten();
-        let packed = packed.and_then(|packed| match packed.0.last == of.last {
+        let packed = packed.and_then(|packed| match packed.0.last == description.last {
             true => Ok(packed),
             false => Err(io::Error::other("the log object does not end at the expected entry")),
         });
         match packed {
             Ok((end, sealed, times)) => {
                 upload.complete().await?;
-                let previous = of.previous.map(Into::into);
+                let previous = description.previous.map(Into::into);
                 Ok(object(name, Kind::Log, sealed, end.last, end.state, times, previous))
             }
             Err(error) => {
@@ -140,7 +140,7 @@ impl LogObjectWriter {
         }
     }
 
-    /// Gives the object up.
+    /// Aborts the upload.
     pub(super) async fn abort(self) {
         self.upload.abort().await;
     }

@@ -35,15 +35,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const REPORTS_MIN: usize = 64;
 const REPORTS_MAX: usize = 1_000;
 
-/// What was due while no node ran is done once a node has archived for so long: one that ends again and again does not
-/// begin it each time.
+/// A missed run starts only after this node has been the archiver for this long, so that a node in a crash loop does
+/// not start it every time.
 const LATE_AFTER: Duration = Duration::from_secs(5 * 60);
 
-/// How often superseded manifests are removed, and how often it is tried where the right for that is missing.
-const TRIM_EVERY: Duration = Duration::from_secs(60 * 60);
-const TRIM_AGAIN: Duration = Duration::from_secs(24 * 60 * 60);
+/// How often superseded manifests are removed, and how often that is retried without the permission to delete.
+const TRIM_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const TRIM_RETRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// So many manifests, some days' worth, and no right to remove any is something to tell.
+/// A missing permission to delete is reported once the chain has more manifests than this, which is a few days' worth.
 const MANIFESTS_MAX: usize = if cfg!(test) { 250 } else { 250_000 };
 
 /// The schedules and options for verifying and pruning an archive.
@@ -104,8 +104,8 @@ enum MaintenanceError {
 }
 
 impl MaintenanceError {
-    /// Whether it only says that nothing is archived yet.
-    fn is_early(&self) -> bool {
+    /// Whether the error only means that nothing is archived yet.
+    fn is_empty_archive(&self) -> bool {
         match self {
             Self::Store(StoreError::Missing { name }) => name == layout::REPOSITORY,
             Self::Verify(VerifyError::Marker(error)) => {
@@ -135,12 +135,12 @@ pub struct Maintainer {
 }
 
 impl Maintainer {
-    /// Works for ever; what takes long is begun only while `active` says so. Can be dropped at any point.
+    /// Runs forever. Verifies, prunes and trims only while `active` is true. The future can be cancelled at any point.
     pub async fn run(self, active: latest_value::Receiver<bool>) {
         let mut state = MaintenanceState::default();
         loop {
             if let Err(error) = self.run_due(&active, &mut state, clock::wall()).await
-                && !error.is_early()
+                && !error.is_empty_archive()
             {
                 let at = layout::cluster_name(self.cluster);
                 tracing::warn!(archive = at, url = self.repository.url(), %error, "archive maintenance failed");
@@ -156,17 +156,17 @@ impl Maintainer {
         now: WallTime,
     ) -> Result<(), MaintenanceError> {
         if !*active.borrow() {
-            // Another node tells of it.
+            // The archiving node reports these failures.
             (state.active_since, state.unpruned, state.untrimmed) = (None, None, None);
             return self.read(state).await.map(drop);
         }
         let summaries = self.read(state).await?;
         let began = *state.active_since.get_or_insert(now);
         let last = |kind: ReportKind, tried: WallTime| {
-            let proven =
+            let reported_at =
                 summaries.iter().rfind(|summary| summary.kind == kind).map_or(state.since, |summary| summary.at);
-            // One that could not be finished waits for the next time, too: at level 3 and above it is dear.
-            proven.max(tried)
+            // An unfinished run also waits for the next scheduled time, because levels 3 and 4 are expensive.
+            reported_at.max(tried)
         };
         let verify = is_due(&self.care.verify, last(ReportKind::Verify, state.verified), began, now);
         let prune = is_due(&self.care.prune, last(ReportKind::Prune, state.pruned), began, now);
@@ -179,7 +179,7 @@ impl Maintainer {
             Some(keep) => {
                 state.pruned = now;
                 let pruned = self.prune(keep).await;
-                state.unpruned = failing(state.unpruned.take(), &pruned, now);
+                state.unpruned = ongoing_failure(state.unpruned.take(), &pruned, now);
                 pruned
             }
             None => Ok(()),
@@ -195,9 +195,9 @@ impl Maintainer {
     }
 
     async fn prune(&self, keep: &RetentionPolicy) -> Result<(), MaintenanceError> {
-        let how = PruneOptions { keep, grace: prune::GRACE, by: &self.author, lost: false, dry_run: false };
+        let options = PruneOptions { keep, grace: prune::GRACE, by: &self.author, lost: false, dry_run: false };
         let begun = prune::begin(&self.repository, self.cluster, &self.author).await?;
-        let done = prune::run(&self.repository, self.cluster, how, begun).await?;
+        let done = prune::run(&self.repository, self.cluster, options, begun).await?;
         let (dropped, deleted) = (done.plan.drops.len(), done.deleted.len());
         tracing::info!(url = self.repository.url(), dropped, deleted, "an archive was pruned");
         if !done.lost.is_empty() {
@@ -211,9 +211,9 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Removes superseded manifests, as far as this node may.
+    /// Removes superseded manifests, if this node's credentials allow it.
     async fn trim(&self, state: &mut MaintenanceState, now: WallTime) -> Result<(), MaintenanceError> {
-        state.trim_at = after(now, TRIM_EVERY);
+        state.trim_at = after(now, TRIM_INTERVAL);
         let lock = self.care.keep.as_ref().map_or(Duration::ZERO, |keep| keep.object_lock);
         let trimmed = trim::run_before_newest(&self.repository, self.cluster, lock).await;
         let refused = matches!(&trimmed, Err(TrimError::Refused { source: StoreError::Forbidden { .. }, .. }));
@@ -237,13 +237,13 @@ impl Maintainer {
                 Ok(())
             }
             Err(error) if refused => {
-                state.trim_at = after(now, TRIM_AGAIN);
+                state.trim_at = after(now, TRIM_RETRY_INTERVAL);
                 if !std::mem::replace(&mut state.refused, true) {
                     tracing::warn!(url = self.repository.url(), %error, "can't remove superseded manifests");
                 }
                 Ok(())
             }
-            // Once, so that it is kept beside the archive, and told, what is wrong with the chain.
+            // Verify once, so that the broken chain is recorded in a report and shows in the archive's health.
             Err(error) if matters && self.health.borrow().as_ref().is_none_or(|health| health.failed.is_none()) => {
                 self.verify(Level::Chain).await?;
                 Err(error.into())
@@ -259,8 +259,8 @@ impl Maintainer {
         Ok(summaries)
     }
 
-    /// Does something to the folder for what is verified, where blocking does no harm.
-    async fn on_disk(&self, work: fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    /// Runs `work` on the scratch directory, on a blocking thread.
+    async fn in_scratch_dir(&self, work: fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let scratch = self.scratch.clone();
         host::blocking(move || work(&scratch)).await?
     }
@@ -268,7 +268,7 @@ impl Maintainer {
     async fn verify(&self, level: Level) -> Result<(), MaintenanceError> {
         let identities = match &self.care.identity_file {
             Some(file) if level >= Level::Content => {
-                // What never ends, like a pipe, would hold up all that is done for this place.
+                // Reading a pipe or a device could block all maintenance of this target forever.
                 if tokio::fs::metadata(file).await.is_ok_and(|meta| !meta.is_file()) {
                     let why = format!("{} is not a regular file; a node's identity_file must be one", file.display());
                     return Err(std::io::Error::other(why).into());
@@ -277,11 +277,11 @@ impl Maintainer {
             }
             _ => Identities::default(),
         };
-        self.on_disk(|scratch| fs::create_dir_all(scratch)).await?;
+        self.in_scratch_dir(|scratch| fs::create_dir_all(scratch)).await?;
         let began = clock::wall();
         let scope = VerifyOptions { level, identities: &identities, scratch: &self.scratch };
         let report = verify::verify(&self.repository, self.cluster, scope, &|_| ()).await;
-        self.on_disk(|scratch| fs::remove_dir_all(scratch)).await?;
+        self.in_scratch_dir(|scratch| fs::remove_dir_all(scratch)).await?;
         let proof = report?.proof(&self.author, began, clock::wall());
         report::write(&self.repository, self.cluster, &proof).await?;
         if proof.passed {
@@ -300,9 +300,9 @@ struct MaintenanceState {
     since: WallTime,
     /// Since when this node archives.
     active_since: Option<WallTime>,
-    /// When verifying was begun here last.
+    /// When this node last started a verification.
     verified: WallTime,
-    /// When pruning was.
+    /// When this node last started pruning.
     pruned: WallTime,
     /// When superseded manifests are removed next.
     trim_at: WallTime,
@@ -310,7 +310,7 @@ struct MaintenanceState {
     refused: bool,
     /// Since when pruning fails, and why.
     unpruned: Option<(WallTime, String)>,
-    /// Since when manifests stay, and why, where that matters.
+    /// Since when trimming fails, and why, if the failure is worth reporting.
     untrimmed: Option<(WallTime, String)>,
     /// The level of each verification, by the name of its report.
     levels: BTreeMap<String, u8>,
@@ -328,7 +328,7 @@ impl MaintenanceState {
         self.since = since;
         let unpruned = self.unpruned.clone().or_else(|| self.untrimmed.clone());
         let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
-        // The deepest check that passed behind the report that is looked at.
+        // The highest level that has passed since the current report.
         let mut passed = 0;
         let checks: Vec<&ReportSummary> =
             summaries.iter().rev().filter(|summary| summary.kind != ReportKind::Prune).collect();
@@ -348,7 +348,7 @@ impl MaintenanceState {
                         health.read = health.read.max(Some(summary.at));
                     }
                 }
-                // A shallower check that passed says nothing of what a deeper one found.
+                // A pass at a lower level does not clear a failure at a higher one.
                 (_, false) if health.failed.is_none() && passed < level => {
                     let proof = report::read(repository, &summary.name).await?;
                     let finding = proof.and_then(|proof| proof.findings.into_iter().next()).unwrap_or_default();
@@ -376,7 +376,8 @@ impl MaintenanceState {
     }
 }
 
-/// Whether a schedule has come since `last`, for a node that archives since `began`: at once, if it has come while it did.
+/// Whether a scheduled time has passed since `last`. A run that was due before this node became the archiver at `began`
+/// waits for [`LATE_AFTER`].
 fn is_due(schedule: &Schedule, last: WallTime, began: WallTime, now: WallTime) -> bool {
     schedule.next_after(last).is_some_and(|due| due <= now && (due >= began || after(began, LATE_AFTER) <= now))
 }
@@ -385,13 +386,13 @@ fn after(at: WallTime, span: Duration) -> WallTime {
     WallTime::new(at.get().saturating_add(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// Since when something fails, and why, after it was done once more.
-fn failing(
+/// Updates the start time and the reason of an ongoing failure with the result of another run.
+fn ongoing_failure(
     before: Option<(WallTime, String)>,
     done: &Result<(), MaintenanceError>,
     now: WallTime,
 ) -> Option<(WallTime, String)> {
-    let error = done.as_ref().err().filter(|error| !error.is_early())?;
+    let error = done.as_ref().err().filter(|error| !error.is_empty_archive())?;
     Some((before.map_or(now, |(since, _)| since), error.to_string()))
 }
 

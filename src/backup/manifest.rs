@@ -19,13 +19,13 @@ use crate::types::{ClusterId, LogIndex, LogPosition, NodeId, Revision, Term, Wal
 /// The newest format, which is the one that is written.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// SHA-256 of something.
+/// A SHA-256 digest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sha(#[serde(with = "hex::serde")] pub [u8; 32]);
 
 impl Sha {
-    /// Of these bytes.
+    /// Hashes `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
@@ -62,8 +62,12 @@ impl From<LogPosition> for ManifestPosition {
 }
 
 impl From<ManifestPosition> for LogPosition {
-    fn from(place: ManifestPosition) -> Self {
-        Self { term: Term::new(place.term), leader: NodeId::new(place.leader), index: LogIndex::new(place.index) }
+    fn from(position: ManifestPosition) -> Self {
+        Self {
+            term: Term::new(position.term),
+            leader: NodeId::new(position.leader),
+            index: LogIndex::new(position.index),
+        }
     }
 }
 
@@ -89,7 +93,7 @@ impl From<ManifestState> for StateMark {
     }
 }
 
-/// One object of data.
+/// A data object: a log segment or a full snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Object {
     /// Its name, below the prefix of the repository.
@@ -102,16 +106,17 @@ pub struct Object {
     pub sha256: Sha,
     /// The length of its content, unpacked, in bytes.
     pub plain_bytes: u64,
-    /// Log: the entry right before its first one, if that is not the first of all. Full: nothing.
+    /// The entry before a log segment's first entry. `None` at the start of the log, and for a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<ManifestPosition>,
-    /// Its last entry; of a full the last whose effects are in it.
+    /// The last entry of a segment, or the last entry applied to a snapshot.
     pub last: ManifestPosition,
-    /// The state behind the last entry; always there for a full.
+    /// The state after the last entry. A snapshot always has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<ManifestState>,
-    /// When the earliest and the latest command in it were proposed, by the clocks of their leaders, in milliseconds since the
-    /// epoch; of a full when it was written, twice. Without commands nothing. Older programs told the first and the last.
+    /// When a segment's earliest and latest commands were proposed, by their leaders' clocks, in milliseconds since the
+    /// epoch; `None` without commands. Older releases recorded the first and last commands' times. For a snapshot, both
+    /// are the time at which it was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<(u64, u64)>,
 }
@@ -125,24 +130,24 @@ pub struct Manifest {
     pub cluster: String,
     /// Its number; the first is 1.
     pub seq: u64,
-    /// The SHA-256 of the manifest before it; nothing in the first.
+    /// The SHA-256 of the previous manifest; `None` in the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Sha>,
-    /// When it was written, by the writer's clock, in milliseconds since the epoch. For people.
+    /// When it was written, by the writer's clock, in milliseconds since the epoch. Informational.
     pub written_at: u64,
     /// The name of the node that wrote it, or of a command.
     pub written_by: String,
-    /// When the first object of the archive was stored, by the store's clock, in milliseconds since the epoch: what no manifest
-    /// names and is older is not of this archive. In the first manifest, and in those with a `base`.
+    /// When the archive's first object was stored, by the store's clock, in milliseconds since the epoch. Older
+    /// unlisted objects do not belong to this archive. Set in the first manifest and in those with a `base`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began: Option<u64>,
-    /// What belongs to the archive from now on.
+    /// The objects that this manifest adds to the archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub adds: Vec<Object>,
-    /// Names of what does not any more, and may be deleted.
+    /// The names of the objects that it drops. They may then be deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drops: Vec<String>,
-    /// All that belongs to the archive behind this manifest; not in each.
+    /// All objects of the archive after this manifest. Only base manifests have this list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<Vec<Object>>,
 }
@@ -156,12 +161,12 @@ pub enum ManifestError {
     /// Not a manifest.
     #[error("corrupt: {0}")]
     Damaged(String),
-    /// It is not the one that was looked for.
+    /// Its content does not match the name that it is stored under.
     #[error("it identifies itself as manifest {found_seq} of cluster {found}, not {seq} of {cluster}")]
     Misplaced {
-        /// The number that was looked for.
+        /// The expected number.
         seq: u64,
-        /// The cluster that was looked for.
+        /// The expected cluster.
         cluster: String,
         /// The number it has.
         found_seq: u64,
@@ -171,10 +176,10 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// Its bytes.
+    /// Encodes the manifest as one line of JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = serde_json::to_vec(self).expect("plain data into a growing vector can't fail");
+        let mut bytes = serde_json::to_vec(self).expect("serializing plain data can't fail");
         bytes.push(b'\n');
         bytes
     }
@@ -188,13 +193,13 @@ impl Manifest {
         struct Format {
             format: u32,
         }
-        let damaged = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
-        // First alone: what a newer format means by the rest is not known.
-        let Format { format } = serde_json::from_slice(bytes).map_err(damaged)?;
+        let corrupt = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
+        // Check the version first: a newer format may define the other fields differently.
+        let Format { format } = serde_json::from_slice(bytes).map_err(corrupt)?;
         if format > FORMAT_VERSION {
             return Err(ManifestError::Newer(format));
         }
-        let manifest: Self = serde_json::from_slice(bytes).map_err(damaged)?;
+        let manifest: Self = serde_json::from_slice(bytes).map_err(corrupt)?;
         let cluster = super::layout::cluster_name(cluster);
         if manifest.seq != seq || manifest.cluster != cluster {
             let (found_seq, found) = (manifest.seq, manifest.cluster);
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_comes_back_and_its_bytes_stay_as_they_are() {
+    fn a_manifest_round_trips_and_its_encoding_is_stable() {
         let bytes = manifest().encode();
         assert_eq!(Manifest::decode(&bytes, ClusterId::new(0xAB), 2), Ok(manifest()));
         let stored = crate::test_support::golden::check("backup-manifest-v1", [("manifest", bytes)]);
@@ -256,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_damage_and_another_target_are_told_apart() {
+    fn newer_corrupt_and_misplaced_manifests_give_different_errors() {
         let decode = |bytes: &[u8]| Manifest::decode(bytes, ClusterId::new(0xAB), 2).unwrap_err();
         assert_eq!(decode(br#"{"format":2,"seq":"?"}"#), ManifestError::Newer(2));
         assert!(matches!(decode(b"{"), ManifestError::Damaged(_)));

@@ -12,17 +12,17 @@ use super::layout::{self, Layout, REPOSITORY};
 use super::repository::{Repository, StoreError};
 use crate::types::ClusterId;
 
-/// The newest form of a repository, which is the one that is made.
+/// The newest repository format, which new repositories use.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// The longest marker that is read, in bytes.
+/// The size limit for a marker, in bytes.
 const MARKER_BYTES_MAX: usize = 64 * 1024;
 
 /// The most foreign object names that an error lists.
 const FOREIGN_NAMES_MAX: usize = 5;
 
-/// Folders that could be of clusters, which are looked into at most.
-const CLUSTERS_LOOKED_AT_MAX: usize = 16;
+/// The most cluster folders that are searched for an archive when the marker is missing.
+const CLUSTERS_SEARCHED_MAX: usize = 16;
 
 /// For people who look into the bucket.
 const ABOUT: &str = "An archive of Quorate clusters. Nothing here is changed once it was written. To read it: quorate backup list, \
@@ -30,35 +30,35 @@ const ABOUT: &str = "An archive of Quorate clusters. Nothing here is changed onc
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Marker {
-    /// The form of the repository.
+    /// The repository's format version.
     format: u32,
-    /// The oldest form that a program must know to read it.
+    /// The lowest format version that a reader must support.
     min_reader: u32,
     about: String,
 }
 
-/// Why a place can't be used as a repository.
+/// Why a location can't be used as a repository.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum MarkerError {
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Nothing at all is there.
+    /// The location is empty.
     #[error("{url} is empty: nothing was ever archived there; check bucket and prefix")]
     Empty {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
     },
-    /// Something else is there.
+    /// The location holds unrelated data.
     #[error(
         "{url} is not a Quorate repository: it has no {REPOSITORY}, but contains {}; use the folder that holds the \
          repository, or an empty folder to create a new repository",
         .found.join(", ")
     )]
     Foreign {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// Some of what is there.
+        /// Some of the names found there.
         found: Vec<String>,
     },
     /// Written by a newer program.
@@ -66,15 +66,15 @@ pub enum MarkerError {
         "the repository {url} has format {found}, the newest this program reads is {FORMAT_VERSION}: use a newer program"
     )]
     Newer {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// The least that a reader must know.
+        /// The lowest format version that a reader must support.
         found: u32,
     },
     /// The marker can't be read.
     #[error("{REPOSITORY} of {url} is corrupt ({why}); the archive itself may be intact: restore the file with {}", marker_text().trim_end())]
     Damaged {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
         /// What is wrong with it.
         why: String,
@@ -89,12 +89,12 @@ pub fn content() -> Bytes {
 
 fn marker_text() -> String {
     let marker = Marker { format: FORMAT_VERSION, min_reader: FORMAT_VERSION, about: ABOUT.to_owned() };
-    let mut text = serde_json::to_string(&marker).expect("plain data into a growing text can't fail");
+    let mut text = serde_json::to_string(&marker).expect("serializing plain data can't fail");
     text.push('\n');
     text
 }
 
-/// Reads the marker as it stands.
+/// Reads the marker without parsing it; `None` if it is missing.
 pub(super) async fn read(repository: &Repository) -> Result<Option<Bytes>, StoreError> {
     match repository.get(REPOSITORY, MARKER_BYTES_MAX).await {
         Ok(bytes) => Ok(Some(bytes)),
@@ -118,7 +118,7 @@ async fn inspect(repository: &Repository) -> Result<bool, MarkerError> {
         Some(bytes) => bytes,
         None => {
             let (folders, objects) = repository.top().await?;
-            // Another node may have made it a repository between the two looks.
+            // Another node may have created the repository since the first read.
             match read(repository).await? {
                 Some(bytes) => bytes,
                 None if folders.is_empty() && objects.is_empty() => return Err(MarkerError::Empty { url }),
@@ -138,10 +138,10 @@ async fn inspect(repository: &Repository) -> Result<bool, MarkerError> {
     Ok(true)
 }
 
-/// As [`check`], but the marker is there then, and an empty location becomes a repository; tells whether it did.
+/// Like [`check`], but creates a missing marker. Returns whether an empty location became a new repository.
 ///
 /// # Errors
-/// [`MarkerError`], but [`MarkerError::Empty`].
+/// Any [`MarkerError`] except [`MarkerError::Empty`].
 pub async fn ensure(repository: &Repository) -> Result<bool, MarkerError> {
     let is_empty = match inspect(repository).await {
         Ok(true) => return Ok(false),
@@ -151,27 +151,27 @@ pub async fn ensure(repository: &Repository) -> Result<bool, MarkerError> {
     };
     match repository.create(REPOSITORY, content()).await {
         Ok(()) => Ok(is_empty),
-        // Another node was first.
+        // Another node created the marker first.
         Err(StoreError::Exists { .. }) => check(repository).await.map(|()| false),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Looks for all that a restore can't do without: these objects, and the marker, which is put back where it alone is gone.
-/// Gives the first object that is not there.
+/// Returns the first of these objects that is missing. If all exist, recreates a missing marker, which a restore also
+/// needs.
 ///
 /// # Errors
 /// [`StoreError`].
 pub(super) async fn missing(repository: &Repository, names: &[String]) -> Result<Option<String>, StoreError> {
-    let objects = try_join_all(names.iter().map(|name| is_there(repository, name)));
-    let (has_marker, there) = try_join(is_there(repository, REPOSITORY), objects).await?;
-    if let Some((name, _)) = names.iter().zip(there).find(|(_, there)| !there) {
+    let objects = try_join_all(names.iter().map(|name| exists(repository, name)));
+    let (has_marker, present) = try_join(exists(repository, REPOSITORY), objects).await?;
+    if let Some((name, _)) = names.iter().zip(present).find(|(_, present)| !present) {
         return Ok(Some(name.clone()));
     }
     if !has_marker {
         match repository.create(REPOSITORY, content()).await {
             Ok(()) => tracing::warn!(url = repository.url(), "{REPOSITORY} was missing and has been recreated"),
-            // Another node was first.
+            // Another node created the marker first.
             Err(StoreError::Exists { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -191,7 +191,7 @@ pub async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, MarkerE
     Ok(clusters)
 }
 
-async fn is_there(repository: &Repository, name: &str) -> Result<bool, StoreError> {
+async fn exists(repository: &Repository, name: &str) -> Result<bool, StoreError> {
     match repository.head(name).await {
         Ok(_) => Ok(true),
         Err(StoreError::Missing { .. }) => Ok(false),
@@ -199,10 +199,10 @@ async fn is_there(repository: &Repository, name: &str) -> Result<bool, StoreErro
     }
 }
 
-/// Whether some of these folders is that of a cluster, by what is in it.
+/// Whether any of these folders has the name and the subfolders of a cluster's archive.
 async fn holds_archive(repository: &Repository, folders: &[String]) -> Result<bool, StoreError> {
     let clusters = folders.iter().filter_map(|folder| Some((folder, layout::cluster_of(folder)?)));
-    for (folder, cluster) in clusters.take(CLUSTERS_LOOKED_AT_MAX) {
+    for (folder, cluster) in clusters.take(CLUSTERS_SEARCHED_MAX) {
         if repository.folders_in(folder).await?.iter().any(|name| Layout::new(cluster).is_part(name)) {
             return Ok(true);
         }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_target_is_told_by_readers_and_made_a_repository_by_writers() {
+    async fn an_empty_target_fails_for_readers_and_is_initialized_by_writers() {
         let repository = repository();
         assert!(matches!(clusters(&repository).await, Err(MarkerError::Empty { .. })));
         assert!(ensure(&repository).await.unwrap());
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_of_something_else_is_neither_read_nor_written_to() {
+    async fn a_folder_with_unrelated_data_is_neither_read_nor_written() {
         let repository = repository();
         repository.create("holiday.jpg", Bytes::new()).await.unwrap();
         for error in [check(&repository).await.unwrap_err(), ensure(&repository).await.unwrap_err()] {
@@ -249,10 +249,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_repository_that_another_node_makes_meanwhile_is_no_foreign_folder() {
+    async fn a_concurrently_created_repository_is_not_mistaken_for_unrelated_data() {
         let (repository, faults) = Faults::repository();
         assert!(ensure(&repository).await.unwrap());
-        // Not there at the first look, and there when it is looked what else there is.
+        // The marker is missing at the first read, but appears in the listing.
         faults.set(Fault::NotYet(1, REPOSITORY));
         assert!(!ensure(&repository).await.unwrap());
         faults.set(Fault::NotYet(2, REPOSITORY));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_archive_without_its_marker_is_read_and_gets_it_back_from_who_writes() {
+    async fn an_archive_without_its_marker_is_readable_and_a_writer_recreates_the_marker() {
         let name = "00000000000000ab/log/x";
         for (other, is_archive) in [("00000000000000ab/thumbnails/x", false), ("ab/log/x", false), (name, true)] {
             let repository = repository();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_marker_is_put_back_only_where_all_else_is_there() {
+    async fn the_marker_is_recreated_only_if_all_required_objects_exist() {
         let repository = repository();
         let names = ["a".to_owned(), "b".to_owned()];
         repository.create("a", Bytes::new()).await.unwrap();
@@ -287,14 +287,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_newer_repository_and_a_damaged_marker_are_refused() {
-        for (content, says) in
+    async fn a_newer_repository_and_a_corrupt_marker_are_rejected() {
+        for (content, expected) in
             [(r#"{"format":9,"min_reader":2,"about":"","more":1}"#, "newer program"), ("{", "restore the file with")]
         {
             let repository = repository();
             repository.create(REPOSITORY, Bytes::from_static(content.as_bytes())).await.unwrap();
             let text = ensure(&repository).await.unwrap_err().to_string();
-            assert!(text.contains(says), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
         let repository = repository();
         let newer = r#"{"format":2,"min_reader":1,"about":"","more":1}"#;

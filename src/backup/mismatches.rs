@@ -8,7 +8,7 @@ use std::fmt;
 use super::rebuild::RebuildError;
 use crate::types::LogIndex;
 
-/// See the module.
+/// The number and range of state hash mismatches in one replay.
 #[derive(Debug, Default)]
 pub(crate) struct HashMismatches {
     count: u64,

@@ -16,18 +16,18 @@ use super::manifest::Object;
 use super::point_in_time::{self, ClockAnomaly};
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
-/// So much earlier than the time that is wanted a snapshot must have been written to be begun with, in milliseconds, where
-/// an older one will do: its time is by the clock of the node that wrote it, and what is in it by those of the leaders.
-const CLOCKS_APART_MS: u64 = 5 * 60 * 1000;
+/// A restore to a time prefers a snapshot that is at least this many milliseconds older. A snapshot's time comes from
+/// the clock of the node that wrote it, but its commands were stamped by the leaders' clocks.
+const CLOCK_SKEW_MARGIN_MS: u64 = 5 * 60 * 1000;
 
-/// A command takes at least so many bytes in a log segment; it makes one revision at most.
+/// The minimum size of a command in a log segment. Each command creates at most one revision.
 const COMMAND_BYTES_MIN: u64 = 8;
 
-/// Revisions that are left out at least behind all that is known to have been given.
-const REVISIONS_LEFT_OUT_MIN: u64 = 1_000_000;
+/// The minimum number of revisions that a restore skips after the highest one known to have been issued.
+const REVISIONS_SKIPPED_MIN: u64 = 1_000_000;
 
-/// More revisions than a cluster makes in a second: what it may have given while nothing was archived.
-const REVISIONS_A_SECOND_MAX: u64 = 100_000;
+/// An upper bound on revisions per second, to estimate how many were issued after the archive ends.
+const REVISIONS_PER_SECOND_MAX: u64 = 100_000;
 
 /// The point in an archive to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,10 +53,10 @@ impl fmt::Display for RestorePoint {
     }
 }
 
-/// A time for people: RFC 3339 in UTC.
+/// Formats a time as RFC 3339 in UTC.
 #[must_use]
 pub fn rfc3339(time: WallTime) -> String {
-    // Beyond the year 9999, which a clock that was never set may claim, there is no such form.
+    // RFC 3339 ends with the year 9999, which a wrong clock can exceed.
     let bounded = time.get().min(253_402_300_799_999);
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(bounded)).to_string()
 }
@@ -68,7 +68,7 @@ pub struct PointInfo {
     pub index: LogIndex,
     /// The revision after that entry.
     pub revision: Option<Revision>,
-    /// When it was proposed or, of a snapshot, written.
+    /// When the entry was proposed, or when the snapshot was written.
     pub at: Option<WallTime>,
 }
 
@@ -98,44 +98,44 @@ impl fmt::Display for Window {
     }
 }
 
-/// Why there is no way to the point.
+/// Why a restore point can't be reached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// There is nothing.
+    /// The archive is empty.
     #[error("nothing of this cluster is archived here")]
     Nothing,
     /// There is no snapshot.
     #[error("{0} log segments are archived, but no snapshot to start from; a full backup must run first")]
     NoFull(usize),
-    /// Before or behind all that is archived.
+    /// The point is before or after everything that is archived.
     #[error("{target} is outside the restorable range: {}", list(.windows))]
     Outside {
-        /// What was wanted.
+        /// The requested restore point.
         target: RestorePoint,
-        /// What there is.
+        /// The restorable ranges.
         windows: Vec<Window>,
     },
-    /// A time behind all that is archived.
+    /// The time is after the end of the archive.
     #[error(
         "the archive ends at {}: it does not show whether more was written between then and {}; to restore its last \
          state, omit the restore point or use the archive's end time", rfc3339(*.end), rfc3339(*.wanted)
     )]
     Beyond {
-        /// What was wanted.
+        /// The requested restore point.
         wanted: WallTime,
         /// When the last command that is archived was proposed, or the last snapshot written.
         end: WallTime,
     },
-    /// Between two parts of the archive.
+    /// The point is in a gap between two restorable ranges.
     #[error("{target} lies in a gap of the archive: entries {after} to {before} are missing; restorable range: {}", list(.windows))]
     Gap {
-        /// What was wanted.
+        /// The requested restore point.
         target: RestorePoint,
         /// The first entry that is missing.
         after: u64,
         /// The last entry that is missing.
         before: u64,
-        /// What there is.
+        /// The restorable ranges.
         windows: Vec<Window>,
     },
 }
@@ -149,54 +149,53 @@ fn list(windows: &[Window]) -> String {
 pub struct Plan {
     /// The cluster whose archive it is.
     pub cluster: ClusterId,
-    /// What was wanted.
+    /// The requested restore point.
     pub target: RestorePoint,
     /// The snapshot to begin with.
     pub full: Object,
-    /// The log segments behind it, in order; they may overlap.
+    /// The log segments after the snapshot, in order. They may overlap.
     pub segments: Vec<Object>,
-    /// The index that is reached: one, or between which ones, where only reading tells.
+    /// The log index at which the restore ends: a range, if only reading the log can determine it.
     pub index: RangeInclusive<u64>,
-    /// The revision that is reached at least.
+    /// A lower bound on the restored revision.
     pub revision_min: Revision,
-    /// The revision that is reached at most, where it is known; the same as the least where it is known exactly.
+    /// An upper bound on the restored revision, if known. Equals `revision_min` if the revision is known exactly.
     pub revision_max: Option<Revision>,
-    /// Where all that is archived ends.
+    /// The end of the archive.
     pub newest: PointInfo,
-    /// When the last command that is archived was proposed, or the last snapshot written: nothing is known of what came
-    /// behind it.
+    /// When the last archived command was proposed, or the last snapshot was written. Later writes are unknown.
     pub archived_until: WallTime,
     /// No command that is archived made a revision above this one.
     pub revision_archived_max: Revision,
-    /// Where times can't be trusted, if that makes the point doubtful.
+    /// A clock anomaly that makes the requested time ambiguous.
     pub astray: Option<ClockAnomaly>,
 }
 
 impl Plan {
-    /// All that is read, the snapshot first.
+    /// The objects to read, starting with the snapshot.
     pub fn objects(&self) -> impl Iterator<Item = &Object> {
         std::iter::once(&self.full).chain(&self.segments)
     }
 
-    /// Bytes that come from the store.
+    /// The number of bytes to download.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.objects().fold(0, |sum: u64, object| sum.saturating_add(object.bytes))
     }
 
-    /// Bytes that they take unpacked.
+    /// The size of the objects when unpacked.
     #[must_use]
     pub fn plain_bytes(&self) -> u64 {
         self.objects().fold(0, |sum: u64, object| sum.saturating_add(object.plain_bytes))
     }
 
-    /// A revision above all that clients of the old cluster may have seen, if that ended now at the latest: above what is
-    /// archived by what it can have written since then, and by a margin.
+    /// A revision above any that clients of the old cluster can have seen, if it stopped by `now`. Adds the most
+    /// revisions that it can have issued since the archive ends, and at least a fixed margin.
     #[must_use]
     pub fn revision_unseen(&self, now: WallTime) -> Revision {
         let seconds = now.get().saturating_sub(self.archived_until.get()).div_ceil(1000);
-        let left_out = seconds.saturating_mul(REVISIONS_A_SECOND_MAX).max(REVISIONS_LEFT_OUT_MIN);
-        Revision::new(self.revision_archived_max.get().saturating_add(left_out))
+        let skipped = seconds.saturating_mul(REVISIONS_PER_SECOND_MAX).max(REVISIONS_SKIPPED_MIN);
+        Revision::new(self.revision_archived_max.get().saturating_add(skipped))
     }
 
     /// The same restore from the newest snapshot that ends before a log index; `None` if the log after it has a gap.
@@ -206,7 +205,7 @@ impl Plan {
         }
         let full = catalogue.fulls().into_iter().rfind(|full| full.last.index < index)?;
         let (end, path) = catalogue.follow(full.last.into());
-        let segments = cut(full, path, self.target).into_iter().cloned().collect();
+        let segments = needed_segments(full, path, self.target).into_iter().cloned().collect();
         (end.index.get() >= *self.index.end()).then(|| Self { full: full.clone(), segments, ..self })
     }
 
@@ -216,7 +215,7 @@ impl Plan {
         let RestorePoint::Revision(wanted) = self.target else { return None };
         let next = catalogue.fulls().into_iter().find(|full| revision(full) > Some(wanted));
         let end = next.map_or(RestorePoint::Latest, |full| RestorePoint::Index(LogIndex::new(full.last.index)));
-        let segments = cut(&self.full, catalogue.follow(self.full.last.into()).1, end);
+        let segments = needed_segments(&self.full, catalogue.follow(self.full.last.into()).1, end);
         (segments.len() > self.segments.len())
             .then(|| Self { segments: segments.into_iter().cloned().collect(), ..self.clone() })
     }
@@ -238,19 +237,19 @@ struct ContiguousRange<'a> {
 }
 
 impl<'a> ContiguousRange<'a> {
-    /// All there are, in order. A snapshot without a log behind it is one, too.
+    /// All ranges, oldest first. A snapshot without later log is a range of its own.
     fn all(catalogue: &'a Catalogue) -> Vec<Self> {
-        let mut stretches: Vec<Self> = Vec::new();
+        let mut ranges: Vec<Self> = Vec::new();
         for full in catalogue.fulls().into_iter().filter(|full| full.state.is_some()) {
-            match stretches.last_mut() {
+            match ranges.last_mut() {
                 Some(last) if full.last.index <= last.end.index.get() => last.fulls.push(full),
                 _ => {
                     let (end, path) = catalogue.follow(full.last.into());
-                    stretches.push(Self { fulls: vec![full], path, end });
+                    ranges.push(Self { fulls: vec![full], path, end });
                 }
             }
         }
-        stretches
+        ranges
     }
 
     fn first(&self) -> &'a Object {
@@ -261,7 +260,6 @@ impl<'a> ContiguousRange<'a> {
         Window { from: mark(self.first()), to: self.end_mark() }
     }
 
-    /// What is known of its end.
     fn end_mark(&self) -> PointInfo {
         let last_full = self.fulls[self.fulls.len() - 1];
         let marked = self.fulls.iter().chain(&self.path).filter(|object| object.last.index == self.end.index.get());
@@ -273,7 +271,8 @@ impl<'a> ContiguousRange<'a> {
         }
     }
 
-    /// When it was written to last. What was stamped ahead before does not count: clients may have seen more since.
+    /// The time of the range's last write. Earlier entries with future timestamps are ignored: they would hide
+    /// revisions that clients have seen since.
     fn written_until(&self) -> Option<WallTime> {
         let last = self.path.iter().rev().find_map(|object| object.times).map(|(_, last)| last);
         last.max(self.fulls[self.fulls.len() - 1].times.map(|(at, _)| at)).map(WallTime::new)
@@ -289,25 +288,25 @@ fn revision(object: &Object) -> Option<Revision> {
     object.state.map(|state| Revision::new(state.revision))
 }
 
-/// What can be restored, oldest first: more than one part where the archive has gaps.
+/// The restorable ranges, oldest first. There are several if the archive has gaps.
 #[must_use]
 pub fn windows(catalogue: &Catalogue) -> Vec<Window> {
     ContiguousRange::all(catalogue).iter().map(ContiguousRange::window).collect()
 }
 
-/// The way to a point.
+/// Plans a restore to `target`.
 ///
 /// # Errors
 /// [`PlanError`].
 pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanError> {
-    let stretches = ContiguousRange::all(catalogue);
-    let (Some(newest), Some(head)) = (stretches.last(), catalogue.head()) else {
-        let pieces = catalogue.segments().len();
-        return Err(if pieces == 0 { PlanError::Nothing } else { PlanError::NoFull(pieces) });
+    let ranges = ContiguousRange::all(catalogue);
+    let (Some(newest), Some(head)) = (ranges.last(), catalogue.head()) else {
+        let segment_count = catalogue.segments().len();
+        return Err(if segment_count == 0 { PlanError::Nothing } else { PlanError::NoFull(segment_count) });
     };
-    let full = choose(&stretches, target)?;
+    let full = choose_snapshot(&ranges, target)?;
     let (end, path) = catalogue.follow(full.last.into());
-    let segments = cut(full, path, target);
+    let segments = needed_segments(full, path, target);
     let (before, reached) = match segments.as_slice() {
         [] => (full, full),
         [reached] => (full, *reached),
@@ -317,9 +316,9 @@ pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanErr
         RestorePoint::Index(index) => index.get()..=index.get(),
         RestorePoint::Latest => end.index.get()..=end.index.get(),
         RestorePoint::Time(time) => {
-            // Behind it times may go back.
-            let behind = point_in_time::first_ending_after(&segments, time).filter(|at| at + 1 < segments.len());
-            let start = behind.map_or(before, |at| at.checked_sub(1).map_or(full, |before| segments[before]));
+            // Timestamps may go back after this segment.
+            let later = point_in_time::first_ending_after(&segments, time).filter(|at| at + 1 < segments.len());
+            let start = later.map_or(before, |at| at.checked_sub(1).map_or(full, |before| segments[before]));
             start.last.index..=reached.last.index
         }
         RestorePoint::Revision(wanted) => {
@@ -345,7 +344,7 @@ pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanErr
         revision_min,
         revision_max,
         newest: newest.end_mark(),
-        // Not the time of the last manifest: pruning and copying write some, too, long behind the last entry.
+        // Not the time of the last manifest: pruning and copying also write manifests, long after the last entry.
         archived_until: newest.written_until().unwrap_or_else(|| WallTime::new(head.written_at)),
         revision_archived_max: revision_max_of(catalogue),
         astray,
@@ -353,25 +352,25 @@ pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanErr
 }
 
 /// The snapshot to begin with.
-fn choose<'a>(stretches: &[ContiguousRange<'a>], target: RestorePoint) -> Result<&'a Object, PlanError> {
-    let windows = || stretches.iter().map(ContiguousRange::window).collect();
+fn choose_snapshot<'a>(ranges: &[ContiguousRange<'a>], target: RestorePoint) -> Result<&'a Object, PlanError> {
+    let windows = || ranges.iter().map(ContiguousRange::window).collect();
     let outside = || PlanError::Outside { target, windows: windows() };
-    // Whether a snapshot is not behind the point.
+    // Whether a snapshot is at or before the point.
     let fits = |full: &Object| match target {
         RestorePoint::Latest => true,
         RestorePoint::Index(index) => full.last.index <= index.get(),
         RestorePoint::Revision(wanted) => revision(full).is_some_and(|revision| revision <= wanted),
         RestorePoint::Time(time) => full.times.is_some_and(|(at, _)| at <= time.get()),
     };
-    let at = stretches.iter().rposition(|stretch| fits(stretch.first())).ok_or_else(outside)?;
-    let (stretch, next) = (&stretches[at], stretches.get(at + 1));
-    let end = stretch.end_mark();
-    // Whether the point is behind the stretch for sure.
+    let at = ranges.iter().rposition(|range| fits(range.first())).ok_or_else(outside)?;
+    let (range, next) = (&ranges[at], ranges.get(at + 1));
+    let end = range.end_mark();
+    // Whether the point is certainly after the range.
     let beyond = match target {
         RestorePoint::Latest => false,
         RestorePoint::Index(index) => index > end.index,
         RestorePoint::Revision(wanted) => end.revision.is_some_and(|revision| wanted > revision),
-        // What was written behind the last entry that is archived is not known.
+        // Writes after the last archived entry are unknown.
         RestorePoint::Time(time) => Some(time) > end.at,
     };
     match (beyond, next) {
@@ -387,15 +386,17 @@ fn choose<'a>(stretches: &[ContiguousRange<'a>], target: RestorePoint) -> Result
             return Err(PlanError::Gap { target, after, before, windows: windows() });
         }
     }
-    let sure = |full: &&&Object| match target {
-        RestorePoint::Time(time) => full.times.is_some_and(|(at, _)| at.saturating_add(CLOCKS_APART_MS) <= time.get()),
+    let fits_with_margin = |full: &&&Object| match target {
+        RestorePoint::Time(time) => {
+            full.times.is_some_and(|(at, _)| at.saturating_add(CLOCK_SKEW_MARGIN_MS) <= time.get())
+        }
         _ => fits(full),
     };
-    Ok(stretch.fulls.iter().rev().find(sure).copied().unwrap_or_else(|| stretch.first()))
+    Ok(range.fulls.iter().rev().find(fits_with_margin).copied().unwrap_or_else(|| range.first()))
 }
 
-/// What of the log behind a snapshot is needed for the point.
-fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec<&'a Object> {
+/// The segments after `full` that are needed to reach `target`.
+fn needed_segments<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec<&'a Object> {
     if let RestorePoint::Time(time) = target {
         return point_in_time::segments_until(full, path, time);
     }
@@ -419,12 +420,12 @@ fn cut<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestorePoint) -> Vec
     needed
 }
 
-/// A revision that no archived command is above: the newest that is known, and what the pieces behind it can have made.
+/// An upper bound on archived revisions: the newest recorded one, plus the most that later segments can have created.
 pub(crate) fn revision_max_of(catalogue: &Catalogue) -> Revision {
     let marked = catalogue.objects().filter_map(|object| Some((object.last.index, revision(object)?)));
     let (index, newest) = marked.max().unwrap_or_default();
-    let behind = catalogue.segments().into_iter().filter(|object| object.last.index > index);
-    let made = behind.map(|object| object.plain_bytes / COMMAND_BYTES_MIN).fold(0, u64::saturating_add);
+    let later = catalogue.segments().into_iter().filter(|object| object.last.index > index);
+    let made = later.map(|object| object.plain_bytes / COMMAND_BYTES_MIN).fold(0, u64::saturating_add);
     Revision::new(newest.get().saturating_add(made))
 }
 

@@ -12,12 +12,13 @@ use super::plan::{PointInfo, mark};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{LogIndex, WallTime};
 
-/// Leaders' clocks that differ by less are as right as clocks are, in milliseconds.
-const NEAR_MS: u64 = 5_000;
+/// Clock differences between leaders below this many milliseconds are normal skew.
+const SKEW_TOLERANCE_MS: u64 = 5_000;
 
-/// Older programs made one object of a stretch that was ahead and all that followed it for hours, and told only its first and its
-/// last time. It is read where more than this is missing before it, in milliseconds.
-const MISSING_MS: u64 = 5 * 60 * 1_000;
+/// Older releases merged entries with future timestamps and the hours of entries after them into one object, and
+/// recorded only its first and last time. An object is therefore read if the time gap before it exceeds this many
+/// milliseconds.
+const SUSPICIOUS_GAP_MS: u64 = 5 * 60 * 1_000;
 
 /// A range of log entries whose timestamps are later than those of the entries after it. It makes a restore to a nearby
 /// time ambiguous.
@@ -42,7 +43,7 @@ pub(super) fn span<'a>(entries: impl IntoIterator<Item = &'a LogEntry>) -> Optio
     times.fold(None, |all, one| join(all, Some(one)))
 }
 
-/// That of both.
+/// The smallest range that covers both.
 pub(super) fn join(one: Option<TimeRange>, other: Option<TimeRange>) -> Option<TimeRange> {
     let both = one.zip(other).map(|(one, other)| (one.0.min(other.0), one.1.max(other.1)));
     both.or(one).or(other)
@@ -55,18 +56,18 @@ fn proposed_at(entry: &LogEntry) -> Option<WallTime> {
     }
 }
 
-/// That of an object. Older programs told the first and the last time.
+/// The time range of an object. Older releases recorded the first and last time, which may be out of order.
 fn span_of(object: &Object) -> Option<TimeRange> {
     object.times.map(|(one, other)| (one.min(other), one.max(other)))
 }
 
-/// Whether all in it was proposed before a time for sure.
+/// Whether every command in `object` was certainly proposed before `time`.
 pub(super) fn is_before(object: &Object, time: WallTime) -> bool {
-    span_of(object).is_none_or(|(_, latest)| latest.saturating_add(NEAR_MS) <= time.get())
+    span_of(object).is_none_or(|(_, latest)| latest.saturating_add(SKEW_TOLERANCE_MS) <= time.get())
 }
 
 fn begins_before(object: &Object, time: WallTime) -> bool {
-    span_of(object).is_some_and(|(earliest, _)| earliest.saturating_add(NEAR_MS) <= time.get())
+    span_of(object).is_some_and(|(earliest, _)| earliest.saturating_add(SKEW_TOLERANCE_MS) <= time.get())
 }
 
 fn ends_after(object: &Object, time: WallTime) -> bool {
@@ -75,12 +76,12 @@ fn ends_after(object: &Object, time: WallTime) -> bool {
 
 /// The log segments after a snapshot that may hold commands proposed up to `time`.
 pub(super) fn segments_until<'a>(full: &Object, mut path: Vec<&'a Object>, time: WallTime) -> Vec<&'a Object> {
-    let sure = path.iter().rposition(|object| begins_before(object, time)).map_or(0, |at| at + 1);
-    let Some(next) = path[sure..].iter().position(|object| ends_after(object, time)) else { return path };
-    let next = sure + next;
+    let start = path.iter().rposition(|object| begins_before(object, time)).map_or(0, |at| at + 1);
+    let Some(next) = path[start..].iter().position(|object| ends_after(object, time)) else { return path };
+    let next = start + next;
     let before = path[..next].iter().rev().copied().chain([full]).find_map(span_of).map_or(0, |(_, latest)| latest);
     let begins = span_of(path[next]).map_or(0, |(earliest, _)| earliest);
-    let is_missed = before <= time.get() && begins.saturating_sub(before) > MISSING_MS;
+    let is_missed = before <= time.get() && begins.saturating_sub(before) > SUSPICIOUS_GAP_MS;
     path.truncate(next + usize::from(begins <= time.get() || is_missed));
     path
 }
@@ -91,22 +92,22 @@ pub(super) fn first_ending_after(objects: &[&Object], time: WallTime) -> Option<
 }
 
 impl ClockAnomaly {
-    /// The one that makes it doubtful where a time lies in these log segments behind a snapshot, if there is one.
-    pub(super) fn find(full: &Object, pieces: &[&Object], time: WallTime) -> Option<Self> {
-        let first = first_ending_after(pieces, time)?;
-        let again = pieces.iter().rposition(|object| begins_before(object, time)).filter(|again| *again > first)?;
-        let last = first + pieces[first..again].iter().rposition(|object| ends_after(object, time))?;
+    /// Finds the anomaly, if any, that makes `time` ambiguous in the log segments after the snapshot `full`.
+    pub(super) fn find(full: &Object, segments: &[&Object], time: WallTime) -> Option<Self> {
+        let first = first_ending_after(segments, time)?;
+        let again = segments.iter().rposition(|object| begins_before(object, time)).filter(|again| *again > first)?;
+        let last = first + segments[first..again].iter().rposition(|object| ends_after(object, time))?;
         let latest =
-            pieces[first..=last].iter().filter_map(|object| span_of(object)).map(|(_, latest)| latest).max()?;
-        let behind = pieces[last + 1..=again].iter().filter_map(|object| span_of(object));
-        let earliest = behind.map(|(earliest, _)| earliest).min()?;
-        let from = first.checked_sub(1).map_or(full, |before| pieces[before]);
-        let until = pieces[last..].iter().skip(1).take_while(|object| !ends_after(object, time)).last();
+            segments[first..=last].iter().filter_map(|object| span_of(object)).map(|(_, latest)| latest).max()?;
+        let later = segments[last + 1..=again].iter().filter_map(|object| span_of(object));
+        let earliest = later.map(|(earliest, _)| earliest).min()?;
+        let from = first.checked_sub(1).map_or(full, |before| segments[before]);
+        let until = segments[last..].iter().skip(1).take_while(|object| !ends_after(object, time)).last();
         Some(Self {
             from: mark(from),
-            to: mark(pieces[last]),
+            to: mark(segments[last]),
             ahead_ms: latest.saturating_sub(earliest),
-            until: mark(until.unwrap_or(&pieces[last])),
+            until: mark(until.unwrap_or(&segments[last])),
         })
     }
 }
@@ -116,20 +117,21 @@ pub(super) struct TimeLocator {
     time: u64,
     /// Seconds of writes stamped after the time, minus those stamped before it.
     balance: i64,
-    least: i64,
+    balance_min: i64,
     /// The last second that was counted.
     second: Option<u64>,
-    sure: LogIndex,
+    last_before: LogIndex,
 }
 
 impl TimeLocator {
-    /// Up to `sure` all lies before it.
-    pub(super) fn new(time: WallTime, sure: LogIndex) -> Self {
-        Self { time: time.get(), balance: 0, least: 0, second: None, sure }
+    /// All entries up to `last_before` are known to precede `time`.
+    pub(super) fn new(time: WallTime, last_before: LogIndex) -> Self {
+        Self { time: time.get(), balance: 0, balance_min: 0, second: None, last_before }
     }
 
-    pub(super) fn see(&mut self, entry: &LogEntry) {
-        let Some(at) = proposed_at(entry).map(WallTime::get).filter(|at| at.abs_diff(self.time) >= NEAR_MS) else {
+    pub(super) fn observe(&mut self, entry: &LogEntry) {
+        let Some(at) = proposed_at(entry).map(WallTime::get).filter(|at| at.abs_diff(self.time) >= SKEW_TOLERANCE_MS)
+        else {
             return;
         };
         let second = Some(at / 1_000);
@@ -139,13 +141,13 @@ impl TimeLocator {
             return;
         }
         self.balance -= weight;
-        if self.balance <= self.least {
-            (self.least, self.sure) = (self.balance, entry.position.index);
+        if self.balance <= self.balance_min {
+            (self.balance_min, self.last_before) = (self.balance, entry.position.index);
         }
     }
 
-    pub(super) fn sure(&self) -> LogIndex {
-        self.sure
+    pub(super) fn last_before(&self) -> LogIndex {
+        self.last_before
     }
 }
 

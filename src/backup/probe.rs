@@ -13,9 +13,9 @@ use crate::clock;
 use crate::types::ClusterId;
 
 /// A name that no object has.
-const NOTHING: &str = "quorate-probe-of-delete";
+const ABSENT_OBJECT: &str = "quorate-probe-of-delete";
 
-/// The clocks of this machine and of a store may differ by so much without a word, in milliseconds.
+/// Clock skew between this machine and a store is reported above this many milliseconds.
 pub const SKEW_MILLIS_MAX: u64 = 60_000;
 
 /// The result of a successful test of an object store.
@@ -31,29 +31,29 @@ pub struct ProbeResult {
     pub clusters: Vec<ClusterId>,
 }
 
-/// Why a store can hold no archive.
+/// Why a store is not suitable for an archive.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProbeError {
-    /// A right is missing.
+    /// The credentials lack a permission.
     #[error(
         "the credentials lack the {right} permission at {url} ({why}); archiving needs list, get and put below the \
          prefix (S3: s3:ListBucket, s3:GetObject, s3:PutObject), pruning also delete"
     )]
     Right {
-        /// What is not allowed: list, get or put.
+        /// The denied operation: list, get or put.
         right: &'static str,
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
-    /// The store does not keep what it has.
+    /// The store overwrites objects on create-only writes.
     #[error(
         "{url} overwrites an existing object on a create-only request: writers could destroy each other's archive \
          there; use a store with conditional writes (for S3: If-None-Match on PutObject)"
     )]
     Replaces {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
     },
     /// It is not a repository, or a newer one.
@@ -62,38 +62,38 @@ pub enum ProbeError {
     /// The store does not answer, or refuses for another reason.
     #[error("{url}: {source}")]
     Store {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: StoreError,
     },
 }
 
-/// Tries a store; an empty location becomes a repository.
+/// Probes a store. An empty location becomes a repository.
 ///
 /// # Errors
 /// [`ProbeError`].
 pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
-    // First: without the right to list, S3 answers "forbidden" to a get of what is not there.
-    let (folders, _) = repository.top().await.map_err(|error| refused(repository, "list", error))?;
-    let found = marker::read(repository).await.map_err(|error| refused(repository, "get", error))?;
+    // List first: without that permission, S3 answers a get of a missing object with "forbidden".
+    let (folders, _) = repository.top().await.map_err(|error| probe_error(repository, "list", error))?;
+    let found = marker::read(repository).await.map_err(|error| probe_error(repository, "get", error))?;
     let made = marker::ensure(repository).await.map_err(|error| match error {
-        MarkerError::Store(error) => refused(repository, "put", error),
+        MarkerError::Store(error) => probe_error(repository, "put", error),
         error => ProbeError::Marker(error),
     })?;
     try_to_replace(repository, &found.unwrap_or_else(marker::content)).await?;
     Ok(ProbeResult {
         made,
-        // Not each time: in a bucket with versions it leaves a mark.
+        // Only once: in a versioned bucket, every delete leaves a delete marker.
         can_delete: if made { Some(try_to_delete(repository).await?) } else { None },
         skew_millis: if made { skew(repository).await } else { None },
         clusters: folders.iter().filter_map(|folder| layout::cluster_of(folder)).collect(),
     })
 }
 
-/// Puts another marker over the marker, which must be refused; it means the same if it is not. Once more where it was not: the
-/// marker may have been gone.
+/// Checks that a create-only write over the marker is rejected. The new content is equivalent, so an overwrite is
+/// harmless. Tries twice, because the first write also succeeds if the marker was just deleted.
 async fn try_to_replace(repository: &Repository, content: &Bytes) -> Result<(), ProbeError> {
     let text = content.trim_ascii_end();
     let ends: [&[u8]; 2] = if content.ends_with(b"\n\n") { [b"\n", b"\n\n"] } else { [b"\n\n", b"\n"] };
@@ -101,27 +101,27 @@ async fn try_to_replace(repository: &Repository, content: &Bytes) -> Result<(), 
         match repository.create(REPOSITORY, [text, end].concat().into()).await {
             Err(StoreError::Exists { .. }) => return Ok(()),
             Ok(()) => {}
-            Err(error) => return Err(refused(repository, "put", error)),
+            Err(error) => return Err(probe_error(repository, "put", error)),
         }
     }
     Err(ProbeError::Replaces { url: repository.url().to_owned() })
 }
 
 async fn try_to_delete(repository: &Repository) -> Result<bool, ProbeError> {
-    match repository.delete(NOTHING).await {
+    match repository.delete(ABSENT_OBJECT).await {
         Ok(()) => Ok(true),
         Err(StoreError::Forbidden { .. }) => Ok(false),
-        Err(error) => Err(refused(repository, "delete", error)),
+        Err(error) => Err(probe_error(repository, "delete", error)),
     }
 }
 
-/// The store's clock less ours; only right behind the making of the marker.
+/// The store's clock minus this machine's. Valid only right after the marker was created.
 async fn skew(repository: &Repository) -> Option<i64> {
     let stored_at = repository.head(REPOSITORY).await.ok()?.stored_at;
     i64::try_from(stored_at.get()).ok()?.checked_sub(i64::try_from(clock::wall().get()).ok()?)
 }
 
-fn refused(repository: &Repository, right: &'static str, error: StoreError) -> ProbeError {
+fn probe_error(repository: &Repository, right: &'static str, error: StoreError) -> ProbeError {
     let url = repository.url().to_owned();
     match error {
         StoreError::Forbidden { why } => ProbeError::Right { right, url, why },
@@ -139,7 +139,7 @@ mod tests {
     use crate::backup::faults::{Fault, Faults};
 
     #[tokio::test]
-    async fn a_store_that_keeps_its_promises_passes_again_and_again() {
+    async fn a_correct_store_passes_repeated_probes() {
         let (repository, _) = Faults::repository();
         let first = probe(&repository).await.unwrap();
         assert!(first.made && first.can_delete == Some(true) && first.clusters.is_empty());
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_that_replaces_although_it_should_create_is_refused_and_not_harmed() {
+    async fn a_store_that_ignores_create_only_is_rejected_and_keeps_a_valid_marker() {
         let (repository, faults) = Faults::repository();
         faults.set(Fault::IgnoreCreate);
         for _ in 0..4 {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_missing_right_is_named() {
+    async fn each_missing_permission_is_named() {
         for right in ["list", "get", "put"] {
             let (repository, faults) = Faults::repository();
             if right == "get" {
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_marker_that_is_removed_while_a_store_is_tried_is_no_object_that_was_replaced() {
+    async fn a_marker_deleted_during_the_probe_is_not_mistaken_for_an_overwrite() {
         let (repository, _) = Faults::repository();
         try_to_replace(&repository, &marker::content()).await.unwrap();
         marker::check(&repository).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_store_that_is_away_is_no_missing_right() {
+    async fn an_outage_is_not_reported_as_a_missing_permission() {
         let (repository, faults) = Faults::repository();
         faults.set(Fault::Unavailable);
         let error = probe(&repository).await.unwrap_err();

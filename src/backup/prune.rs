@@ -28,19 +28,19 @@ use super::{predating, verify};
 use crate::clock;
 use crate::types::{ClusterId, WallTime};
 
-/// How long an object stays that belongs to nothing: longer than any restore, or upload, should take.
+/// How long an unlisted object is kept: longer than any restore or upload should take.
 pub const GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long after it was stored an object may be named in a manifest, and the shortest grace.
+/// How long after its upload an object may still be listed in a manifest. Also the shortest grace period.
 pub const NAME_WITHIN: Duration = Duration::from_secs(60 * 60);
 
-/// So many reports of a kind that passed stay, and as many that did not.
+/// How many passed reports of each kind are kept, and how many failed ones.
 const REPORTS_MAX: usize = 100;
 
-/// How often the manifest is tried again when others append at the same time.
+/// How many times an append is attempted when other writers keep appending first.
 const APPENDS_MAX: usize = 10;
 
-/// So many objects are deleted at a time.
+/// How many objects are deleted concurrently.
 const DELETES_AT_ONCE: usize = 16;
 
 /// The options of one pruning run.
@@ -50,7 +50,7 @@ pub struct PruneOptions<'a> {
     pub keep: &'a RetentionPolicy,
     /// How long dropped and orphaned objects are kept: [`GRACE`] by default, and at least [`NAME_WITHIN`].
     pub grace: Duration,
-    /// The node or command that does it.
+    /// The node or command that prunes, recorded in reports and manifests.
     pub by: &'a str,
     /// Also delete objects that predate the archive, after the grace period.
     pub lost: bool,
@@ -63,7 +63,7 @@ pub struct PruneOptions<'a> {
 pub struct PruneSummary {
     /// The retained objects with their reasons, and the objects that this run dropped.
     pub plan: RetentionPlan,
-    /// What was deleted.
+    /// The deleted objects.
     pub deleted: Vec<ObjectInfo>,
     /// Unlisted objects that are still in their grace period, or wait for the archive's first snapshot to be deleted.
     pub waiting: Vec<ObjectInfo>,
@@ -75,10 +75,10 @@ pub struct PruneSummary {
     pub proofs: usize,
 }
 
-/// Why an archive is not pruned (any further).
+/// Why pruning failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PruneError {
-    /// Objects that are about to belong to the archive could be deleted.
+    /// The grace period is so short that objects could be deleted just before they are listed.
     #[error(
         "a grace period of {} is too short: an object may be stored for {} before a manifest lists it, and would be \
          deleted meanwhile; use at least that duration",
@@ -91,27 +91,27 @@ pub enum PruneError {
     /// It is not a repository that this program reads.
     #[error(transparent)]
     Marker(#[from] MarkerError),
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The chain can't be read or continued.
     #[error(transparent)]
     Catalogue(#[from] CatalogueError),
-    /// Something that would be kept is not there.
+    /// An object that would be kept is missing or has the wrong size.
     #[error(
         "nothing was removed: {name}, which would be kept, {why}; run `quorate backup verify`, and prune once that \
          is fixed"
     )]
     Incomplete {
-        /// What.
+        /// The object's name.
         name: String,
         /// What is wrong with it.
         why: String,
     },
 }
 
-/// Keeps a report that pruning is begun, and gives the time by the store's clock: by a clock that is wrong, what was stored
-/// just now would be old.
+/// Stores a report that pruning has started, and returns the time by the store's clock. A wrong local clock could make
+/// new objects look old.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -129,67 +129,68 @@ pub async fn begin(repository: &Repository, cluster: ClusterId, by: &str) -> Res
 pub async fn run(
     repository: &Repository,
     cluster: ClusterId,
-    how: PruneOptions<'_>,
+    options: PruneOptions<'_>,
     now: WallTime,
 ) -> Result<PruneSummary, PruneError> {
-    if how.grace < NAME_WITHIN {
-        return Err(PruneError::Grace(how.grace));
+    if options.grace < NAME_WITHIN {
+        return Err(PruneError::Grace(options.grace));
     }
     marker::check(repository).await?;
     let mut catalogue = Catalogue::read(repository, cluster).await?;
     let mut listed = verify::listed(repository, cluster).await?;
-    let dropped = report::dropped_objects(repository, cluster, |at| !is_older(at, how.grace, now)).await?;
+    let dropped = report::dropped_objects(repository, cluster, |at| !is_older(at, options.grace, now)).await?;
     let mut pruned = PruneSummary {
-        plan: drop_objects(repository, &mut catalogue, &mut listed, how, now).await?,
+        plan: drop_objects(repository, &mut catalogue, &mut listed, options, now).await?,
         ..PruneSummary::default()
     };
     let gone: BTreeSet<&str> = pruned.plan.drops.iter().map(|object| object.name.as_str()).collect();
-    let spared = how.grace.max(how.keep.object_lock);
-    let replaced = RecentMerges::of(cluster, listed.values().filter(|object| !is_older(object.stored_at, spared, now)));
+    let age_min = options.grace.max(options.keep.object_lock);
+    let replaced =
+        RecentMerges::of(cluster, listed.values().filter(|object| !is_older(object.stored_at, age_min, now)));
     let predating = predating::objects(repository, &catalogue, &listed).await?;
     for (name, object) in listed {
         // In a dry run the catalogue still has what would be dropped.
         if catalogue.object(&name).is_some() && !gone.contains(name.as_str()) {
             continue;
         }
-        let lately = dropped.contains(&name) || gone.contains(name.as_str()) || replaced.holds(&name);
-        let is_retained = !how.lost && predating.retained.contains(&name);
-        let free = is_older(object.stored_at, spared, now) && !lately && !is_retained;
-        if !how.lost && !lately && predating.lost.contains(&name) {
+        let recent = dropped.contains(&name) || gone.contains(name.as_str()) || replaced.holds(&name);
+        let is_retained = !options.lost && predating.retained.contains(&name);
+        let is_deletable = is_older(object.stored_at, age_min, now) && !recent && !is_retained;
+        if !options.lost && !recent && predating.lost.contains(&name) {
             pruned.lost.push(object);
-        } else if free {
+        } else if is_deletable {
             pruned.deleted.push(object);
         } else {
             pruned.waiting.push(object);
         }
     }
-    // What was named since the listing belongs to the archive.
+    // Keep the objects that a manifest has added since the listing.
     catalogue.refresh(repository).await?;
     pruned.deleted.retain(|object| catalogue.object(&object.name).is_none());
     let names = pruned.deleted.iter().map(|object| object.name.clone()).collect();
-    delete(repository, names, how.dry_run).await?;
-    let lock = how.keep.object_lock;
-    pruned.manifests = match how.dry_run {
+    delete(repository, names, options.dry_run).await?;
+    let lock = options.keep.object_lock;
+    pruned.manifests = match options.dry_run {
         true => trim::look(repository, cluster, lock, now).await?.removed,
         false => trim::run(repository, cluster, lock, now).await?.removed,
     };
-    let proofs = old_reports(repository, cluster, how.grace, now).await?;
+    let proofs = old_reports(repository, cluster, options.grace, now).await?;
     pruned.proofs = proofs.len();
-    delete(repository, proofs, how.dry_run).await?;
+    delete(repository, proofs, options.dry_run).await?;
     Ok(pruned)
 }
 
-/// Has the archive forget what is not kept; gives what that was.
+/// Appends a manifest that drops the objects outside the retention, and returns the plan.
 async fn drop_objects(
     repository: &Repository,
     catalogue: &mut Catalogue,
     listed: &mut BTreeMap<String, ObjectInfo>,
-    how: PruneOptions<'_>,
+    options: PruneOptions<'_>,
     now: WallTime,
 ) -> Result<RetentionPlan, PruneError> {
     for _ in 0..APPENDS_MAX {
-        let plan = retention::plan(catalogue, how.keep, now);
-        if plan.drops.is_empty() || how.dry_run {
+        let plan = retention::plan(catalogue, options.keep, now);
+        if plan.drops.is_empty() || options.dry_run {
             return Ok(plan);
         }
         for object in catalogue.objects().filter(|object| plan.kept.contains_key(&object.name)) {
@@ -201,13 +202,13 @@ async fn drop_objects(
             return Err(PruneError::Incomplete { name: object.name.clone(), why });
         }
         let drops: Vec<String> = plan.drops.iter().map(|object| object.name.clone()).collect();
-        // First, so that the grace is known even if nothing else comes to pass.
+        // Write the report first, so that the start of the grace period is recorded even if the run is interrupted.
         let note = StoredReport {
             drops: drops.clone(),
-            ..StoredReport::new(ReportKind::Prune, how.by, true, now, clock::wall())
+            ..StoredReport::new(ReportKind::Prune, options.by, true, now, clock::wall())
         };
         report::write(repository, catalogue.cluster(), &note).await?;
-        match catalogue.append(repository, how.by, Vec::new(), drops).await {
+        match catalogue.append(repository, options.by, Vec::new(), drops).await {
             Ok(()) => return Ok(plan),
             // A listing must be newer than the catalogue it is compared with.
             Err(CatalogueError::Overtaken) => *listed = verify::listed(repository, catalogue.cluster()).await?,
@@ -224,14 +225,14 @@ fn is_older(at: WallTime, than: Duration, now: WallTime) -> bool {
 /// The entry ranges of recently uploaded log objects, which may have replaced smaller ones.
 struct RecentMerges {
     layout: Layout,
-    /// First entries, ascending, each with the last one of all that begin there or before.
+    /// Each object's first entry, ascending, with the highest last entry of any object that starts there or earlier.
     reach: Vec<(u64, u64)>,
 }
 
 impl RecentMerges {
-    fn of<'a>(cluster: ClusterId, lately: impl Iterator<Item = &'a ObjectInfo>) -> Self {
+    fn of<'a>(cluster: ClusterId, recent: impl Iterator<Item = &'a ObjectInfo>) -> Self {
         let layout = Layout::new(cluster);
-        let mut reach: Vec<(u64, u64)> = lately.filter_map(|object| layout.log_range(&object.name)).collect();
+        let mut reach: Vec<(u64, u64)> = recent.filter_map(|object| layout.log_range(&object.name)).collect();
         reach.sort_unstable();
         let mut farthest = 0;
         for (_, last) in &mut reach {
@@ -241,7 +242,7 @@ impl RecentMerges {
         Self { layout, reach }
     }
 
-    /// Whether one of the new pieces holds all of this one.
+    /// Whether a recent object contains all entries of the segment `name`.
     fn holds(&self, name: &str) -> bool {
         let Some((first, last)) = self.layout.log_range(name) else { return false };
         let begins = self.reach.partition_point(|(begin, _)| *begin <= first);
@@ -260,7 +261,8 @@ async fn old_reports(
     let mut old = Vec::new();
     let summaries = report::list(repository, cluster).await?;
     for kind in [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune] {
-        // Apart: what did not pass matters until something as deep did, however often something shallower has.
+        // Counted separately: a failure matters until a check at its level passes, however many lower-level checks
+        // pass.
         for passed in [true, false] {
             let alike = summaries.iter().rev().filter(|summary| summary.kind == kind && summary.passed == passed);
             let over = alike.skip(REPORTS_MAX).filter(|summary| is_older(summary.at, grace, now));

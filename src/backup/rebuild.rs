@@ -66,7 +66,7 @@ pub enum RebuildError {
     Snapshot {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: Box<LoadError<SnapshotError>>,
     },
@@ -107,7 +107,7 @@ pub enum RebuildError {
          replay started from, was corrupt; 'quorate restore' can still restore the log up to an index or a time"
     )]
     Mismatch {
-        /// Where.
+        /// The URL of the backup target.
         position: LogPosition,
         /// The hash here.
         found: u128,
@@ -121,7 +121,7 @@ pub enum RebuildError {
     /// The archive ends before the point, or a promotion skips it.
     #[error("{target} is not reached: {}", why_not_reached(*.target, *.revision, *.index))]
     Short {
-        /// What was wanted.
+        /// The requested restore point.
         target: RestorePoint,
         /// The revision that was reached.
         revision: Revision,

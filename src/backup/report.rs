@@ -28,14 +28,14 @@ const REPORT_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub enum ReportKind {
     /// The archive was checked.
     Verify,
-    /// A point of it was restored, booted and read from.
+    /// A restore drill: a point was restored, started as a node, and read from.
     Drill,
     /// Objects were dropped from the archive.
     Prune,
 }
 
 impl ReportKind {
-    /// As it stands in names.
+    /// The kind as it appears in object names.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -51,7 +51,7 @@ impl ReportKind {
 pub struct StoredReport {
     /// [`FORMAT_VERSION`].
     pub format: u32,
-    /// What was done.
+    /// The kind of run.
     pub kind: ReportKind,
     /// Whether the run succeeded.
     pub passed: bool,
@@ -64,13 +64,13 @@ pub struct StoredReport {
     /// The verification level, 1 to 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<u8>,
-    /// The newest manifest it knew.
+    /// The newest manifest that the run saw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<u64>,
-    /// The last entry it reached.
+    /// The last entry that the run reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reached: Option<ManifestPosition>,
-    /// The state there.
+    /// The state after that entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<ManifestState>,
     /// Further measurements by name. A name ends with the unit.
@@ -85,7 +85,7 @@ pub struct StoredReport {
 }
 
 impl StoredReport {
-    /// One without particulars, of something that began at `began` and ended at `ended`.
+    /// A report without details, for a run from `began` to `ended`.
     #[must_use]
     pub fn new(kind: ReportKind, by: &str, passed: bool, began: WallTime, ended: WallTime) -> Self {
         Self {
@@ -113,7 +113,7 @@ pub struct ReportSummary {
     pub name: String,
     /// When it ended.
     pub at: WallTime,
-    /// What was done.
+    /// The kind of run.
     pub kind: ReportKind,
     /// Whether the run succeeded.
     pub passed: bool,
@@ -137,7 +137,7 @@ impl ReportSummary {
     }
 }
 
-/// Keeps a report; gives its name.
+/// Stores a report, and returns its object name.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -145,13 +145,13 @@ pub async fn write(repository: &Repository, cluster: ClusterId, report: &StoredR
     let passed = if report.passed { "passed" } else { "failed" };
     let (folder, kind, random) = (Layout::new(cluster).proofs(), report.kind.name(), host::random());
     let name = format!("{folder}/{:020}-{kind}-{passed}-{random:016x}.json", report.at);
-    let mut bytes = serde_json::to_vec(report).expect("plain data into a growing vector can't fail");
+    let mut bytes = serde_json::to_vec(report).expect("serializing plain data can't fail");
     bytes.push(b'\n');
     repository.create(&name, bytes.into()).await?;
     Ok(name)
 }
 
-/// The reports of a cluster, as their names tell, oldest first.
+/// Lists a cluster's reports from their names alone, oldest first.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -187,7 +187,7 @@ pub(super) async fn dropped_objects(
     Ok(dropped)
 }
 
-/// The newest report of a kind; `passed` asks for the newest of those where all was well.
+/// The newest report of a kind. With `passed`, the newest successful one.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -242,13 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_report_stay_as_they_are() {
-        let place = ManifestPosition { term: 1, leader: 2, index: 3 };
+    fn the_report_encoding_is_stable() {
+        let position = ManifestPosition { term: 1, leader: 2, index: 3 };
         let state = ManifestState { revision: 4, hash: [5; 16] };
         let full = StoredReport {
             level: Some(4),
             manifest: Some(9),
-            reached: Some(place),
+            reached: Some(position),
             state: Some(state),
             figures: [("fetched_bytes".to_owned(), 12)].into(),
             findings: vec!["a finding".into()],

@@ -72,37 +72,37 @@ pub enum StoreError {
     /// There is no such object.
     #[error("{name} is missing")]
     Missing {
-        /// Which.
+        /// The object's name.
         name: String,
     },
     /// There is another object of that name.
     #[error("{name} exists already")]
     Exists {
-        /// Which.
+        /// The object's name.
         name: String,
     },
     /// The credentials are refused.
     #[error("the store does not accept the credentials ({why}); are they set, and not expired?")]
     Unauthenticated {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// The credentials don't allow it.
     #[error("the credentials don't allow it ({why}); writing needs put, get and list, pruning also delete")]
     Forbidden {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// There is no such bucket.
     #[error("the bucket (or container) does not exist ({why}); create it first, or check the URL")]
     NoBucket {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// The bucket lies in another region.
     #[error("the bucket is in another region ({why}); set the option aws_region, or AWS_REGION")]
     Region {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// The clocks of this machine and of the store differ by too much.
@@ -110,19 +110,19 @@ pub enum StoreError {
         "the clock of this machine differs too much from that of the store ({why}); synchronize it, for example with NTP"
     )]
     Clock {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// There is no room left.
     #[error("the store is full ({why}); free up space, or shorten the retention ([backup.keep])")]
     NoRoom {
-        /// What the store says.
+        /// The store's error.
         why: String,
     },
     /// An object is longer than what is read of its kind.
     #[error("{name} has {bytes} bytes, more than the limit of {bytes_max} for this kind of object")]
     TooLarge {
-        /// Which.
+        /// The object's name.
         name: String,
         /// Its length.
         bytes: u64,
@@ -679,7 +679,7 @@ mod tests {
     #[tokio::test]
     async fn an_object_is_created_once_and_a_lost_answer_is_no_second_time() {
         let (repository, faults) = Faults::repository();
-        faults.set(Fault::LoseAnswers(1));
+        faults.set(Fault::LoseResponses(1));
         repository.create("a/b", "one".into()).await.unwrap();
         repository.create("a/b", "one".into()).await.unwrap();
         let error = repository.create("a/b", "two".into()).await.unwrap_err();

@@ -22,16 +22,16 @@ pub(super) struct RequiredObjects {
 }
 
 impl RequiredObjects {
-    /// By the chain, from this full snapshot on.
+    /// The objects that a restore from the snapshot `full` needs, according to `chain`.
     pub(super) fn of(chain: &Catalogue, full: Option<&Object>) -> Self {
-        let pieces = full.map(|full| chain.follow(full.last.into()).1).unwrap_or_default();
-        let mut log: Vec<String> = pieces.into_iter().map(|piece| piece.name.clone()).collect();
+        let segments = full.map(|full| chain.follow(full.last.into()).1).unwrap_or_default();
+        let mut log: Vec<String> = segments.into_iter().map(|segment| segment.name.clone()).collect();
         log.sort_unstable();
         let full = full.map(|full| full.name.clone());
         Self { cluster: chain.cluster(), manifests: chain.manifests(), full, log }
     }
 
-    /// The first that is not there, manifests included.
+    /// The name of the first missing manifest or data object.
     pub(super) async fn missing(&self, repository: &Repository) -> Result<Option<String>, StoreError> {
         match catalogue::missing(repository, self.cluster, self.manifests.clone()).await? {
             Some(name) => Ok(Some(name)),
@@ -39,7 +39,7 @@ impl RequiredObjects {
         }
     }
 
-    /// The first object of data that is not there. Puts back the marker where it alone is gone.
+    /// The name of the first missing data object. Recreates a missing marker if the snapshot exists.
     pub(super) async fn missing_data(&self, repository: &Repository) -> Result<Option<String>, StoreError> {
         if let Some(name) = marker::missing(repository, self.full.as_slice()).await? {
             return Ok(Some(name));
@@ -47,9 +47,9 @@ impl RequiredObjects {
         let Some((folder, first)) = self.log.first().and_then(|first| Some((first.rsplit_once('/')?.0, first))) else {
             return Ok(None);
         };
-        // A name is listed only behind another one: its own beginning is the nearest.
-        let there = repository.list(folder, first.get(..first.len() - 1)).await?;
-        let is_missing = |name: &&String| there.binary_search_by(|object| object.name.cmp(name)).is_err();
+        // A listing starts after the given name, so pass the first name without its last character.
+        let listed = repository.list(folder, first.get(..first.len() - 1)).await?;
+        let is_missing = |name: &&String| listed.binary_search_by(|object| object.name.cmp(name)).is_err();
         Ok(self.log.iter().find(is_missing).cloned())
     }
 }

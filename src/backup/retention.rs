@@ -43,27 +43,27 @@ impl Default for RetentionPolicy {
     }
 }
 
-/// Why something is kept.
+/// Why an object is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// Points of the window need it.
+    /// A point in the recovery window needs it.
     Window,
-    /// The snapshot of an hour.
+    /// The newest snapshot of an hour.
     Hourly,
-    /// Of a day.
+    /// The newest snapshot of a day.
     Daily,
-    /// Of a week.
+    /// The newest snapshot of a week.
     Weekly,
-    /// Of a month.
+    /// The newest snapshot of a month.
     Monthly,
-    /// It belongs to the newest that can be restored.
+    /// A restore of the newest state needs it.
     Newest,
     /// It is younger than the object lock.
     Locked,
 }
 
 impl Reason {
-    /// For people.
+    /// The name shown to operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -97,10 +97,10 @@ impl RetentionPlan {
 #[must_use]
 pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> RetentionPlan {
     let (fulls, segments, mut plan) = (catalogue.fulls(), catalogue.segments(), RetentionPlan::default());
-    let back = |span: Duration| now.get().saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
-    // Restoring the first point of the window begins with the last snapshot before it. With none that old, with all.
-    // Looked for from the oldest on: a newer one that was stamped by a wrong clock is not taken for an old one.
-    let window = fulls.iter().position(|full| time(full) > back(keep.window));
+    let ago = |span: Duration| now.get().saturating_sub(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+    // The window needs the last snapshot before its start, or all snapshots if none is that old. Search from the
+    // oldest, so that a newer snapshot with a wrong timestamp is not mistaken for an old one.
+    let window = fulls.iter().position(|full| time(full) > ago(keep.window));
     let window = window.unwrap_or(fulls.len()).saturating_sub(1);
     for (full, at) in fulls.iter().zip(0..) {
         if at >= window {
@@ -128,21 +128,21 @@ pub fn plan(catalogue: &Catalogue, keep: &RetentionPolicy, now: WallTime) -> Ret
     }
     let (begin, newest) = (fulls.get(window), fulls.last());
     for segment in &segments {
-        let behind = |full: Option<&&Object>| full.is_none_or(|full| segment.last.index > full.last.index);
-        if behind(begin) {
+        let is_after = |full: Option<&&Object>| full.is_none_or(|full| segment.last.index > full.last.index);
+        if is_after(begin) {
             plan.keep(segment, Reason::Window);
         }
-        if behind(newest) {
+        if is_after(newest) {
             plan.keep(segment, Reason::Newest);
         }
     }
     let mut all: Vec<&Object> = fulls.into_iter().chain(segments).collect();
     all.sort_by_key(|object| object.last.index);
-    // What tells no time is as old as what comes behind it.
+    // An object without timestamps counts as being as old as the next one.
     let mut at = now.get();
     for object in all.iter().rev() {
         at = object.times.map_or(at, |(_, last)| last);
-        if !keep.object_lock.is_zero() && at > back(keep.object_lock) {
+        if !keep.object_lock.is_zero() && at > ago(keep.object_lock) {
             plan.keep(object, Reason::Locked);
         }
     }
@@ -185,15 +185,15 @@ mod tests {
     const MONDAY: u64 = 1_699_833_600_000;
 
     fn object(kind: Kind, previous: Option<u64>, last: u64, at: Option<u64>) -> Object {
-        let place = |index| ManifestPosition { term: 1, leader: 1, index };
+        let position = |index| ManifestPosition { term: 1, leader: 1, index };
         Object {
             name: format!("{kind}-{previous:?}-{last}"),
             kind,
             bytes: 1,
             sha256: Sha([0; 32]),
             plain_bytes: 1,
-            previous: previous.map(place),
-            last: place(last),
+            previous: previous.map(position),
+            last: position(last),
             state: None,
             times: at.map(|at| (at, at)),
         }
@@ -207,7 +207,7 @@ mod tests {
         Duration::from_secs(hours * 3600)
     }
 
-    fn nothing() -> RetentionPolicy {
+    fn newest_only() -> RetentionPolicy {
         RetentionPolicy {
             window: Duration::ZERO,
             hourly: 0,
@@ -218,7 +218,7 @@ mod tests {
         }
     }
 
-    /// A snapshot each `every` hours with ten entries between, and a segment behind each.
+    /// `count` snapshots, `every` hours apart, each followed by a segment of ten entries.
     fn history(count: u64, every: u64) -> Vec<Object> {
         let at = |n: u64| MONDAY + n * every * HOUR_MS;
         let full = |n: u64| object(Kind::Full, None, n * 10, Some(at(n)));
@@ -232,22 +232,24 @@ mod tests {
     }
 
     #[test]
-    fn the_window_keeps_the_snapshot_before_it_and_all_behind() {
+    fn the_window_keeps_the_snapshot_before_it_and_everything_later() {
         let catalogue = catalogue(history(10, 1));
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
+        let plan =
+            plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..newest_only() }, now);
         assert_eq!(fulls_kept(&plan, &catalogue), [6, 7, 8, 9]);
         let logs: Vec<u64> = plan.drops.iter().filter(|o| o.kind == Kind::Log).map(|o| o.last.index).collect();
         assert_eq!(logs, [10, 20, 30, 40, 50, 60]);
     }
 
     #[test]
-    fn a_snapshot_stamped_by_a_wrong_clock_does_not_melt_the_window() {
+    fn a_snapshot_with_a_wrong_timestamp_does_not_shrink_the_window() {
         let mut objects = history(10, 1);
         objects.push(object(Kind::Full, None, 100, Some(0)));
         let catalogue = catalogue(objects);
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..nothing() }, now);
+        let plan =
+            plan(&catalogue, &RetentionPolicy { window: hours(3) + Duration::from_secs(1), ..newest_only() }, now);
         assert_eq!(fulls_kept(&plan, &catalogue), [6, 7, 8, 9, 10]);
     }
 
@@ -258,20 +260,20 @@ mod tests {
         let now = WallTime::new(MONDAY + (24 * 60 + 8760) * HOUR_MS);
         let kept = |keep: RetentionPolicy| fulls_kept(&plan(&catalogue, &keep, now), &catalogue);
         let last = 24 * 60 - 1;
-        assert_eq!(kept(nothing()), [last]);
-        assert_eq!(kept(RetentionPolicy { hourly: 3, ..nothing() }), [last - 2, last - 1, last]);
-        assert_eq!(kept(RetentionPolicy { daily: 2, ..nothing() }), [last - 24, last]);
+        assert_eq!(kept(newest_only()), [last]);
+        assert_eq!(kept(RetentionPolicy { hourly: 3, ..newest_only() }), [last - 2, last - 1, last]);
+        assert_eq!(kept(RetentionPolicy { daily: 2, ..newest_only() }), [last - 24, last]);
         // From a Monday on, day 59 is a Thursday; the week before ended with day 55.
-        assert_eq!(kept(RetentionPolicy { weekly: 2, ..nothing() }), [56 * 24 - 1, last]);
+        assert_eq!(kept(RetentionPolicy { weekly: 2, ..newest_only() }), [56 * 24 - 1, last]);
         // 13 November to 11 January.
-        assert_eq!(kept(RetentionPolicy { monthly: 9, ..nothing() }), [18 * 24 - 1, 49 * 24 - 1, last]);
+        assert_eq!(kept(RetentionPolicy { monthly: 9, ..newest_only() }), [18 * 24 - 1, 49 * 24 - 1, last]);
     }
 
     #[test]
-    fn what_is_locked_stays() {
+    fn locked_objects_are_kept() {
         let catalogue = catalogue(history(10, 1));
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
-        let plan = plan(&catalogue, &RetentionPolicy { object_lock: hours(5), ..nothing() }, now);
+        let plan = plan(&catalogue, &RetentionPolicy { object_lock: hours(5), ..newest_only() }, now);
         assert_eq!(plan.drops.iter().filter_map(|o| o.times).map(|(_, at)| at).max(), Some(MONDAY + 5 * HOUR_MS));
         assert_eq!(plan.drops.len(), 5 * 2 + 1);
     }
@@ -279,15 +281,15 @@ mod tests {
     #[test]
     fn without_a_snapshot_nothing_is_dropped() {
         let catalogue = catalogue([object(Kind::Log, None, 10, None), object(Kind::Log, Some(10), 20, None)]);
-        assert_eq!(plan(&catalogue, &nothing(), WallTime::new(MONDAY)).drops, []);
+        assert_eq!(plan(&catalogue, &newest_only(), WallTime::new(MONDAY)).drops, []);
     }
 
-    /// Pieces of a log in which some overlap and some are missing, and snapshots here and there.
+    /// Log segments with some overlaps and gaps, and occasional snapshots.
     fn archives() -> impl Strategy<Value = Vec<Object>> {
-        let piece = (0_u64..4, 1_u64..6, any::<bool>(), prop::bool::weighted(0.4), prop::bool::weighted(0.1));
-        prop::collection::vec(piece, 1..40).prop_map(|pieces| {
+        let segment = (0_u64..4, 1_u64..6, any::<bool>(), prop::bool::weighted(0.4), prop::bool::weighted(0.1));
+        prop::collection::vec(segment, 1..40).prop_map(|segments| {
             let (mut objects, mut at) = (Vec::new(), 0_u64);
-            for (number, (overlap, length, has_time, full, gap)) in (1_u64..).zip(pieces) {
+            for (number, (overlap, length, has_time, full, gap)) in (1_u64..).zip(segments) {
                 let time = MONDAY + number * 7 * HOUR_MS;
                 if gap {
                     at += 3;
@@ -310,7 +312,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_should_stay_restorable_does_and_a_second_look_drops_nothing(
+        fn retained_points_stay_restorable_and_a_second_run_drops_nothing(
             objects in archives(),
             window in 0_u64..200,
             (hourly, daily, weekly, monthly) in (0_u32..4, 0_u32..4, 0_u32..4, 0_u32..4),

@@ -11,8 +11,8 @@ use croner::parser::{CronParser, Seconds, Year};
 
 use crate::types::WallTime;
 
-/// A time at which patterns are tried out: the epoch.
-const TRIED_FROM: WallTime = WallTime::ZERO;
+/// The time from which a new pattern is searched for a match: the epoch.
+const SEARCH_START: WallTime = WallTime::ZERO;
 
 /// A pattern of five fields: minute, hour, day of the month, month, day of the week.
 #[derive(Clone)]
@@ -21,27 +21,27 @@ pub struct Schedule {
     cron: Cron,
 }
 
-/// Why a pattern is no schedule.
+/// Why a pattern is not a valid schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSchedule {
-    /// Not a pattern.
+    /// The text is not a cron pattern.
     #[error(
         "'{text}' is not a valid schedule ({why}); use five cron fields, such as \"0 3 * * *\" for three o'clock \
          each night, in UTC"
     )]
     Malformed {
-        /// What was given.
+        /// The rejected text.
         text: String,
         /// What is wrong with it.
         why: String,
     },
-    /// No day is like that.
+    /// No date matches the pattern.
     #[error("the schedule '{0}' never runs: no date matches it; use a schedule such as \"0 3 * * *\"")]
     Never(String),
 }
 
 impl Schedule {
-    /// The first time behind `after` at which it comes. Nothing only at the end of the calendar.
+    /// The first scheduled time after `after`. `None` only at the end of the supported calendar.
     #[must_use]
     pub fn next_after(&self, after: WallTime) -> Option<WallTime> {
         let from = DateTime::<Utc>::from_timestamp_millis(i64::try_from(after.get()).ok()?)?;
@@ -54,7 +54,7 @@ impl FromStr for Schedule {
     type Err = InvalidSchedule;
 
     fn from_str(text: &str) -> Result<Self, InvalidSchedule> {
-        // A day must fit both fields if one begins with a star, and one of them otherwise.
+        // As in cron: a date must match both day fields if one of them starts with a star, and either field otherwise.
         let by_star =
             [2, 4].iter().any(|field| text.split_whitespace().nth(*field).is_some_and(|it| it.starts_with('*')));
         let parser =
@@ -63,7 +63,7 @@ impl FromStr for Schedule {
             .parse(text)
             .map_err(|error| InvalidSchedule::Malformed { text: text.to_owned(), why: error.to_string() })?;
         let schedule = Self { text: text.to_owned(), cron };
-        match schedule.next_after(TRIED_FROM) {
+        match schedule.next_after(SEARCH_START) {
             Some(_) => Ok(schedule),
             None => Err(InvalidSchedule::Never(text.to_owned())),
         }
@@ -101,16 +101,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_comes_at_its_times_in_utc() {
+    fn a_pattern_matches_its_times_in_utc() {
         assert_eq!(next("0 3 * * *", 0), 3 * HOUR);
-        assert_eq!(next("0 3 * * *", 3 * HOUR), 27 * HOUR, "behind, not at");
+        assert_eq!(next("0 3 * * *", 3 * HOUR), 27 * HOUR, "strictly after");
         assert_eq!(next("*/5 * * * *", 1), HOUR / 12);
         // The epoch was a Thursday.
         assert_eq!(next("0 0 * * 0", 0), 72 * HOUR);
     }
 
     #[test]
-    fn days_fit_both_fields_if_one_has_a_star_and_either_otherwise() {
+    fn a_date_must_match_both_day_fields_if_one_has_a_star_and_either_otherwise() {
         // The epoch was a Thursday, the 1st.
         const DAY: u64 = 24 * HOUR;
         assert_eq!(next("0 0 */2 * 1", 0), 4 * DAY, "the first Monday is the 5th, which is odd");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_comes_or_is_no_pattern_is_refused() {
+    fn malformed_and_never_matching_patterns_are_rejected() {
         assert_eq!("0 3 30 2 *".parse::<Schedule>(), Err(InvalidSchedule::Never("0 3 30 2 *".into())));
         for bad in ["", "daily", "0 3 * *", "61 * * * *", "0 25 * * *", "0 0 3 * * *", "* * * * * *"] {
             let error = bad.parse::<Schedule>().unwrap_err();

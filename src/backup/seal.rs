@@ -14,17 +14,17 @@ use age::secrecy::ExposeSecret as _;
 use super::text_file;
 use crate::codec::sha256::Sha256;
 
-/// Compression of what is archived. Blocks of snapshots are compressed already; on these it costs little.
+/// The compression level. Snapshot blocks are already compressed, and this level costs little on them.
 const ZSTD_LEVEL: i32 = 3;
 
-/// The largest file of private keys that is read, in bytes.
+/// The size limit for an identity file, in bytes.
 const IDENTITY_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Public keys to which objects are encrypted; none means plaintext.
 #[derive(Clone, Default)]
 pub struct Recipients(Vec<age::x25519::Recipient>);
 
-/// Private keys that open objects.
+/// Private keys that decrypt objects.
 #[derive(Clone, Default)]
 pub struct Identities(Vec<age::x25519::Identity>);
 
@@ -36,12 +36,12 @@ pub enum KeyError {
         "\"{text}\" is not an age public key ({why}); a public key begins with age1 and is printed by `age-keygen`"
     )]
     Recipient {
-        /// What was given.
+        /// The rejected text.
         text: String,
         /// What is wrong with it.
         why: &'static str,
     },
-    /// Somebody is about to put a private key into the configuration of a server.
+    /// A private key was given where the server's configuration needs a public one.
     #[error(
         "a private key (AGE-SECRET-KEY-…) was given where a public one (age1…) belongs; servers need no private key"
     )]
@@ -51,7 +51,7 @@ pub enum KeyError {
     File {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         why: String,
     },
     /// A file for a new private key can't be made.
@@ -59,10 +59,10 @@ pub enum KeyError {
     New {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         why: String,
     },
-    /// A line of the file is no private key.
+    /// A line of the file is not a private key.
     #[error("{}:{line}: not an age identity ({why}); an identity begins with AGE-SECRET-KEY-1", .path.display())]
     Identity {
         /// The file.
@@ -81,7 +81,7 @@ impl Recipients {
     /// Reads public keys in the form of age (`age1…`).
     ///
     /// # Errors
-    /// [`KeyError`], for the first that is none.
+    /// [`KeyError`] for the first invalid key.
     pub fn parse<S: AsRef<str>>(keys: &[S]) -> Result<Self, KeyError> {
         let parse = |text: &S| {
             let text = text.as_ref().trim();
@@ -93,7 +93,7 @@ impl Recipients {
         keys.iter().map(parse).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether objects are left readable by everybody.
+    /// Whether there is no key, so that objects are stored as plaintext.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -113,7 +113,7 @@ impl fmt::Debug for Recipients {
 }
 
 impl Identities {
-    /// Reads private keys from a file as `age-keygen` writes it: one a line, comments behind `#`.
+    /// Reads private keys from a file as `age-keygen` writes it: one per line, with `#` comments.
     ///
     /// # Errors
     /// [`KeyError`].
@@ -136,8 +136,8 @@ impl Identities {
         (Self(vec![key]), public)
     }
 
-    /// Makes a key pair and writes the private key into a new file that only its owner may read, as `age-keygen` does; gives
-    /// the public one as text.
+    /// Generates a key pair, and writes the private key to a new file that only its owner can read, as `age-keygen`
+    /// does. Returns the public key.
     ///
     /// # Errors
     /// [`KeyError::New`]; a file that exists stays as it is.
@@ -157,18 +157,18 @@ impl Identities {
         Ok(public)
     }
 
-    /// Adds others.
+    /// Adds more keys.
     pub fn add(&mut self, others: Self) {
         self.0.extend(others.0);
     }
 
-    /// Whether there is none.
+    /// Whether there is no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The public keys that belong to them.
+    /// The matching public keys.
     #[must_use]
     pub fn public(&self) -> Vec<String> {
         self.0.iter().map(|key| key.to_public().to_string()).collect()
@@ -212,7 +212,7 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-/// With or without encryption.
+/// The optional encryption layer.
 enum Cipher<W: Write> {
     Plain(HashingWriter<W>),
     Age(age::stream::StreamWriter<HashingWriter<W>>),
@@ -234,14 +234,14 @@ impl<W: Write> Write for Cipher<W> {
     }
 }
 
-/// Packs what is written to it. Nothing is whole before [`Self::finish`].
+/// Compresses and optionally encrypts the bytes written to it. The object is incomplete until [`Self::finish`].
 pub struct SealWriter<W: Write> {
     zstd: zstd::Encoder<'static, Cipher<W>>,
     plain_bytes: u64,
 }
 
 impl<W: Write> SealWriter<W> {
-    /// Packs into `out`.
+    /// Starts an object that is written to `out`.
     ///
     /// # Errors
     /// `out` failed, or the encryption can't be set up.
@@ -259,10 +259,10 @@ impl<W: Write> SealWriter<W> {
         Ok(Self { zstd, plain_bytes: 0 })
     }
 
-    /// Ends the object; gives back what it was written to.
+    /// Completes the object, and returns its summary and the underlying writer.
     ///
     /// # Errors
-    /// The writer below failed.
+    /// The underlying writer failed.
     pub fn finish(self) -> io::Result<(SealSummary, W)> {
         let mut out = match self.zstd.finish()? {
             Cipher::Plain(out) => out,
@@ -306,7 +306,8 @@ pub enum OpenError {
     Io(#[from] io::Error),
 }
 
-/// Unpacks what it reads. Its end is only believed once it was read to the end without an error.
+/// Decrypts and decompresses an object. The content is known to be complete only once it was read to the end without an
+/// error.
 pub struct OpenReader<R: Read>(Decoder<R>);
 
 enum Decoder<R: Read> {
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn any_of_several_keys_opens_and_no_other() {
+    fn each_recipient_can_decrypt_and_nobody_else() {
         let ((ops, ops_public), (escrow, escrow_public)) = (Identities::generate(), Identities::generate());
         let (stranger, _) = Identities::generate();
         let bytes = sealed(&content(), &Recipients::parse(&[ops_public, escrow_public]).unwrap());
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_or_cut_object_is_never_read_as_something_else() {
+    fn a_changed_or_truncated_object_never_yields_wrong_bytes() {
         let (key, public) = Identities::generate();
         let plain = b"some content, and more of it".repeat(50);
         for recipients in [Recipients::default(), Recipients::parse(&[public]).unwrap()] {
@@ -401,22 +402,22 @@ mod tests {
             for at in 0..bytes.len() {
                 let mut bad = bytes.clone();
                 bad[at] ^= 1;
-                // In what is not encrypted a few bits of zstd's header mean nothing.
+                // Without encryption, a few bits of the zstd header have no effect.
                 assert!(opened(&bad, encrypted, &key).map_or(true, |read| read == plain), "byte {at}");
             }
         }
     }
 
     #[test]
-    fn keys_that_are_none_are_named_and_private_ones_never_shown() {
+    fn invalid_keys_are_reported_and_private_keys_are_never_shown() {
         let bad = Recipients::parse(&["age1nonsense"]).unwrap_err().to_string();
         assert!(bad.contains("age1nonsense") && bad.contains("age-keygen"), "{bad}");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key.txt");
-        for (text, says) in [("# nothing\n", "holds no age identity"), ("# c\nAGE-SECRET-KEY-1X\n", "key.txt:2")] {
+        for (text, expected) in [("# nothing\n", "holds no age identity"), ("# c\nAGE-SECRET-KEY-1X\n", "key.txt:2")] {
             std::fs::write(&file, text).unwrap();
             let error = Identities::from_file(&file).unwrap_err().to_string();
-            assert!(error.contains(says) && !error.contains("KEY-1X"), "{error}");
+            assert!(error.contains(expected) && !error.contains("KEY-1X"), "{error}");
         }
         let (key, public) = Identities::generate();
         let secret = key.0[0].to_string();

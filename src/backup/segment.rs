@@ -16,10 +16,10 @@ use crate::codec::framed::{self, FrameError};
 use crate::state::LogEntry;
 use crate::types::{ClusterId, LogPosition, Revision};
 
-/// The longest body of an entry that is believed, in bytes: no entry of the log comes near.
+/// The size limit for an entry's body, in bytes. Real log entries are far smaller.
 pub const ENTRY_BYTES_MAX: usize = 128 * 1024 * 1024;
 
-/// The longest header or end, in bytes.
+/// The size limit for the header and end frames, in bytes.
 const FRAME_BYTES_MAX: usize = 1024 * 1024;
 
 const MAGIC: [u8; 8] = *b"\x89QLG\r\n\x1a\n";
@@ -29,16 +29,16 @@ const END_MAGIC: [u8; 4] = *b"QLGE";
 /// The newest format, which is the one that is written.
 pub const FORMAT_VERSION: u8 = 1;
 
-/// What a file begins with.
+/// The header frame of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHeader {
     /// The cluster whose log it is.
     pub cluster: ClusterId,
-    /// The entry right before the first one; `None` if that is the first of all.
+    /// The entry before the first one; `None` at the start of the log.
     pub previous: Option<LogPosition>,
 }
 
-/// What the state amounts to behind an entry.
+/// The revision and state hash after an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateMark {
     /// The revision of the store.
@@ -47,27 +47,27 @@ pub struct StateMark {
     pub hash: u128,
 }
 
-/// What a file ends with.
+/// The end frame of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentEnd {
     /// How many entries there are, at least one.
     pub entries: u64,
     /// The last of them.
     pub last: LogPosition,
-    /// The state behind it, if the node that wrote the file knew it.
+    /// The state after the last entry, if the archiving node knew it.
     pub state: Option<StateMark>,
 }
 
-/// Why a file can't be read.
+/// Why a segment can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SegmentError {
-    /// Not a file of the archive.
+    /// The file is not a log segment.
     #[error("this is not a Quorate log segment")]
     Foreign,
-    /// Header or end are corrupt or newer.
+    /// The header or end frame is corrupt, or has a newer format.
     #[error("its {part}: {source}")]
     Frame {
-        /// Which of them.
+        /// `header` or `end`.
         part: &'static str,
         /// What is wrong.
         #[source]
@@ -76,7 +76,7 @@ pub enum SegmentError {
     /// An entry is corrupt, or does not follow the one before it.
     #[error("corrupt after entry {after}: {why}")]
     Damaged {
-        /// The index of the last entry that was whole.
+        /// The index of the last intact entry.
         after: u64,
         /// What is wrong.
         why: String,
@@ -86,7 +86,7 @@ pub enum SegmentError {
     Io(#[from] io::Error),
 }
 
-/// Writes a file.
+/// Writes a segment.
 pub struct SegmentWriter<W: Write> {
     out: W,
     last: Option<LogPosition>,
@@ -95,7 +95,7 @@ pub struct SegmentWriter<W: Write> {
 }
 
 impl<W: Write> SegmentWriter<W> {
-    /// Begins a file.
+    /// Writes the magic number and the header.
     ///
     /// # Errors
     /// `out` failed.
@@ -125,7 +125,7 @@ impl<W: Write> SegmentWriter<W> {
         Ok(())
     }
 
-    /// Ends the file, which must hold an entry at least.
+    /// Writes the end frame. The segment must have at least one entry.
     ///
     /// # Errors
     /// `out` failed, or there is no entry.
@@ -139,7 +139,7 @@ impl<W: Write> SegmentWriter<W> {
     }
 }
 
-/// Whether an entry may stand right behind another.
+/// Whether `next` can directly follow `last` in a Raft log.
 fn follows(last: Option<LogPosition>, next: LogPosition) -> bool {
     match last {
         None => next.index.get() == 0,
@@ -155,7 +155,7 @@ fn write_frame(out: &mut impl Write, magic: [u8; 4], body: &impl Serialize) -> i
     out.write_all(&frame)
 }
 
-/// Reads a file, entry by entry.
+/// Reads a segment, entry by entry.
 #[derive(Debug)]
 pub struct SegmentReader<R: Read> {
     input: R,
@@ -166,7 +166,7 @@ pub struct SegmentReader<R: Read> {
 }
 
 impl<R: Read> SegmentReader<R> {
-    /// Reads the beginning of a file.
+    /// Reads the magic number and the header.
     ///
     /// # Errors
     /// [`SegmentError`].
@@ -180,19 +180,19 @@ impl<R: Read> SegmentReader<R> {
         Ok(Self { input, last: header.previous, header, entries: 0, end: None })
     }
 
-    /// What the file begins with.
+    /// The header frame.
     #[must_use]
     pub fn header(&self) -> &SegmentHeader {
         &self.header
     }
 
-    /// What it ends with, once everything was read.
+    /// The end frame, once all entries were read.
     #[must_use]
     pub fn end(&self) -> Option<&SegmentEnd> {
         self.end.as_ref()
     }
 
-    /// The next entry; `None` behind the last one, and only if the file is whole.
+    /// The next entry. Returns `None` after the last one, and only if the segment is complete.
     ///
     /// # Errors
     /// [`SegmentError`].
@@ -207,16 +207,16 @@ impl<R: Read> SegmentReader<R> {
         }
         let length = length as usize;
         if length > ENTRY_BYTES_MAX {
-            return Err(self.damaged(format!("a length of {length} bytes")));
+            return Err(self.corrupt(format!("a length of {length} bytes")));
         }
         let sum = read_u32(&mut self.input)?;
         let body = read_bytes(&mut self.input, length)?;
         if crc32c::crc32c(&body) != sum {
-            return Err(self.damaged("the checksum does not match".into()));
+            return Err(self.corrupt("the checksum does not match".into()));
         }
-        let entry: LogEntry = postcard::from_bytes(&body).map_err(|error| self.damaged(error.to_string()))?;
+        let entry: LogEntry = postcard::from_bytes(&body).map_err(|error| self.corrupt(error.to_string()))?;
         if !follows(self.last, entry.position) {
-            return Err(self.damaged(format!("entry {} does not follow", entry.position)));
+            return Err(self.corrupt(format!("entry {} does not follow", entry.position)));
         }
         self.last = Some(entry.position);
         self.entries += 1;
@@ -226,16 +226,16 @@ impl<R: Read> SegmentReader<R> {
     fn finish(&mut self) -> Result<(), SegmentError> {
         let end: SegmentEnd = read_frame(&mut self.input, END_MAGIC, "end")?;
         if (end.entries, Some(end.last)) != (self.entries, self.last) || self.entries == 0 {
-            return Err(self.damaged("the end frame does not match the entries".into()));
+            return Err(self.corrupt("the end frame does not match the entries".into()));
         }
         if self.input.read(&mut [0])? != 0 {
-            return Err(self.damaged("there is data after the end frame".into()));
+            return Err(self.corrupt("there is data after the end frame".into()));
         }
         self.end = Some(end);
         Ok(())
     }
 
-    fn damaged(&self, why: String) -> SegmentError {
+    fn corrupt(&self, why: String) -> SegmentError {
         SegmentError::Damaged { after: self.last.map_or(0, |last| last.index.get()), why }
     }
 }
@@ -246,7 +246,7 @@ fn read_u32(input: &mut impl Read) -> io::Result<u32> {
     Ok(u32::from_le_bytes(bytes))
 }
 
-/// Reads so many bytes, without making room for them before they are there.
+/// Reads `length` bytes. Does not allocate them up front, because the length may be corrupt.
 fn read_bytes(input: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.by_ref().take(length as u64).read_to_end(&mut bytes)?;
@@ -316,13 +316,13 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_with_the_state_behind_them() {
+    fn entries_and_the_final_state_round_trip() {
         let end = SegmentEnd { entries: 3, last: position(12), state: Some(mark()) };
         assert_eq!(read(&written(&entries())).unwrap(), (entries(), end));
     }
 
     #[test]
-    fn the_bytes_of_a_segment_stay_as_they_are() {
+    fn the_segment_encoding_is_stable() {
         let begin = SegmentHeader { cluster: ClusterId::new(7), previous: None };
         let first = LogEntry { position: position(0), content: LogContent::Blank };
         let mut shortest = SegmentWriter::new(Vec::new(), &begin).unwrap();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let bytes = written(&entries());
         for len in 0..bytes.len() {
             assert!(read(&bytes[..len]).is_err(), "cut to {len}");

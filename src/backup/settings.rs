@@ -11,36 +11,36 @@ use super::schedule::Schedule;
 use super::seal::Recipients;
 use super::target::Options;
 
-/// One backup target, and what goes there when.
+/// The location, keys and schedules of one backup target.
 #[derive(Clone)]
 pub struct TargetSettings {
     /// Its name; the same on every node.
     pub name: String,
-    /// Which store.
+    /// The URL of the store.
     pub url: String,
     /// Settings of the store, credentials among them.
     pub options: Options,
-    /// Where more of them are to be found when the store is set up.
+    /// References to further options, which are resolved when the store is opened.
     pub credentials: Credentials,
-    /// To whom objects are encrypted; nobody means plaintext.
+    /// The public keys that objects are encrypted to. Without any, objects are plaintext.
     pub recipients: Recipients,
-    /// Whether the log goes there.
+    /// Whether the log is archived.
     pub log: bool,
-    /// When full snapshots go there.
+    /// When full snapshots are uploaded.
     pub full: Schedule,
-    /// What was written goes there after this time at the latest.
+    /// The longest time that new entries wait before they are uploaded.
     pub flush_interval: Duration,
-    /// It goes there earlier once there is so much of it, in bytes. An object holds about as much at most.
+    /// Entries are uploaded earlier once this many bytes are waiting. Also the approximate size limit of one upload.
     pub flush_bytes: u64,
-    /// Objects of the log that are younger than this together become one; zero: never.
+    /// Consecutive log objects that span less than this time are merged. Zero disables merging.
     pub merge_interval: Duration,
-    /// What everything but the newest entries may take of the line, in bytes a second; `None`: all.
+    /// The bandwidth limit for all uploads except new entries, in bytes per second; `None` is unlimited.
     pub bandwidth: Option<u64>,
-    /// Whether what is there counts for writes that ask for it.
+    /// Whether this target counts for writes that ask for off-site durability.
     pub durable: bool,
-    /// What is done for it beside filling it.
+    /// Verification and pruning.
     pub care: MaintenanceSettings,
-    /// When a point of it is restored, started and read from by the node that archives; `None`: that is left to others.
+    /// When the archiving node runs a restore drill; `None` schedules none.
     pub drill: Option<Schedule>,
 }
 
@@ -82,8 +82,8 @@ impl Eq for TargetSettings {}
 
 #[cfg(test)]
 impl TargetSettings {
-    /// A place "main" of the memory of a test, with the log, a full snapshot each night and nothing that comes by itself
-    /// otherwise; the log goes there a second later at the latest.
+    /// An in-memory target named "main". It archives the log within a second and a full snapshot every night, without
+    /// merging, pruning or drills.
     pub(crate) fn sample() -> Self {
         Self {
             name: "main".into(),

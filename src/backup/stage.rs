@@ -29,13 +29,13 @@ use crate::state::snapshot;
 use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
-/// Objects that are fetched at a time.
+/// How many objects are downloaded concurrently.
 const FETCHES_AT_ONCE: usize = 8;
 
-/// How often an object is asked for that the store could not serve.
+/// How many times a download is attempted if it fails with transient errors.
 const ATTEMPTS_MAX: usize = 6;
 
-/// The pauses between, which double.
+/// The bounds of the exponential backoff between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
@@ -46,7 +46,7 @@ const READ_BUFFER_BYTES: usize = 1024 * 1024;
 /// new cluster's snapshot.
 const STATE_COPIES: u64 = 2;
 
-/// Why a plan's objects are not all there.
+/// Why a plan's objects could not be staged.
 #[derive(Debug, thiserror::Error)]
 pub enum StageError {
     /// An object can't be fetched.
@@ -55,62 +55,62 @@ pub enum StageError {
     /// The folder can't be used.
     #[error("can't {action} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On what.
+        /// The path of the file or directory.
         path: PathBuf,
         /// Why it failed.
         #[source]
         source: io::Error,
     },
-    /// There is not enough room.
+    /// There is not enough free disk space.
     #[error(
         "{} has {} free, but about {} are needed: the downloaded data takes {} unpacked, and the state is built \
          next to it; free up disk space, or use a directory on another disk", .path.display(), size(*.free), size(*.needed), size(*.plain)
     )]
     NoRoom {
-        /// Where.
+        /// The staging directory.
         path: PathBuf,
         /// Bytes that are free.
         free: u64,
         /// Bytes that are needed.
         needed: u64,
-        /// Bytes of what is read.
+        /// The size of the plan's objects when unpacked.
         plain: u64,
     },
     /// An object of the archive was written by a newer program.
     #[error("{name}: {why}; use the version of Quorate that wrote the archive, or a newer one")]
     Newer {
-        /// Which.
+        /// The object's name.
         name: String,
-        /// What is newer.
+        /// Which part has a newer format.
         why: String,
     },
     /// An object of the archive is not what the manifest says.
     #[error("{name}: {why}")]
     Damaged {
-        /// Which.
+        /// The object's name.
         name: String,
         /// What is wrong with it.
         why: String,
     },
 }
 
-/// A number of bytes for people.
+/// Formats a size with a binary unit.
 fn size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
-/// What a fetch tells about.
+/// A progress event of a download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// So many bytes came from the store.
+    /// This many bytes were downloaded.
     Fetched(usize),
-    /// A file of this many bytes in the store was there already, and is sound.
+    /// An intact file from an earlier attempt was reused. Holds the object's size in the store.
     Kept(u64),
 }
 
-/// The folder.
+/// The staging directory.
 #[derive(Debug, Clone)]
 pub struct Stage(PathBuf);
 
@@ -129,7 +129,7 @@ pub struct StagedFiles {
 }
 
 impl Stage {
-    /// Opens the folder, or makes it.
+    /// Opens the directory, creating it if needed.
     ///
     /// # Errors
     /// [`StageError::Io`].
@@ -138,8 +138,8 @@ impl Stage {
         Ok(Self(folder.to_owned()))
     }
 
-    /// Brings all that a plan reads here. What was fetched before is used if it is sound, so an attempt that was cut short
-    /// goes on. Dropped half-way, it leaves whole files and such that are not under their names.
+    /// Downloads the objects of a plan. Reuses intact files, so an interrupted attempt resumes. If the future is
+    /// cancelled, incomplete files keep their temporary names.
     ///
     /// # Errors
     /// [`StageError`]; what was fetched stays.
@@ -148,9 +148,9 @@ impl Stage {
         repository: &Repository,
         plan: &Plan,
         identities: &Identities,
-        seen: impl Fn(Progress),
+        on_progress: impl Fn(Progress),
     ) -> Result<StagedFiles, StageError> {
-        self.fill_and_share(repository, plan, identities, None, seen).await
+        self.fill_and_share(repository, plan, identities, None, on_progress).await
     }
 
     /// Like [`Self::fill`], and shares the snapshot through `snapshot` while it is downloaded. That is aborted if the
@@ -161,21 +161,21 @@ impl Stage {
         plan: &Plan,
         identities: &Identities,
         snapshot: Option<GrowingFile>,
-        seen: impl Fn(Progress),
+        on_progress: impl Fn(Progress),
     ) -> Result<StagedFiles, StageError> {
         let missing = self.remove_unneeded(plan)?;
         self.check_free_space(plan, &missing)?;
-        let (seen, cluster, snapshot) = (&seen, plan.cluster, &Mutex::new(snapshot));
-        let bring = |object: Object| async move {
+        let (on_progress, cluster, snapshot) = (&on_progress, plan.cluster, &Mutex::new(snapshot));
+        let download = |object: Object| async move {
             let path = self.local_path(&object);
-            if path.exists() && kept(&object, &path, cluster).await? {
-                seen(Progress::Kept(object.bytes));
+            if path.exists() && keep_if_intact(&object, &path, cluster).await? {
+                on_progress(Progress::Kept(object.bytes));
                 return Ok(());
             }
             let attempt = || async {
                 let growing = snapshot.lock().take_if(|_| object.name == plan.full.name);
                 let to = Destination { path: path.clone(), is_synced: false, growing };
-                fetch_to(repository, &object, identities, to, |bytes| seen(Progress::Fetched(bytes))).await
+                fetch_to(repository, &object, identities, to, |bytes| on_progress(Progress::Fetched(bytes))).await
             };
             let pauses = ExponentialBuilder::default().with_min_delay(PAUSE_MIN).with_max_delay(PAUSE_MAX);
             attempt
@@ -189,7 +189,7 @@ impl Stage {
             Ok::<_, StageError>(())
         };
         let objects: Vec<Object> = plan.objects().cloned().collect();
-        stream::iter(objects.into_iter().map(bring)).buffer_unordered(FETCHES_AT_ONCE).try_collect::<()>().await?;
+        stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE).try_collect::<()>().await?;
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
         Ok(StagedFiles {
             cluster,
@@ -239,7 +239,7 @@ impl Stage {
     }
 }
 
-/// Bytes of objects, unpacked. The numbers of manifests are anybody's, so they need not fit.
+/// The total unpacked size. Sizes in manifests are untrusted, so the sum saturates.
 fn plain_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().fold(0, |sum: u64, object| sum.saturating_add(object.plain_bytes))
 }
@@ -249,30 +249,30 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StageE
     move |source| StageError::Io { action, path, source }
 }
 
-/// Whether a file of an earlier attempt is what it should be. Otherwise it is removed.
-async fn kept(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, StageError> {
+/// Whether a file from an earlier attempt is intact. Removes it if not.
+async fn keep_if_intact(object: &Object, path: &Path, cluster: ClusterId) -> Result<bool, StageError> {
     let (object, file) = (object.clone(), path.to_owned());
-    let look = tokio::task::spawn_blocking(move || {
+    let check = tokio::task::spawn_blocking(move || {
         if DataFile::open(&file).and_then(|open| open.size()).is_ok_and(|size| size != object.plain_bytes) {
             return false;
         }
         match object.kind {
             super::layout::Kind::Full => snapshot::verify(&file)
                 .is_ok_and(|found| found.meta.position == Some(object.last.into()) && found.meta.cluster_id == cluster),
-            super::layout::Kind::Log => Segment::open(&object, &file, cluster).and_then(Segment::read_out).is_ok(),
+            super::layout::Kind::Log => Segment::open(&object, &file, cluster).and_then(Segment::read_to_end).is_ok(),
         }
     });
-    let is_sound = look.await.map_err(|panic| failed("read", path)(panic.into()))?;
-    if !is_sound {
+    let is_intact = check.await.map_err(|panic| failed("read", path)(panic.into()))?;
+    if !is_intact {
         tracing::warn!(file = %path.display(), "a file from an earlier attempt is incomplete or corrupt; fetching it again");
         fs::remove_file(path).map_err(failed("remove", path))?;
     }
-    Ok(is_sound)
+    Ok(is_intact)
 }
 
 impl StagedFiles {
-    /// The entries behind the snapshot, each once and in order, and what the archive tells of the states behind them; first,
-    /// where a time is wanted, [`Step::Before`]. Ends behind an error. Blocks on the disk.
+    /// The entries after the snapshot, each once and in order, with the states recorded after them. For a restore to a
+    /// time, [`Step::Before`] comes first. The iterator ends after an error, and blocks on disk reads.
     pub fn steps(&self) -> impl Iterator<Item = Result<Step, StageError>> + Send + use<> {
         let before = self.time.map(|time| self.before(time));
         before.into_iter().chain(self.steps_after(self.begin, self.segments.clone()))
@@ -282,18 +282,18 @@ impl StagedFiles {
         Steps { cluster: self.cluster, last, left: segments.into_iter(), open: None }
     }
 
-    /// Where a time lies, told by all times around it.
+    /// Finds the last entry that counts as before `time`, from the timestamps of all entries around it.
     fn before(&self, time: WallTime) -> Result<Step, StageError> {
-        let sure = self.segments.iter().take_while(|(object, _)| point_in_time::is_before(object, time)).count();
-        let (before, doubtful) = self.segments.split_at(sure);
+        let certain = self.segments.iter().take_while(|(object, _)| point_in_time::is_before(object, time)).count();
+        let (before, ambiguous) = self.segments.split_at(certain);
         let last = before.last().map_or(self.begin, |(object, _)| object.last.into());
-        let mut weighing = TimeLocator::new(time, last.index);
-        for step in self.steps_after(last, doubtful.to_vec()) {
+        let mut locator = TimeLocator::new(time, last.index);
+        for step in self.steps_after(last, ambiguous.to_vec()) {
             if let Step::Entry(entry) = step? {
-                weighing.see(&entry);
+                locator.observe(&entry);
             }
         }
-        Ok(Step::Before(weighing.sure()))
+        Ok(Step::Before(locator.last_before()))
     }
 
     /// Bytes of the log segments, unpacked.
@@ -309,7 +309,7 @@ impl StagedFiles {
     }
 }
 
-/// A log segment that is read.
+/// An open log segment.
 struct Segment {
     object: Arc<Object>,
     path: PathBuf,
@@ -336,7 +336,7 @@ impl Segment {
         Ok(Self { object, path: path.to_owned(), reader })
     }
 
-    /// The next entry or, behind the last one, what is told of the state there; then `None`.
+    /// The next entry. After the last one, returns the recorded state if there is one, and then `None`.
     fn next(&mut self) -> Result<Option<Step>, StageError> {
         let was_over = self.reader.end().is_some();
         let next = self.reader.next_entry().map_err(|error| unreadable(&self.object, &self.path, error));
@@ -351,7 +351,7 @@ impl Segment {
         Ok(end.state.map(|state| Step::Mark(end.last, state)))
     }
 
-    fn read_out(mut self) -> Result<(), StageError> {
+    fn read_to_end(mut self) -> Result<(), StageError> {
         while self.reader.end().is_none() {
             self.next()?;
         }
@@ -359,10 +359,10 @@ impl Segment {
     }
 }
 
-/// Why a file can't be read: the disk, or what is in it.
+/// Classifies a read error as a local I/O failure, a newer format, or corruption.
 fn unreadable(object: &Object, path: &Path, error: SegmentError) -> StageError {
     match error {
-        // These two say that it ends early, or is no such file.
+        // The two excluded kinds mean that the file is truncated or malformed.
         SegmentError::Io(source)
             if !matches!(source.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) =>
         {
@@ -375,7 +375,7 @@ fn unreadable(object: &Object, path: &Path, error: SegmentError) -> StageError {
     }
 }
 
-/// One piece behind the other.
+/// Iterates over the steps of consecutive segments.
 struct Steps {
     cluster: ClusterId,
     last: LogPosition,
@@ -392,7 +392,7 @@ impl Steps {
                 continue;
             };
             match segment.next()? {
-                // Pieces may overlap.
+                // Segments may overlap.
                 Some(Step::Entry(entry)) if entry.position.index <= self.last.index => {
                     if entry.position.index == self.last.index && entry.position != self.last {
                         let why = format!("its entry {} is not {}", entry.position, self.last);

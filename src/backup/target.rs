@@ -28,7 +28,7 @@ pub enum StoreProvider {
     Given(Arc<dyn ObjectStore>),
 }
 
-/// The same store, not an equal one.
+/// Compares stores by identity.
 impl PartialEq for StoreProvider {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
@@ -54,10 +54,10 @@ impl StoreProvider {
     }
 }
 
-/// Settings of a store beside its URL, by the names its cloud gives them (`aws_region`, `endpoint`, …).
+/// Store options other than the URL, under the cloud's names for them (`aws_region`, `endpoint`, …).
 pub type Options = BTreeMap<String, String>;
 
-/// Why a URL means no store.
+/// Why a backup target can't be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// Not a URL of a store.
@@ -66,7 +66,7 @@ pub enum TargetError {
          gs://BUCKET/PREFIX, file:///FOLDER and /FOLDER"
     )]
     Url {
-        /// What was given; without secrets.
+        /// The rejected URL, without secrets.
         url: String,
         /// What is wrong with it.
         why: String,
@@ -74,22 +74,22 @@ pub enum TargetError {
     /// An option that this store does not have.
     #[error("the store of {url} has no option \"{option}\"; see docs/operate/backups.md for the common ones")]
     Option {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// Which.
+        /// The option's name.
         option: String,
     },
     /// The store can't be set up: a bucket without a name, credentials that can't be read.
     #[error("the store of {url} can't be set up: {why}")]
     Setup {
-        /// Where.
+        /// The URL of the backup target.
         url: String,
-        /// Why.
+        /// The underlying error.
         why: String,
     },
 }
 
-/// Finds out whether a URL means a store at all, without looking for it.
+/// Checks that a URL is a valid backup target, without contacting the store.
 ///
 /// # Errors
 /// [`TargetError::Url`].
@@ -97,10 +97,10 @@ pub fn check(url: &str) -> Result<(), TargetError> {
     address::parse(url).map(drop)
 }
 
-/// Finds out whether the store that a URL means has such options; a folder has none.
+/// Checks that the URL's store supports these options. A directory supports none.
 ///
 /// # Errors
-/// [`TargetError::Option`], for the first that it does not have; [`TargetError::Url`].
+/// [`TargetError::Option`] for the first unknown option, or [`TargetError::Url`].
 pub fn check_options(url: &str, options: &Options) -> Result<(), TargetError> {
     let cloud = Cloud::of(address::parse(url)?.scheme());
     match options.keys().find(|name| cloud.is_none_or(|cloud| cloud.option(name).is_none())) {
@@ -109,13 +109,13 @@ pub fn check_options(url: &str, options: &Options) -> Result<(), TargetError> {
     }
 }
 
-/// The folder that a `file://` URL means; `None` for any other.
+/// The directory of a `file://` URL; `None` for other URLs.
 #[must_use]
 pub fn folder_of(url: &str) -> Option<PathBuf> {
     address::parse(url).ok().filter(|url| url.scheme() == "file")?.to_file_path().ok()
 }
 
-/// Opens the store that a URL means. Nothing is read or written yet, but that the folder of a `file://` URL is made.
+/// Opens the store at a URL. Reads and writes no object, but creates the directory of a `file://` URL.
 ///
 /// # Errors
 /// [`TargetError`].
@@ -123,7 +123,7 @@ pub fn open(url: &str, options: &Options) -> Result<Repository, TargetError> {
     open_or_make(url, options, true)
 }
 
-/// As [`open`], to read only: the folder of a `file://` URL must be there.
+/// Like [`open`], but the directory of a `file://` URL must exist.
 ///
 /// # Errors
 /// [`TargetError`].
@@ -161,14 +161,14 @@ fn folder(url: &Url, shown: &str, make: bool) -> Result<LocalFileSystem, TargetE
             .map_err(|error| setup(error.to_string()))?;
     }
     if !path.is_dir() {
-        // Where a disk is not mounted its folder would be made on the one below.
+        // If the disk is not mounted, creating the directory would put the archive on the parent file system.
         return Err(setup("there is no such folder; is its disk mounted? If so, make the folder".into()));
     }
     let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| setup(error.to_string()))?;
     Ok(store.with_fsync(true))
 }
 
-/// The URL without what may be secret in it.
+/// The URL without the parts that may hold secrets.
 #[must_use]
 pub fn redacted(url: &str) -> String {
     address::redacted(url)
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_target_for_backups_is_refused_with_those_that_are() {
+    fn an_invalid_target_is_rejected_with_the_supported_forms() {
         for url in ["backup", "./backup", "http://host/x", "s3:///prefix", "sftp://host/x", "s3://b/p?key=hunter2"] {
             let error = refused(url, &[]);
             assert!(matches!(error, TargetError::Url { .. }) && error.to_string().contains("s3://BUCKET"), "{error}");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_made_to_write_and_must_be_there_to_read() {
+    fn open_creates_the_directory_and_open_existing_requires_it() {
         let folder = tempfile::tempdir().unwrap();
         let url = format!("file://{}", folder.path().join("a/b").display());
         let error = open_existing(&url, &Options::new()).unwrap_err();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_and_its_options_are_taken_without_a_request() {
+    fn opening_a_bucket_sends_no_request() {
         let options = [
             ("aws_region", "eu-central-1"),
             ("aws_endpoint", "http://127.0.0.1:9"),

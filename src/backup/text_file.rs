@@ -8,11 +8,11 @@ use std::path::Path;
 
 use crate::codec::text;
 
-/// Characters of which each closes what any of them opens: word processors mix them.
+/// Any quotation mark of a group closes any other of the same group, because word processors mix them.
 const DOUBLE_QUOTES: [char; 7] = ['"', '“', '”', '„', '‟', '«', '»'];
 const SINGLE_QUOTES: [char; 5] = ['\'', '‘', '’', '‚', '‛'];
 
-/// The text of a file, of `bytes_max` at most.
+/// Reads a text file of at most `bytes_max` bytes.
 ///
 /// # Errors
 /// It can't be read, or is larger.
@@ -22,20 +22,20 @@ pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it has more than {bytes_max} bytes, so it is probably the wrong file")));
     }
-    // What is no text is refused by [`value`]: comments may be in whatever encoding they like.
+    // `value` rejects invalid bytes later, so that comments can have any encoding.
     Ok(text::read_in_part(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// Whether a line says nothing.
+/// Whether a line is blank or a comment.
 pub(super) fn is_comment(line: &str) -> bool {
     let line = line.trim_matches(is_blank);
     line.is_empty() || line.starts_with(['#', ';'])
 }
 
-/// The value that somebody wrote, without what stands around it.
+/// Strips quotation marks, blanks, a comment and a trailing `;` from a value.
 ///
 /// # Errors
-/// What is wrong with it; without the value.
+/// Why the value is invalid. The message does not contain it.
 pub(super) fn value(text: &str) -> Result<&str, &'static str> {
     let text = text.trim_matches(is_blank);
     let value = match [&DOUBLE_QUOTES[..], &SINGLE_QUOTES[..]].into_iter().find(|quotes| text.starts_with(*quotes)) {
@@ -65,7 +65,7 @@ fn unquoted(text: &str) -> &str {
     value.trim_end_matches(';').trim_matches(is_blank)
 }
 
-/// Blanks, and what looks like one or like nothing.
+/// Whitespace and invisible characters.
 fn is_blank(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}')
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_found_in_what_people_write_around_it() {
+    fn quotes_blanks_and_comments_are_stripped_from_a_value() {
         for text in [
             "a/b+c==",
             " a/b+c==\t",
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_any_editor_saves_it() {
+    fn common_encodings_and_line_endings_are_accepted() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let utf16 =

@@ -32,22 +32,23 @@ use crate::types::{ClusterId, LogPosition};
 /// Parts that may wait between the thread that packs and the one that sends.
 pub(super) const PARTS_WAITING: usize = 2;
 
-/// So much of an encrypted object is read to see whether a key opens it, in bytes: its head, for some hundred keys.
-const OPENING_BYTES: usize = 64 * 1024;
+/// How many bytes of an encrypted object are read to test a key: enough for a header with several hundred recipients.
+const HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// An object that no key opens is read to its end, to tell a wrong key from damage, if it is not larger, in bytes.
-const HASHED_BEHIND_WRONG_KEY_MAX: u64 = 64 * 1024 * 1024;
+/// An object that no key decrypts is hashed in full if it has at most this many bytes, to distinguish a wrong key from
+/// corruption.
+const WRONG_KEY_HASH_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// So much is unpacked and written at a time, in bytes: a block of zstd, and two blocks of an encrypted file.
+/// How many bytes are unpacked and written at a time: one zstd block, or two blocks of an encrypted file.
 const UNPACKED_BYTES: usize = 128 * 1024;
 
 /// Why an object was not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreDataError {
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It can't be read or packed here.
+    /// The data can't be read or packed on this machine.
     #[error("{0}")]
     Local(#[from] io::Error),
 }
@@ -55,32 +56,32 @@ pub enum StoreDataError {
 /// Why an object was not fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It is not what the manifest says.
+    /// The object does not match the manifest.
     #[error("{name}: corrupt: {why}")]
     Damaged {
-        /// Which.
+        /// The object's name.
         name: String,
         /// What is wrong with it.
         why: String,
     },
-    /// It can't be opened.
+    /// The object can't be decrypted or decompressed.
     #[error("{name}: {source}")]
     Open {
-        /// Which.
+        /// The object's name.
         name: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: OpenError,
     },
-    /// The local disk refused.
+    /// A write to the local disk failed.
     #[error("can't write {}: {source}", .path.display())]
     Local {
-        /// On what.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -117,7 +118,7 @@ pub async fn store_entries(
     Ok(object(name, Kind::Log, sealed, end.last, end.state, times, previous))
 }
 
-/// Stores bytes that are here, in parts where they are many.
+/// Uploads a buffer, as a multipart upload if it is large.
 async fn put(repository: &Repository, name: &str, bytes: Bytes) -> Result<(), StoreError> {
     if bytes.len() <= PART_BYTES {
         return repository.create(name, bytes).await;
@@ -146,47 +147,47 @@ pub(super) fn object(
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
 
-/// Stores a snapshot file, whose header is `meta`. `pace` is called before each part is sent, with its length in bytes.
+/// Stores a snapshot file, whose header is `meta`. `throttle` is called before each part is sent, with its length in bytes.
 ///
 /// # Errors
-/// [`StoreDataError`]; of what was sent nothing appears.
+/// [`StoreDataError`]; no partial object appears in the store.
 pub async fn store_snapshot<F: Future<Output = ()>>(
     repository: &Repository,
     path: &Path,
     meta: &SnapshotMeta,
     recipients: &Recipients,
-    pace: impl FnMut(usize) -> F,
+    throttle: impl FnMut(usize) -> F,
 ) -> Result<Object, StoreDataError> {
     let last = meta.position.ok_or_else(|| io::Error::other("the snapshot contains no log entry"))?;
     let name = Layout::new(meta.cluster_id).full(last.index.get(), host::random(), !recipients.is_empty());
-    let sealed = store_file(repository, &name, path, recipients, pace).await?;
+    let sealed = store_file(repository, &name, path, recipients, throttle).await?;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
     let at = meta.created_at.get();
     Ok(object(name, Kind::Full, sealed, last, Some(state), Some((at, at)), None))
 }
 
-/// Stores the content of an object, unpacked into a file, once more: under a new name, to other keys.
+/// Uploads the unpacked content of `original` from `path`, under a new name and encrypted to `recipients`.
 ///
 /// # Errors
-/// [`StoreDataError`]; of what was sent nothing appears.
+/// [`StoreDataError`]; no partial object appears in the store.
 pub(super) async fn store_again(
     repository: &Repository,
     cluster: ClusterId,
-    what: &Object,
+    original: &Object,
     path: &Path,
     recipients: &Recipients,
 ) -> Result<Object, StoreDataError> {
     let (layout, encrypted) = (Layout::new(cluster), !recipients.is_empty());
-    let name = match what.kind {
-        Kind::Full => layout.full(what.last.index, host::random(), encrypted),
+    let name = match original.kind {
+        Kind::Full => layout.full(original.last.index, host::random(), encrypted),
         Kind::Log => {
-            let first = what.previous.map_or(0, |previous| previous.index + 1);
-            layout.log(first, what.last.index, host::random(), encrypted)
+            let first = original.previous.map_or(0, |previous| previous.index + 1);
+            layout.log(first, original.last.index, host::random(), encrypted)
         }
     };
     let SealSummary { bytes, sha256, plain_bytes } =
         store_file(repository, &name, path, recipients, |_| std::future::ready(())).await?;
-    Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..what.clone() })
+    Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..original.clone() })
 }
 
 /// Packs a file and stores it.
@@ -195,7 +196,7 @@ async fn store_file<F: Future<Output = ()>>(
     name: &str,
     path: &Path,
     recipients: &Recipients,
-    mut pace: impl FnMut(usize) -> F,
+    mut throttle: impl FnMut(usize) -> F,
 ) -> Result<SealSummary, StoreDataError> {
     let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
     let (file, keys) = (path.to_owned(), recipients.clone());
@@ -210,9 +211,9 @@ async fn store_file<F: Future<Output = ()>>(
     });
     let mut upload = repository.upload(name).await?;
     while let Some(part) = waiting.recv().await {
-        pace(part.len()).await;
+        throttle(part.len()).await;
         if let Err(error) = upload.part(part).await {
-            // Ends the thread at its next part.
+            // Stops the packing thread at its next part.
             drop(waiting);
             upload.abort().await;
             return Err(error.into());
@@ -229,9 +230,9 @@ async fn store_file<F: Future<Output = ()>>(
     Ok(sealed)
 }
 
-/// What packing can make of so many bytes at most: zstd and age add less than a hundredth, and their heads.
+/// An upper bound on the packed size: zstd and age add less than 1 %, plus their headers.
 fn sealed_bytes_max(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 100).saturating_add(OPENING_BYTES as u64)
+    bytes.saturating_add(bytes / 100).saturating_add(HEADER_BYTES_MAX as u64)
 }
 
 /// Splits the bytes written to it into upload parts of equal size, and sends them to a channel.
@@ -251,12 +252,12 @@ impl PartWriter {
             return Ok(());
         }
         let part = self.filled.split().freeze();
-        let given_up = || io::Error::other("the upload was aborted");
-        // Without waiting where there is room, and so also where this is a task and no thread (`host`).
+        let aborted = || io::Error::other("the upload was aborted");
+        // Don't block while the channel has capacity: `host` may run this as a task instead of a thread.
         match self.parts.try_send(part) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Full(part)) => self.parts.blocking_send(part).map_err(|_| given_up()),
-            Err(TrySendError::Closed(_)) => Err(given_up()),
+            Err(TrySendError::Full(part)) => self.parts.blocking_send(part).map_err(|_| aborted()),
+            Err(TrySendError::Closed(_)) => Err(aborted()),
         }
     }
 }
@@ -276,8 +277,8 @@ impl Write for PartWriter {
     }
 }
 
-/// Fetches an object into a file: unpacked, synced, and there only once it proved whole. `seen` hears of the bytes that came
-/// from the store.
+/// Downloads an object and unpacks it to `path`. The file is fsynced, and appears only once it is verified.
+/// `on_progress` receives the size of each downloaded chunk.
 ///
 /// # Errors
 /// [`FetchError`].
@@ -286,14 +287,14 @@ pub async fn fetch(
     object: &Object,
     identities: &Identities,
     path: &Path,
-    seen: impl Fn(usize),
+    on_progress: impl Fn(usize),
 ) -> Result<(), FetchError> {
     fetch_to(
         repository,
         object,
         identities,
         Destination { path: path.to_owned(), is_synced: true, growing: None },
-        seen,
+        on_progress,
     )
     .await
 }
@@ -313,22 +314,22 @@ pub(super) async fn fetch_to(
     object: &Object,
     identities: &Identities,
     to: Destination,
-    seen: impl Fn(usize),
+    on_progress: impl Fn(usize),
 ) -> Result<(), FetchError> {
     let (bytes, mut stream) = repository.stream(&object.name).await?;
     if bytes != object.bytes {
-        return Err(damaged(object, format!("it has {bytes} bytes, not {}", object.bytes)));
+        return Err(corrupt(object, format!("it has {bytes} bytes, not {}", object.bytes)));
     }
     let (parts, arrived) = mpsc::channel(PARTS_WAITING);
     let (hashed, sha256) = oneshot::channel();
-    let arriving = DownloadReader { parts: arrived, rest: Bytes::new(), sha256 };
-    let (what, keys, path) = (object.clone(), identities.clone(), to.path.clone());
-    let unpacking = host::blocking(move || unpack(&what, arriving, &keys, to));
-    // Here, beside the thread that unpacks: on some processors it takes longer than all that one does.
+    let download = DownloadReader { parts: arrived, rest: Bytes::new(), sha256 };
+    let (expected, keys, path) = (object.clone(), identities.clone(), to.path.clone());
+    let unpacking = host::blocking(move || unpack(&expected, download, &keys, to));
+    // Hash here, in parallel with the unpacking thread: on some CPUs, hashing takes longer than unpacking.
     let mut hash = Sha256::new();
     let received = async {
         while let Some(part) = stream.try_next().await? {
-            seen(part.len());
+            on_progress(part.len());
             hash.update(&part);
             if parts.send(part).await.is_err() {
                 break;
@@ -338,22 +339,22 @@ pub(super) async fn fetch_to(
     };
     let received = received.await;
     drop(parts);
-    // Who no longer listens has failed, and tells why.
+    // A dropped receiver means that unpacking has failed. Its error is returned below.
     let _ = hashed.send(Sha(hash.finalize()));
     let unpacked = unpacking.await.map_err(|error| local(&path)(io::Error::other(error)));
-    // What the store says explains a file that ends early.
+    // A store error comes first, because it explains a truncated file.
     received?;
     unpacked?
 }
 
-/// Reads so much of an object as tells whether the private keys open it.
+/// Checks that the private keys decrypt an object, by reading only its beginning.
 ///
 /// # Errors
 /// [`FetchError`]; [`FetchError::Open`] if they don't.
 pub async fn opens(repository: &Repository, object: &Object, identities: &Identities) -> Result<(), FetchError> {
     let (_, mut stream) = repository.stream(&object.name).await?;
     let mut begin = BytesMut::new();
-    while begin.len() < OPENING_BYTES
+    while begin.len() < HEADER_BYTES_MAX
         && let Some(part) = stream.try_next().await?
     {
         begin.extend_from_slice(&part);
@@ -362,7 +363,7 @@ pub async fn opens(repository: &Repository, object: &Object, identities: &Identi
     OpenReader::new(&begin[..], is_encrypted(&object.name), identities).map(drop).map_err(open)
 }
 
-fn damaged(object: &Object, why: String) -> FetchError {
+fn corrupt(object: &Object, why: String) -> FetchError {
     FetchError::Damaged { name: object.name.clone(), why }
 }
 
@@ -371,10 +372,10 @@ fn local(path: &Path) -> impl FnOnce(io::Error) -> FetchError {
     move |source| FetchError::Local { path, source }
 }
 
-/// Unpacks what arrives into a file.
+/// Unpacks a download into a file.
 fn unpack(
     object: &Object,
-    mut arriving: DownloadReader,
+    mut download: DownloadReader,
     identities: &Identities,
     Destination { path, is_synced, growing }: Destination,
 ) -> Result<(), FetchError> {
@@ -383,21 +384,21 @@ fn unpack(
     temporary.push(".part");
     let temporary = PathBuf::from(temporary);
     let file = Arc::new(DataFile::create(&temporary).map_err(local(&temporary))?);
-    let opened = OpenReader::new(&mut arriving, is_encrypted(&object.name), identities);
-    if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= HASHED_BEHIND_WRONG_KEY_MAX {
+    let opened = OpenReader::new(&mut download, is_encrypted(&object.name), identities);
+    if matches!(opened, Err(OpenError::WrongIdentity)) && object.bytes <= WRONG_KEY_HASH_BYTES_MAX {
         drop(opened);
-        // What it is encrypted to stands at its beginning, and may be what is corrupt.
-        is_whole(object, arriving)?;
+        // The header that lists the recipients may itself be corrupt.
+        check_digest(object, download)?;
         return Err(FetchError::Open { name: name(), source: OpenError::WrongIdentity });
     }
     let mut reader = opened.map_err(|source| FetchError::Open { name: name(), source })?;
     let (mut buffer, mut unpacked) = (vec![0; UNPACKED_BYTES], 0_u64);
     loop {
-        let read = read_fully(&mut reader, &mut buffer).map_err(|error| damaged(object, error.to_string()))?;
+        let read = read_fully(&mut reader, &mut buffer).map_err(|error| corrupt(object, error.to_string()))?;
         unpacked += read as u64;
-        // Before it is written: a few bytes can unpack to more than any disk holds.
+        // Check before writing: a few bytes can unpack to more than any disk holds.
         if unpacked > object.plain_bytes || (read == 0 && unpacked < object.plain_bytes) {
-            return Err(damaged(object, format!("it does not unpack to {} bytes", object.plain_bytes)));
+            return Err(corrupt(object, format!("it does not unpack to {} bytes", object.plain_bytes)));
         }
         if read == 0 {
             break;
@@ -406,7 +407,7 @@ fn unpack(
         growing.iter().for_each(|growing| growing.extend_to(&file, unpacked));
     }
     drop(reader);
-    is_whole(object, arriving)?;
+    check_digest(object, download)?;
     if is_synced {
         file.sync_all().map_err(local(&temporary))?;
     }
@@ -427,14 +428,14 @@ fn read_fully(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Reads what is left, and looks whether it is what the manifest tells of: what the packed formats did not need to read belongs
-/// to the object as well.
-fn is_whole(object: &Object, mut arriving: DownloadReader) -> Result<(), FetchError> {
-    io::copy(&mut arriving, &mut io::sink()).map_err(|error| damaged(object, error.to_string()))?;
-    if arriving.sha256.blocking_recv().is_ok_and(|sha256| sha256 == object.sha256) {
+/// Reads the rest of the download, and compares its SHA-256 with the manifest. The hash also covers trailing bytes that
+/// the decoders did not read.
+fn check_digest(object: &Object, mut download: DownloadReader) -> Result<(), FetchError> {
+    io::copy(&mut download, &mut io::sink()).map_err(|error| corrupt(object, error.to_string()))?;
+    if download.sha256.blocking_recv().is_ok_and(|sha256| sha256 == object.sha256) {
         return Ok(());
     }
-    Err(damaged(object, "its SHA-256 does not match the manifest".into()))
+    Err(corrupt(object, "its SHA-256 does not match the manifest".into()))
 }
 
 /// A blocking reader over the chunks of a download.

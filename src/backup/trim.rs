@@ -15,50 +15,51 @@ use super::manifest::Manifest;
 use super::repository::{ObjectInfo, Repository, StoreError};
 use crate::types::{ClusterId, WallTime};
 
-/// Manifests stay for so long behind one that lists all: whoever reads the chain is done with it.
+/// How long manifests are kept after a base manifest supersedes them, so that concurrent readers can finish.
 pub const GRACE: Duration = Duration::from_secs(60 * 60);
 
-/// So many are walked before the first of them is removed, at most: what a node pays that may not remove any.
+/// The most manifests that are checked before the first is deleted. This bounds the wasted work of a node without the
+/// permission to delete.
 const STEP_MAX: usize = 16 * BASE_EVERY as usize;
 
-/// So many are removed in one go, and a step: the rest waits for the next.
+/// A run stops after the step in which it has deleted this many manifests. The next run continues.
 const REMOVED_MAX: usize = 100_000;
 
 /// The numbers of manifests that were deleted and that remain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TrimSummary {
-    /// Manifests that are gone.
+    /// The number of deleted manifests.
     pub removed: usize,
-    /// Those that are left.
+    /// The number of remaining manifests.
     pub left: usize,
 }
 
-/// Why superseded manifests stay.
+/// Why superseded manifests were not removed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TrimError {
-    /// The chain can't be read, or is not whole.
+    /// The chain is unreadable or broken.
     #[error("superseded manifests were not removed: {0}")]
     Chain(#[source] CatalogueError),
     /// The store refused to remove them.
     #[error("{left} manifests are in the chain, of which {superseded} are superseded and can't be removed: {source}")]
     Refused {
-        /// How many there are.
+        /// The number of remaining manifests.
         left: usize,
-        /// How many of them nobody needs.
+        /// How many of them are superseded.
         superseded: usize,
-        /// What the store says.
+        /// The store's error.
         #[source]
         source: StoreError,
     },
 }
 
-/// The chain of a cluster, as it is listed.
+/// A listing of a cluster's manifests.
 struct Chain {
     /// Numbers and names, ascending.
     manifests: Vec<(u64, String)>,
-    /// The numbers of those that follow each other, up to the list that stays; nothing if there is none.
+    /// The consecutive numbers up to the base manifest that is kept; empty if no base manifest is old enough.
     walked: Vec<u64>,
-    /// One that is missing in front of them.
+    /// A manifest that is missing before them.
     hole: Option<u64>,
 }
 
@@ -77,24 +78,25 @@ impl Chain {
         let stored: Vec<(u64, WallTime)> = listed.iter().filter_map(number).collect();
         let hole = hole(repository, cluster, &stored).await?;
         let mut walked = newest_run(stored.into_iter().map(|(seq, _)| seq).collect());
-        let spared = GRACE.max(object_lock).as_millis();
-        let is_old = |object: &ObjectInfo| u128::from(now.get().saturating_sub(object.stored_at.get())) >= spared;
+        let age_min = GRACE.max(object_lock).as_millis();
+        let is_old = |object: &ObjectInfo| u128::from(now.get().saturating_sub(object.stored_at.get())) >= age_min;
         let old = listed.iter().filter(|object| is_old(object)).filter_map(|object| layout.manifest_seq(&object.name));
-        let stays = old.filter(|seq| lists_all(*seq) && walked.binary_search(seq).is_ok()).max();
-        walked.retain(|seq| Some(*seq) <= stays);
+        let kept_base = old.filter(|seq| lists_all(*seq) && walked.binary_search(seq).is_ok()).max();
+        walked.retain(|seq| Some(*seq) <= kept_base);
         let numbered = listed.into_iter().filter_map(|object| Some((layout.manifest_seq(&object.name)?, object.name)));
         Ok(Self { manifests: numbered.collect(), walked: from_beginning(walked), hole })
     }
 
-    /// The names of manifests in front of this one.
+    /// The manifests before number `seq`.
     fn before(&self, seq: u64) -> &[(u64, String)] {
         &self.manifests[..self.manifests.partition_point(|(number, _)| *number < seq)]
     }
 
-    /// What is to be walked, and removed but for its end, at a time: each step begins where the one before it ends.
+    /// Splits `walked` into steps. Each step is checked and then deleted, except for its last manifest, which starts
+    /// the next step.
     fn steps(&self) -> Vec<&[u64]> {
         let (mut steps, mut rest) = (Vec::new(), &self.walked[..]);
-        if self.walked.last().is_none_or(|stays| self.before(*stays).is_empty()) {
+        if self.walked.last().is_none_or(|kept_base| self.before(*kept_base).is_empty()) {
             return steps;
         }
         while rest.len() > 1 || steps.is_empty() {
@@ -107,22 +109,22 @@ impl Chain {
     }
 }
 
-/// Removes the manifests of a cluster that are superseded. None that is younger than `object_lock` is: the store would refuse.
-/// `now` is by the store's clock.
+/// Removes a cluster's superseded manifests. Keeps those younger than `object_lock`, which the store would refuse to
+/// delete. `now` is by the store's clock.
 ///
 /// # Errors
-/// [`TrimError`]; what was removed until then stays removed, and the next run goes on.
+/// [`TrimError`]. Deleted manifests stay deleted, and the next run continues.
 pub async fn run(
     repository: &Repository,
     cluster: ClusterId,
     object_lock: Duration,
     now: WallTime,
 ) -> Result<TrimSummary, TrimError> {
-    work(repository, cluster, object_lock, Some(now), false).await
+    trim_chain(repository, cluster, object_lock, Some(now), false).await
 }
 
-/// As [`run`], for whoever does not know the time by the store's clock: it is taken to be when the newest manifest was stored,
-/// before which it can't be. Where nothing is archived any more, what came last stays so.
+/// Like [`run`], for a caller that does not know the store's time. Uses the upload time of the newest manifest as a
+/// lower bound, so the last manifests of an idle archive never age.
 ///
 /// # Errors
 /// [`TrimError`].
@@ -131,10 +133,10 @@ pub async fn run_before_newest(
     cluster: ClusterId,
     object_lock: Duration,
 ) -> Result<TrimSummary, TrimError> {
-    work(repository, cluster, object_lock, None, false).await
+    trim_chain(repository, cluster, object_lock, None, false).await
 }
 
-/// Tells what [`run`] would remove, in as many runs as it takes.
+/// A dry run: counts what repeated calls of [`run`] would remove.
 ///
 /// # Errors
 /// [`TrimError::Chain`].
@@ -144,10 +146,10 @@ pub async fn look(
     object_lock: Duration,
     now: WallTime,
 ) -> Result<TrimSummary, TrimError> {
-    work(repository, cluster, object_lock, Some(now), true).await
+    trim_chain(repository, cluster, object_lock, Some(now), true).await
 }
 
-async fn work(
+async fn trim_chain(
     repository: &Repository,
     cluster: ClusterId,
     object_lock: Duration,
@@ -169,7 +171,7 @@ async fn work(
             walked => drop(walked.map_err(TrimError::Chain)?),
         }
         if !lists_all {
-            // Written by who knows what: nothing is superseded by it.
+            // Despite its number, this manifest has no object list, so it supersedes nothing.
             break;
         }
         let superseded = chain.before(step.last().copied().unwrap_or_default());

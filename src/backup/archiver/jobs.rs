@@ -56,7 +56,7 @@ impl UploadedObject {
         Self { object, at: clock::wall() }
     }
 
-    /// Refuses one that whoever prunes may have taken for left over.
+    /// Fails if the upload is so old that pruning may have deleted the object as an orphan.
     pub(super) fn check(&self) -> Result<(), ArchiveError> {
         let ago = Duration::from_millis(clock::wall().get().saturating_sub(self.at.get()));
         if ago < NAME_WITHIN {
@@ -70,9 +70,9 @@ impl UploadedObject {
 pub(super) enum JobOutcome {
     /// Log entries were uploaded, possibly only the first part of the range.
     Shipped(LogUpload, UploadedObject),
-    /// Entries of a shipment are not in the log any more.
+    /// The entries to upload were purged from the log.
     Gone {
-        /// The last entry before them, as the shipment had it.
+        /// The last archived entry when the upload started.
         after: Option<LogPosition>,
         /// The last entry that was removed.
         purged: LogPosition,
@@ -87,11 +87,11 @@ pub(super) enum JobOutcome {
     Checked(Option<String>),
 }
 
-/// A job under way.
+/// A running job.
 pub(super) type Job = BoxFuture<'static, Result<JobOutcome, ArchiveError>>;
 
 impl<S: LogSource> JobContext<S> {
-    /// Sends the next entries of a shipment, about as many as one object holds.
+    /// Uploads the next entries of the range as one object of about `flush_bytes`.
     pub(super) fn ship(self: &Arc<Self>, mut shipment: LogUpload) -> Job {
         let context = Arc::clone(self);
         Box::pin(async move {
@@ -109,7 +109,7 @@ impl<S: LogSource> JobContext<S> {
             let state = (last == Some(upto.position) && shipment.is_confirmed == Some(true)).then_some(upto.state);
             let (repository, cluster) = (&context.repository, context.cluster);
             let object = store_entries(repository, cluster, after, entries, state, &settings.recipients).await?;
-            // New entries don't wait for a limit: what they take, others do not get.
+            // New entries are never throttled, but they use up bandwidth that the other jobs wait for.
             context.bandwidth.count(object.bytes);
             Ok(JobOutcome::Shipped(shipment, UploadedObject::now(object)))
         })
@@ -121,7 +121,7 @@ impl<S: LogSource> JobContext<S> {
         Box::pin(async move { Ok(JobOutcome::Confirmed(context.source.confirm(state).await.then_some(state))) })
     }
 
-    /// Sends a full snapshot.
+    /// Uploads a full snapshot.
     pub(super) fn full(self: &Arc<Self>) -> Job {
         let context = Arc::clone(self);
         Box::pin(async move {
@@ -137,7 +137,7 @@ impl<S: LogSource> JobContext<S> {
         })
     }
 
-    /// Sends the entries of these objects, which follow each other, as one.
+    /// Uploads the entries of these consecutive log objects again as a single object.
     pub(super) fn merge(self: &Arc<Self>, objects: &[&Object]) -> Job {
         let context = Arc::clone(self);
         let names: Vec<String> = objects.iter().map(|object| object.name.clone()).collect();
@@ -176,7 +176,7 @@ impl<S: LogSource> JobContext<S> {
         })
     }
 
-    /// Looks whether all is there that a restore can't do without.
+    /// Checks that every object that a restore needs exists.
     pub(super) fn check(self: &Arc<Self>, needed: RequiredObjects) -> Job {
         let context = Arc::clone(self);
         Box::pin(async move { Ok(JobOutcome::Checked(needed.missing(&context.repository).await?)) })

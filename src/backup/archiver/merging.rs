@@ -9,12 +9,13 @@ use std::time::Duration;
 use crate::backup::manifest::Object;
 use crate::types::{LogPosition, WallTime};
 
-/// A merged object holds about so many bytes at most.
+/// The approximate maximum size of a merged object.
 pub(super) const MERGED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The first group of objects that should become one, of those behind `purged`, which the log still has; empty if there is
-/// none. `segments` are sorted by their last entry. `settled` is a time so long ago that what was proposed before it is
-/// archived.
+/// The first group of objects to merge, or an empty list. Only objects after `purged` qualify, because the merge reads
+/// their entries from the log.
+///
+/// `segments` are sorted by their last entry. Every command proposed before `settled` is assumed to be archived.
 pub(super) fn due<'a>(
     segments: &[&'a Object],
     purged: Option<LogPosition>,
@@ -30,7 +31,7 @@ pub(super) fn due<'a>(
     let mut group = MergeGroup::default();
     for object in segments.iter().copied().filter(|object| in_log(&object)) {
         let (begin, end) = object.times.unwrap_or((group.end, group.end));
-        if !group.takes(object, end, interval) {
+        if !group.accepts(object, end, interval) {
             if group.objects.len() > 1 {
                 return group.objects;
             }
@@ -58,12 +59,13 @@ struct MergeGroup<'a> {
 }
 
 impl MergeGroup<'_> {
-    /// Whether an object belongs to it. One that does not follow the last (two nodes archived at the same time, or something
-    /// is missing) never does.
-    fn takes(&self, object: &Object, end: u64, interval: u64) -> bool {
+    /// Whether `object` can join the group. It must directly follow the last object, which it may not after a gap or
+    /// after two nodes archived concurrently.
+    fn accepts(&self, object: &Object, end: u64, interval: u64) -> bool {
         let follows = self.objects.last().is_none_or(|last| object.previous == Some(last.last));
         let fits = self.bytes + object.plain_bytes <= MERGED_BYTES_MAX;
-        // Behind a clock that was ahead times go back: what follows is of another group, or all of it would be of this one.
+        // Timestamps jump back after a clock that ran ahead. Without `abs_diff`, all later objects would join this
+        // group.
         self.objects.is_empty() || (follows && fits && end.abs_diff(self.begin) < interval)
     }
 }
@@ -77,7 +79,7 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn place(index: u64) -> ManifestPosition {
+    fn position(index: u64) -> ManifestPosition {
         ManifestPosition { term: 1, leader: 1, index }
     }
 
@@ -88,8 +90,8 @@ mod tests {
             bytes: 1,
             sha256: Sha([0; 32]),
             plain_bytes,
-            previous: Some(place(previous)),
-            last: place(last),
+            previous: Some(position(previous)),
+            last: position(last),
             state: None,
             times: Some(times),
         }
@@ -108,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minute_of_objects_becomes_one_and_that_is_left_alone() {
+    fn a_minute_of_objects_is_merged_only_once() {
         let mut objects = seconds(130);
         assert_eq!(names(&objects, 0, 0).len(), 60);
         let merged = object(0, 60, (0, 59_900), 600);
@@ -117,14 +119,14 @@ mod tests {
         let merged = object(60, 120, (60_000, 119_900), 600);
         objects.splice(1..61, [merged]);
         assert_eq!(names(&objects, 0, 130_000), Vec::<String>::new(), "the last ten are not a minute yet");
-        assert_eq!(names(&objects, 0, 180_000).len(), 10, "nothing more will come into that minute");
-        // Whoever's log begins within them finds the same borders.
+        assert_eq!(names(&objects, 0, 180_000).len(), 10, "that minute is complete");
+        // A node whose log begins inside the archived range computes the same group boundaries.
         assert_eq!(names(&objects, 60, 180_000).len(), 10);
         assert_eq!(names(&objects, 61, 180_000).len(), 10);
     }
 
     #[test]
-    fn what_was_stamped_ahead_is_not_merged_with_hours_of_what_follows() {
+    fn an_object_with_a_future_timestamp_is_not_merged_with_later_ones() {
         let mut objects = seconds(130);
         objects[30].times = Some((7_230_000, 7_230_900));
         assert_eq!(names(&objects, 0, 0).len(), 30);
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_object_is_bounded_and_gaps_and_overlaps_stand_between_groups() {
+    fn groups_end_at_the_size_limit_and_at_gaps_and_overlaps() {
         let big = |at: u64| object(at, at + 1, (at, at), MERGED_BYTES_MAX / 3);
         assert_eq!(names(&[big(0), big(1), big(2), big(3)], 0, 0), ["0-1", "1-2", "2-3"]);
         let overlapping = [object(0, 2, (0, 0), 1), object(1, 3, (0, 0), 1), object(3, 4, (0, 0), 1)];
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_does_not_have_any_more_stays_as_it_is() {
+    fn objects_with_purged_entries_are_not_merged() {
         assert_eq!(names(&seconds(70), 40, 0), Vec::<String>::new());
         assert_eq!(names(&seconds(70), 40, 101_000).len(), 30);
         let only_blanks = Object { times: None, ..object(0, 1, (0, 0), 1) };

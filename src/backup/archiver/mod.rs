@@ -42,39 +42,39 @@ use crate::rate_limit::ByteRateLimiter;
 use crate::types::ClusterId;
 use crate::{host, latest_value};
 
-/// Pause before something that failed is tried again, the first time; doubles from time to time, plus chance.
+/// The delay before the first retry. It doubles with each failure, plus jitter.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
-/// The longest pause.
+/// The longest delay between retries.
 pub const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// How often a node that waits for its turn looks whether it could archive.
+/// How often a standby node checks that it could archive.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why archiving stopped for now.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// The store refused.
+    /// A request to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store can hold no archive.
+    /// The store is not suitable for an archive.
     #[error(transparent)]
     Probe(#[from] ProbeError),
     /// The chain of manifests can't be read or continued.
     #[error("the archive can't be continued: {0}")]
     Chain(#[from] CatalogueError),
-    /// Something was not stored.
+    /// An upload failed.
     #[error(transparent)]
     Data(#[from] StoreDataError),
-    /// An object was stored so long ago that it may have been deleted as one that belongs to nothing.
+    /// An object was uploaded so long ago that pruning may have deleted it as an orphan.
     #[error("{name} was stored {} ago and is not in a manifest yet; its content will be uploaded again", humantime::format_duration(*.ago))]
     Late {
-        /// Which.
+        /// The object's name.
         name: String,
-        /// How long ago.
+        /// The time since the upload.
         ago: Duration,
     },
-    /// The node can't give what is to be archived.
+    /// The node can't read the data to archive.
     #[error("this node can't read the data to archive: {0}")]
     Source(#[from] SourceError),
 }
@@ -86,7 +86,7 @@ pub struct Archiver<S> {
 }
 
 impl<S: LogSource> Archiver<S> {
-    /// For the archive of `cluster` in `repository`; `author` is the name of this node, which stands in manifests.
+    /// Creates an archiver for `cluster` in `repository`. `author` is this node's name, which manifests record.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -100,52 +100,52 @@ impl<S: LogSource> Archiver<S> {
         Self { context: Arc::new(JobContext { cluster, author, settings, repository, source, bandwidth }), handle }
     }
 
-    /// Archives whenever `active` says so, for ever; ends when nobody can say so any more. Dropped at any point, it leaves
-    /// nothing half-done.
+    /// Archives whenever `active` is true, and returns once its sender is dropped. The future can be cancelled at any
+    /// point.
     pub async fn run(self, mut active: latest_value::Receiver<bool>) {
-        let (mut pauses, mut at_work) = (pauses(), false);
+        let (mut pauses, mut was_archiving) = (pauses(), false);
         let mut sent = 0;
-        while let Err(error) = self.standby_and_archive(&mut active, &mut at_work).await {
+        while let Err(error) = self.standby_and_archive(&mut active, &mut was_archiving).await {
             let sent_now = self.handle.status().borrow().sent_objects();
-            // Something went well since the last time.
+            // Reset the backoff if an upload has succeeded since the last failure.
             if std::mem::replace(&mut sent, sent_now) != sent_now {
                 pauses = self::pauses();
             }
-            self.failed(&error);
+            self.record_failure(&error);
             tokio::time::sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
         }
     }
 
-    /// Probes the store, waits until this node is chosen, and archives while it stays chosen. `at_work` is whether the
+    /// Probes the store, waits until this node is chosen, and archives while it stays chosen. `was_archiving` is whether the
     /// last failure happened while archiving.
     async fn standby_and_archive(
         &self,
         active: &mut latest_value::Receiver<bool>,
-        at_work: &mut bool,
+        was_archiving: &mut bool,
     ) -> Result<(), ArchiveError> {
         loop {
-            // Also by those that only wait, so that they know whether they could.
+            // Standby nodes probe too, so that they know whether they could take over.
             self.probe_store().await?;
             let mut chain = Catalogue::resume(&self.context.repository, self.context.cluster).await?;
-            self.compare(&chain).await?;
-            self.mark_usable(!*at_work);
+            self.check_for_loss(&chain).await?;
+            self.mark_usable(!*was_archiving);
             loop {
-                let turn = async { active.wait_for(|active| *active).await.is_ok() };
-                match tokio::time::timeout(RECHECK_INTERVAL, turn).await {
+                let activated = async { active.wait_for(|active| *active).await.is_ok() };
+                match tokio::time::timeout(RECHECK_INTERVAL, activated).await {
                     Ok(true) => break,
                     Ok(false) => return Ok(()),
                     Err(_) => {
                         self.probe_store().await?;
                         chain.refresh(&self.context.repository).await?;
-                        self.compare(&chain).await?;
-                        *at_work = false;
+                        self.check_for_loss(&chain).await?;
+                        *was_archiving = false;
                         self.mark_usable(true);
                     }
                 }
             }
-            *at_work = true;
+            *was_archiving = true;
             chain.refresh(&self.context.repository).await?;
-            let absent = self.compare(&chain).await?;
+            let absent = self.check_for_loss(&chain).await?;
             tracing::info!(backup = self.context.settings.name, "this node is now the archiver");
             tokio::select! {
                 biased;
@@ -160,9 +160,10 @@ impl<S: LogSource> Archiver<S> {
         }
     }
 
-    /// Refuses, once, an archive that has less than what was reported as archived: it was emptied or replaced meanwhile. Gives what
-    /// is not there that a restore of the newest state reads.
-    async fn compare(&self, chain: &Catalogue) -> Result<Option<MissingObject>, ArchiveError> {
+    /// Fails if the archive holds less than was reported as archived, because it was emptied or replaced. The failure
+    /// clears the reported position, so it occurs once. Otherwise returns a missing object that a restore of the newest
+    /// state needs, if any.
+    async fn check_for_loss(&self, chain: &Catalogue) -> Result<Option<MissingObject>, ArchiveError> {
         let reported = self.handle.status().borrow().archived.map(|archived| archived.position.index.get());
         let found = chain.objects().map(|object| object.last.index).max();
         if reported > found {
@@ -197,18 +198,18 @@ impl<S: LogSource> Archiver<S> {
         Ok(())
     }
 
-    /// Records that the store responds. `surely` also clears the last failure.
-    fn mark_usable(&self, surely: bool) {
+    /// Records that the store responds.
+    fn mark_usable(&self, clear_failure: bool) {
         self.handle.update_status(|status| {
             status.healthy = true;
             status.broken = None;
-            if surely {
+            if clear_failure {
                 status.failing = None;
             }
         });
     }
 
-    fn failed(&self, error: &ArchiveError) {
+    fn record_failure(&self, error: &ArchiveError) {
         let lost = matches!(error, ArchiveError::Chain(error) if error.is_loss());
         let broken = matches!(error, ArchiveError::Chain(error) if error.is_unreadable());
         let (backup, error) = (&self.context.settings.name, error.to_string());
@@ -216,11 +217,11 @@ impl<S: LogSource> Archiver<S> {
             status.healthy = false;
             if lost {
                 let upto = status.archived.map(|archived| archived.position.index);
-                // Found again, as long as it is not repaired, it is the same loss.
+                // Detecting an unrepaired loss again keeps the original record.
                 if upto.is_some() || status.lost.is_none() {
                     status.lost = Some(ArchiveLoss { since: clock::wall(), what: error.clone(), upto });
                 }
-                // Nobody may count on what is not there any more.
+                // Lost data must no longer be reported as archived.
                 (status.archived, status.shipped, status.full, status.covered_at) = (None, None, None, None);
             }
             if broken {

@@ -15,7 +15,7 @@ use crate::backup::manifest::Object;
 use crate::clock;
 use crate::types::{LogPosition, Revision, WallTime};
 
-/// How often a manifest is tried again that others were first with.
+/// How many times an append is attempted when other nodes keep appending first.
 const APPEND_TRIES: u32 = 16;
 
 /// The pause between two attempts to confirm the revision at the end of the archive.
@@ -33,7 +33,7 @@ impl<S: LogSource> Worker<'_, S> {
                 if self.shipped == after {
                     self.handle_purged_log(purged);
                 } else {
-                    // What another node has archived meanwhile may reach behind them.
+                    // Another node has archived more in the meantime, possibly past the purged entries.
                     self.urgent = true;
                 }
                 Ok(())
@@ -56,7 +56,7 @@ impl<S: LogSource> Worker<'_, S> {
             }
             JobOutcome::Checked(missing) => {
                 self.checking = false;
-                self.checked(missing).await
+                self.finish_check(missing).await
             }
         }
     }
@@ -75,15 +75,15 @@ impl<S: LogSource> Worker<'_, S> {
         });
     }
 
-    /// Sees whether what a check did not find still belongs to the archive.
-    async fn checked(&mut self, missing: Option<String>) -> Result<(), ArchiveError> {
+    /// Fails if the object that a check found missing still belongs to the archive.
+    async fn finish_check(&mut self, missing: Option<String>) -> Result<(), ArchiveError> {
         if let Some(name) = missing {
-            // Another one may have dropped it from the archive, or pruned the manifest: then it may be gone.
+            // Another node may have dropped the object or trimmed the manifest, which is not a loss.
             self.chain.refresh(&self.context.repository).await?;
             if self.chain.object(&name).is_some() {
                 return Err(CatalogueError::Replaced { name }.into());
             }
-            // As a whole: the chain may be broken where it is not looked at otherwise.
+            // Read the whole chain: it may be broken in a part that a refresh skips.
             self.chain = Catalogue::read(&self.context.repository, self.context.cluster).await?;
             self.verify_and_sync().await?;
         }
@@ -94,7 +94,7 @@ impl<S: LogSource> Worker<'_, S> {
         let (sent, last) = (&stored.object, LogPosition::from(stored.object.last));
         match self.append(stored, Vec::new()).await {
             Err(ArchiveError::Chain(CatalogueError::Overtaken)) => {
-                // The other one may have archived the same entries: what is missing now is sent again from there.
+                // The other node may have archived the same entries. Continue from the new end of the archive.
                 self.overtaken().await?;
                 self.urgent = true;
                 return Ok(());
@@ -159,17 +159,18 @@ impl<S: LogSource> Worker<'_, S> {
     }
 
     async fn add_full(&mut self, stored: UploadedObject) -> Result<(), ArchiveError> {
-        // What is gone and was the same as this has no use any more; an older one has, should it be put back.
+        // Drop a missing snapshot of the same position. An older one stays listed, because it is useful if it is put
+        // back.
         let same = self.absent.as_ref().filter(|absent| absent.full.last == stored.object.last);
         let drops = same.filter(|same| same.name == same.full.name).map(|same| same.name.clone()).into_iter().collect();
-        let is_named = self.append_full(&stored, drops).await?;
+        let is_listed = self.append_full(&stored, drops).await?;
         self.absent = None;
         let object = stored.object;
         self.full_name = self.chain.newest_full().map(|full| full.name.clone());
         self.bridging = false;
         self.urgent = true;
         self.handle.clear_snapshot_request();
-        if !is_named {
+        if !is_listed {
             let (backup, position) = (&self.context.settings.name, object.last.index);
             tracing::info!(backup, position, "full snapshot skipped: another node has already archived one");
             self.handle.update_status(|status| status.full_under_way = false);
@@ -177,9 +178,9 @@ impl<S: LogSource> Worker<'_, S> {
             return Ok(());
         }
         let newest = full_status(&object);
-        // One that another node has sent meanwhile may be newer.
+        // Another node may have uploaded a newer snapshot in the meantime.
         self.full = self.full.max(newest.map(|full| (full.position, full.revision)));
-        // Behind its own time: the next one must not be due at once where it took long.
+        // Schedule from the end of the upload, so that a slow upload does not make the next one due at once.
         let made_at = newest.map_or(WallTime::ZERO, |full| full.at).max(clock::wall());
         self.full_at = self.context.settings.full.next_after(made_at);
         let (backup, position) = (&self.context.settings.name, object.last.index);
@@ -202,7 +203,7 @@ impl<S: LogSource> Worker<'_, S> {
 
     async fn replace(&mut self, names: Vec<String>, stored: &UploadedObject) -> Result<(), ArchiveError> {
         for _ in 0..APPEND_TRIES {
-            // Another node may have merged them meanwhile: then this one is of no use.
+            // Another node may have merged them in the meantime, which makes this object redundant.
             if names.iter().any(|name| self.chain.object(name).is_none()) {
                 return Ok(());
             }
@@ -251,14 +252,14 @@ impl<S: LogSource> Worker<'_, S> {
         Err(ArchiveError::Chain(CatalogueError::Overtaken))
     }
 
-    /// Names an object in the chain. It and the newest full snapshot must be there then: without that the log behind it can't be
-    /// restored.
+    /// Lists an object in a new manifest. The object must still exist afterwards, and so must the newest full snapshot,
+    /// without which the later log can't be restored.
     async fn append(&mut self, stored: &UploadedObject, drops: Vec<String>) -> Result<(), ArchiveError> {
         stored.check()?;
         let (repository, author) = (&self.context.repository, &self.context.author);
         let adds = vec![stored.object.clone()];
-        let beside: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
-        Ok(self.chain.append_beside(repository, author, adds, drops, &beside).await?)
+        let required: Vec<String> = self.full_name.iter().chain([&stored.object.name]).cloned().collect();
+        Ok(self.chain.append_beside(repository, author, adds, drops, &required).await?)
     }
 
     async fn overtaken(&mut self) -> Result<(), ArchiveError> {

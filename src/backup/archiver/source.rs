@@ -17,33 +17,33 @@ pub struct AppliedState {
     pub state: StateMark,
 }
 
-/// A snapshot file, which stays as long as this is held.
+/// A snapshot file, which is not deleted while this value exists.
 pub struct SourceSnapshot {
-    /// Where it lies.
+    /// The path of the file.
     pub path: PathBuf,
-    /// What it is of.
+    /// The snapshot's metadata.
     pub meta: SnapshotMeta,
-    /// Keeps it.
+    /// The guard that keeps the file from being deleted.
     pub held: Box<dyn Any + Send + Sync>,
 }
 
-/// Why the node can't give what is asked for.
+/// Why the node can't provide log entries or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// These entries are not in its log any more.
     #[error("the log of this node begins after entry {purged}")]
     Gone {
-        /// The last entry that is gone.
+        /// The last purged entry.
         purged: LogPosition,
     },
-    /// Everything else.
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
 /// A node whose log is archived.
 pub trait LogSource: Send + Sync + 'static {
-    /// How far it has applied the log; `None` if nothing was applied yet. Cheap.
+    /// The last applied entry and the state after it; `None` if nothing was applied yet. Cheap.
     fn reached(&self) -> Option<AppliedState>;
 
     /// The last entry that was removed from its log.
@@ -52,8 +52,8 @@ pub trait LogSource: Send + Sync + 'static {
     /// A number that grows with each byte written to the log. Cheap.
     fn written_bytes(&self) -> u64;
 
-    /// The applied entries from the one behind `after` (the first of all without) up to `upto`, in order: about
-    /// `bytes_max` bytes of them, but at least one.
+    /// The applied entries after `after` (from the start if `None`) up to `upto`, in order. Returns about `bytes_max`
+    /// bytes, but at least one entry.
     fn entries(
         &self,
         after: Option<LogPosition>,

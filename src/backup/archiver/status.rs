@@ -46,11 +46,11 @@ pub struct ArchiverFailure {
 /// Entries that were removed from the log before they were archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
-    /// The last entry before it.
+    /// The last entry before the gap.
     pub after: LogIndex,
-    /// The first entry that can be restored behind it: that of a snapshot. `None` until there is one.
+    /// The first restorable entry after the gap, which is a snapshot's. `None` until that snapshot is archived.
     pub until: Option<LogIndex>,
-    /// When it was found.
+    /// When the gap was detected.
     pub since: WallTime,
 }
 
@@ -68,11 +68,11 @@ pub struct ArchiveLoss {
 /// Counters of the uploads since the process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UploadStats {
-    /// Objects.
+    /// The number of objects.
     pub objects: u64,
-    /// Bytes as they are stored.
+    /// Their size in the store.
     pub bytes: u64,
-    /// Bytes of their content.
+    /// Their size before compression and encryption.
     pub plain_bytes: u64,
     /// When the last object was added to a manifest.
     pub last_at: Option<WallTime>,
@@ -92,7 +92,7 @@ pub struct ArchiverStatus {
     pub covered_at: Option<Instant>,
     /// The newest full snapshot.
     pub full: Option<SnapshotStatus>,
-    /// Whether a full snapshot is on its way.
+    /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
     /// Objects that belong to the archive.
     pub objects: u64,
@@ -110,11 +110,11 @@ pub struct ArchiverStatus {
     pub gap: Option<Gap>,
     /// The last loss of archived data. Starting a new archive does not clear it.
     pub lost: Option<ArchiveLoss>,
-    /// Entries of the log that were sent.
+    /// Uploads of new log entries.
     pub sent_log: UploadStats,
-    /// Entries of the log that were sent again, as fewer objects.
+    /// Uploads of merged log objects.
     pub sent_merged: UploadStats,
-    /// Full snapshots that were sent.
+    /// Uploads of full snapshots.
     pub sent_full: UploadStats,
 }
 
@@ -145,15 +145,15 @@ impl Default for ArchiverHandle {
 }
 
 impl ArchiverHandle {
-    /// One that notes in `exposure` for how long entries stood on the nodes' disks alone, at worst, each time they were
-    /// sent, in seconds.
+    /// Creates a handle. For each upload, `exposure` records the longest time, in seconds, for which its entries may
+    /// have existed only on the nodes' disks.
     #[must_use]
     pub fn new(exposure: Histogram) -> Self {
         let (status, notify) = (latest_value::Sender::default(), Notify::new());
         Self { status, notify, wanted: AtomicU64::new(0), full_wanted: AtomicBool::new(false), exposure }
     }
 
-    /// How it stands, and news of it.
+    /// Subscribes to the archiver's status.
     #[must_use]
     pub fn status(&self) -> latest_value::Receiver<ArchiverStatus> {
         self.status.subscribe()
@@ -198,7 +198,7 @@ impl ArchiverHandle {
         if let Some(exposed) = exposed {
             self.exposure.observe(exposed.as_secs_f64());
         }
-        // That it moved on nobody waits for; that it is known, somebody may.
+        // Subscribers may wait for the first value, but need no wake-up when an idle archiver only advances it.
         self.status.send_if_modified(|status| {
             let first = status.covered_at.is_none();
             status.covered_at = status.covered_at.max(Some(at));

@@ -31,22 +31,23 @@ use crate::types::{LogPosition, Revision, WallTime};
 /// The longest interval between checks for due uploads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The least time between two flushes that somebody waits for: so many more of those who wait share one.
+/// The minimum time between two flushes for off-site writes, so that more waiting writes share one flush.
 const URGENT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How soon it is looked again for an entry that somebody waits for, and that is not applied here yet.
+/// How often to poll for an entry that an off-site write waits for, but that is not applied here yet.
 const WANTED_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often it is looked for all that a restore begins with, so that it is noticed also where nothing is written when
-/// somebody emptied the archive or took something out of it.
+/// How often to check that the objects needed for a restore exist. This detects deletions even while the cluster is
+/// idle.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often groups to merge are looked for, as a part of the time they span, and the bounds of that.
-const MERGE_LOOK_PART: u32 = 10;
-const MERGE_LOOK_MIN: Duration = Duration::from_millis(500);
-const MERGE_LOOK_MAX: Duration = Duration::from_secs(30);
+/// How many times per merge interval to look for groups to merge. The next two constants bound the resulting period.
+const MERGE_CHECKS_PER_INTERVAL: u32 = 10;
+const MERGE_CHECK_MIN: Duration = Duration::from_millis(500);
+const MERGE_CHECK_MAX: Duration = Duration::from_secs(30);
 
-/// After this time, and twice the flush interval, what was proposed is archived, or others have trouble to tell of.
+/// A proposed command is assumed to be archived after this time plus twice the flush interval. Longer delays are
+/// reported elsewhere.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// An object that a restore of the newest state needs, and that is missing from the store.
@@ -59,22 +60,22 @@ pub(super) struct MissingObject {
     pub(super) last: u64,
 }
 
-/// At work.
+/// The state of the active archiver.
 pub(super) struct Worker<'a, S> {
     pub(super) context: Arc<JobContext<S>>,
     pub(super) handle: &'a ArchiverHandle,
     pub(super) chain: Catalogue,
-    /// The last entry that is archived as part of the log: what is sent next follows it.
+    /// The last entry that is archived as part of the log. The next upload starts after it.
     pub(super) shipped: Option<LogPosition>,
-    /// The revision that is surely archived.
+    /// The newest revision that is known to be archived.
     pub(super) archived: Revision,
     /// The newest full snapshot, and its revision.
     pub(super) full: Option<(LogPosition, Revision)>,
     /// The name of the newest full snapshot in the chain.
     pub(super) full_name: Option<String>,
-    /// What is gone: the newest full snapshot in the chain counts for nothing then.
+    /// A required object that is missing. While this is set, the snapshot that it refers to is ignored.
     pub(super) absent: Option<MissingObject>,
-    /// A full snapshot must bridge a gap before more of the log is of use.
+    /// Whether log uploads are paused until a full snapshot bridges a gap.
     pub(super) bridging: bool,
     pub(super) jobs: FuturesUnordered<Job>,
     pub(super) shipping: bool,
@@ -84,19 +85,19 @@ pub(super) struct Worker<'a, S> {
     flushed_at: Instant,
     flushed_bytes: u64,
     pub(super) urgent: bool,
-    /// When the next flush that somebody waits for may begin.
+    /// The earliest time of the next urgent flush.
     urgent_at: Instant,
     pub(super) merge_at: Instant,
     check_at: Instant,
     /// When an unconfirmed revision is next asked about; `None` while that is in progress.
     pub(super) confirm_at: Option<Instant>,
     pub(super) full_at: Option<WallTime>,
-    /// Everything applied at that time is archived; since this node archives.
+    /// Everything applied by this time is archived. `None` until this worker has first caught up.
     pub(super) covered_at: Option<Instant>,
 }
 
 impl<'a, S: LogSource> Worker<'a, S> {
-    /// Begins with the archive as it was just read, and found to lack what is `absent`.
+    /// Starts from a freshly read `chain`. `absent` is a required object that was found missing.
     pub(super) fn new(
         context: Arc<JobContext<S>>,
         handle: &'a ArchiverHandle,
@@ -122,7 +123,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             checking: false,
             flushed_at: now,
             flushed_bytes,
-            // What came while nobody archived has waited long enough.
+            // Entries applied while no node was archiving have waited long enough.
             urgent: true,
             urgent_at: now,
             merge_at: now,
@@ -154,8 +155,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
 
     /// Archives until something fails.
     pub(super) async fn run(mut self) -> Result<Infallible, ArchiveError> {
-        let mut looks = tokio::time::interval(POLL_INTERVAL.min(self.context.settings.flush_interval));
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut polls = tokio::time::interval(POLL_INTERVAL.min(self.context.settings.flush_interval));
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.start_due_jobs();
             tokio::select! {
@@ -163,12 +164,12 @@ impl<'a, S: LogSource> Worker<'a, S> {
                 Some(done) = self.jobs.next() => self.finish(done?).await?,
                 () = self.handle.notified() => {}
                 () = tokio::time::sleep_until(self.urgent_at), if self.is_urgent() && self.may_ship() => {}
-                _ = looks.tick() => {}
+                _ = polls.tick() => {}
             }
         }
     }
 
-    /// The newest full snapshot in the chain, if it and what follows it are there.
+    /// The newest full snapshot in the chain, unless it or a later segment is missing.
     pub(super) fn newest_full(&self) -> Option<&Object> {
         let is_there = |full: &&Object| self.absent.as_ref().is_none_or(|absent| absent.full.name != full.name);
         self.chain.newest_full().filter(is_there)
@@ -192,8 +193,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
         self.full_name = name;
         let full = newest.map(|full| full.position);
         let log = segments.last().map(|last| LogPosition::from(last.last));
-        // Entries between the last log segment and the full snapshot, if there are any, are still wanted: without them
-        // the states in between could not be restored from an older one.
+        // Entries between the last log segment and the full snapshot must still be uploaded. Without them, the states
+        // in between could not be restored from an older snapshot.
         self.shipped = log.or_else(|| self.oldest_continuable_snapshot()).or(full);
         let end = if full.is_some() { log.max(full) } else { None };
         let known = self.chain.objects().filter(|object| object.state.is_some()).max_by_key(|object| object.last.index);
@@ -204,8 +205,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
         self.full_at = newest.map_or(Some(WallTime::ZERO), |full| self.context.settings.full.next_after(full.at));
         let (objects, bytes) = self.chain.objects().fold((0, 0), |(count, sum), one| (count + 1, sum + one.bytes));
         self.handle.update_status(|status| {
-            let told = status.archived.filter(|_| full.is_some());
-            status.archived = end.map(|position| ArchivedPosition { position, revision }).max_by_position(told);
+            let reported = status.archived.filter(|_| full.is_some());
+            status.archived = end.map(|position| ArchivedPosition { position, revision }).max_by_position(reported);
             status.shipped = self.shipped;
             status.full = newest;
             (status.objects, status.object_bytes) = (objects, bytes);
@@ -230,11 +231,11 @@ impl<'a, S: LogSource> Worker<'a, S> {
             self.ship_if_due(now);
         }
         if !self.context.settings.log {
-            self.note_without_log(now);
+            self.update_snapshot_only_coverage(now);
         }
         let interval = self.context.settings.merge_interval;
         if !self.merging && !interval.is_zero() && now >= self.merge_at {
-            self.merge_at = now + (interval / MERGE_LOOK_PART).clamp(MERGE_LOOK_MIN, MERGE_LOOK_MAX);
+            self.merge_at = now + (interval / MERGE_CHECKS_PER_INTERVAL).clamp(MERGE_CHECK_MIN, MERGE_CHECK_MAX);
             self.merge_if_due(interval);
         }
         if !self.checking && now >= self.check_at {
@@ -244,24 +245,24 @@ impl<'a, S: LogSource> Worker<'a, S> {
         }
     }
 
-    /// Whether more of the log can be sent: behind a full snapshot, one piece after the other.
+    /// Whether a log upload can start. It needs a full snapshot before it, and only one runs at a time.
     fn may_ship(&self) -> bool {
         let reached = self.context.source.reached().is_some();
         self.context.settings.log && !self.shipping && !self.bridging && self.full.is_some() && reached
     }
 
-    /// Whether what is applied should be sent at once.
+    /// Whether applied entries should be uploaded without waiting for the flush interval.
     fn is_urgent(&self) -> bool {
         self.urgent || self.handle.wanted() > self.archived
     }
 
     fn is_full_due(&self) -> bool {
         let Some((_, newest)) = self.full else {
-            // One that is older than what is gone would not take its place.
+            // A snapshot that is older than the missing object can't replace it.
             let gone = self.absent.as_ref().map_or(0, |absent| absent.last);
             return self.context.source.reached().is_some_and(|reached| reached.position.index.get() >= gone);
         };
-        // The same state again would tell nothing new, and that of a node that lags even less.
+        // Skip a scheduled snapshot if the state is unchanged, or if this node lags behind the archive.
         let changed = self.context.source.reached().is_some_and(|reached| reached.state.revision > newest);
         let due = self.full_at.is_some_and(|at| at <= clock::wall());
         self.bridging || self.handle.is_snapshot_requested() || (due && changed)
@@ -299,8 +300,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
         }
     }
 
-    /// Where only full snapshots are archived, the age of the newest one is what would be lost.
-    fn note_without_log(&mut self, now: Instant) {
+    /// Without log archiving, the archive is up to date only while its newest snapshot has the current revision.
+    fn update_snapshot_only_coverage(&mut self, now: Instant) {
         let reached = self.context.source.reached().map(|reached| reached.state.revision);
         if self.full.map(|(_, newest)| newest) == reached && reached.is_some() {
             self.covered(now, None);
@@ -326,8 +327,8 @@ impl<'a, S: LogSource> Worker<'a, S> {
     }
 
     pub(super) fn mark_healthy(&self) {
-        let well = |status: &ArchiverStatus| status.healthy && status.failing.is_none();
-        if !well(&self.handle.status().borrow()) {
+        let is_healthy = |status: &ArchiverStatus| status.healthy && status.failing.is_none();
+        if !is_healthy(&self.handle.status().borrow()) {
             self.handle.update_status(|status| (status.healthy, status.failing) = (true, None));
             tracing::info!(backup = self.context.settings.name, "archiving resumed");
         }
@@ -347,7 +348,7 @@ pub(super) trait MaxByPosition {
 }
 
 impl MaxByPosition for Option<ArchivedPosition> {
-    /// What reaches farther; what is archived is never less than what was told.
+    /// The later position, so that the reported position never moves back.
     fn max_by_position(self, other: Self) -> Self {
         let key = |one: &ArchivedPosition| (one.position.index, one.revision);
         match (self, other) {

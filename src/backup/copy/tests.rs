@@ -21,21 +21,22 @@ fn keys() -> (Identities, Recipients) {
 }
 
 #[tokio::test]
-async fn a_copy_restores_to_what_the_original_does() {
+async fn a_copy_restores_the_same_state_as_the_original() {
     let ((identities, recipients), (to, _)) = (keys(), Faults::repository());
     let (archive, sample) = Archive::filled(Faults::repository().0, recipients).await;
-    let told = Cell::new(0);
-    let done = copy(&archive.repository, &to, CLUSTER, None, "test", |_, total| told.set(total)).await.unwrap();
-    assert_eq!((done.objects, done.bytes, done.present), (6, told.get(), 0));
+    let reported_total = Cell::new(0);
+    let done =
+        copy(&archive.repository, &to, CLUSTER, None, "test", |_, total| reported_total.set(total)).await.unwrap();
+    assert_eq!((done.objects, done.bytes, done.present), (6, reported_total.get(), 0));
     let original = check(&archive.repository, &identities, &sample).await;
     let copied = check(&to, &identities, &sample).await;
-    assert_eq!((copied.reached, copied.runs), (original.reached, original.runs), "names and all");
+    assert_eq!((copied.reached, copied.runs), (original.reached, original.runs), "object names are the same too");
     let again = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
     assert_eq!((again.objects, again.present), (0, 6));
 }
 
 #[tokio::test]
-async fn a_copy_to_other_keys_opens_with_them_alone() {
+async fn a_reencrypted_copy_opens_only_with_the_new_keys() {
     let ((old, old_recipients), (new, recipients)) = (keys(), keys());
     let (archive, mut sample) = Archive::filled(Faults::repository().0, old_recipients).await;
     let mut archive = archive;
@@ -45,9 +46,9 @@ async fn a_copy_to_other_keys_opens_with_them_alone() {
     let original = check(&archive.repository, &old, &sample).await;
     assert_eq!(check(&to, &new, &sample).await.reached, original.reached);
     let scope = VerifyOptions { level: Level::Content, identities: &old, scratch: sample.folder.path() };
-    let shut = verify::verify(&to, CLUSTER, scope, &|_| {}).await;
-    assert!(matches!(shut, Err(VerifyError::WrongIdentity)), "{shut:?}");
-    // Done again it copies what is new, though the same objects have other names there.
+    let with_old_key = verify::verify(&to, CLUSTER, scope, &|_| {}).await;
+    assert!(matches!(with_old_key, Err(VerifyError::WrongIdentity)), "{with_old_key:?}");
+    // A second run copies only the new object, although re-encrypted objects have different names.
     sample.grow(5);
     sample.archive_log(&mut archive, 70..=74).await;
     let reseal = Some(ReencryptOptions { identities: &old, recipients: &recipients, scratch: sample.folder.path() });
@@ -56,7 +57,7 @@ async fn a_copy_to_other_keys_opens_with_them_alone() {
 }
 
 #[tokio::test]
-async fn an_interrupted_copy_goes_on_with_what_is_missing() {
+async fn an_interrupted_copy_resumes_with_the_missing_objects() {
     let (archive, mut sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let mut archive = archive;
     for _ in 0..20 {
@@ -74,14 +75,14 @@ async fn an_interrupted_copy_goes_on_with_what_is_missing() {
     assert!(matches!(error, CopyError::TargetCatalogue(_) | CopyError::TargetStore(_)), "{error}");
     faults.clear();
     let partial = check(&to, &Identities::default(), &sample).await;
-    assert!(partial.reached.is_some(), "what is there can be restored");
+    assert!(partial.reached.is_some(), "the partial copy is restorable");
     let done = copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
     assert_eq!((done.objects, done.present), (10, 16));
     assert_eq!(check(&to, &Identities::default(), &sample).await.reached.unwrap().0, sample.entries[109].position);
 }
 
 #[tokio::test]
-async fn merged_pieces_replace_those_they_hold_and_what_only_the_copy_has_stays() {
+async fn merged_segments_replace_their_parts_and_other_objects_of_the_copy_are_kept() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let mut archive = archive;
     let (to, _) = Faults::repository();
@@ -101,7 +102,7 @@ async fn merged_pieces_replace_those_they_hold_and_what_only_the_copy_has_stays(
 }
 
 #[tokio::test]
-async fn damage_is_not_copied() {
+async fn a_corrupt_object_is_not_copied() {
     let ((repository, faults), (to, _)) = (Faults::repository(), Faults::repository());
     let (archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     faults.set(Fault::Flip(".log.zst"));
@@ -114,7 +115,7 @@ async fn damage_is_not_copied() {
 async fn a_large_object_is_copied_in_parts_and_not_twice() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let mut archive = archive;
-    // Copying byte for byte does not look into objects. Parts of the usual size would be more than a store takes.
+    // A verbatim copy does not parse objects. With the default part size, this one would exceed the store's part limit.
     let mut content = vec![0_u8; PART_BYTES * 4 + 5];
     rand::fill(&mut content[..]);
     let name = layout::Layout::new(CLUSTER).full(200, 1, false);
@@ -134,7 +135,7 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
     assert!(matches!(to.head(&large.name).await, Err(StoreError::Missing { .. })));
     copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
     assert_eq!(to.get(&large.name, content.len()).await.unwrap(), content);
-    // As if the manifest had not been written: the object is found to be the same.
+    // As after an interruption before the manifest: the identical object is reused.
     let now = clock::wall();
     assert_eq!(copy_verbatim(&archive.repository, &to, CLUSTER, &large, now, false).await.unwrap().0, large);
     let other = Object { sha256: Sha([0; 32]), ..large.clone() };
@@ -142,16 +143,16 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
         copy_verbatim(&archive.repository, &to, CLUSTER, &other, now, false).await,
         Err(CopyError::TargetStore(StoreError::Exists { .. }))
     ));
-    // So long ago that it may be about to be deleted, as left over.
+    // An object that is old enough to be pruned as an orphan is not reused.
     let later = WallTime::new(now.get() + 3_600_000);
-    let (anew, _) = copy_verbatim(&archive.repository, &to, CLUSTER, &large, later, false).await.unwrap();
-    assert!(anew.name != large.name && anew.sha256 == large.sha256);
-    assert_eq!(to.get(&anew.name, content.len()).await.unwrap(), content);
+    let (reuploaded, _) = copy_verbatim(&archive.repository, &to, CLUSTER, &large, later, false).await.unwrap();
+    assert!(reuploaded.name != large.name && reuploaded.sha256 == large.sha256);
+    assert_eq!(to.get(&reuploaded.name, content.len()).await.unwrap(), content);
     drop(sample);
 }
 
 #[tokio::test]
-async fn what_was_stored_long_ago_is_not_named_but_stored_once_more() {
+async fn old_unlisted_objects_are_uploaded_again_before_they_are_listed() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let (to, _) = Faults::repository();
     probe::probe(&to).await.unwrap();
@@ -161,35 +162,35 @@ async fn what_was_stored_long_ago_is_not_named_but_stored_once_more() {
     for object in archive.catalogue.objects() {
         batch.push(copier.store(object, false).await.unwrap());
     }
-    // While the last one was sent, a prune of the copy has deleted the first, and may delete another.
+    // During the last upload, pruning deleted the first object, and may still delete the second.
     let long_ago = WallTime::new(clock::wall().get() - millis(NAME_WITHIN));
     (batch[0].at, batch[1].at) = (long_ago, long_ago);
-    let (gone, doubtful) = (batch[0].object.name.clone(), batch[1].object.name.clone());
+    let (gone, at_risk) = (batch[0].object.name.clone(), batch[1].object.name.clone());
     to.delete(&gone).await.unwrap();
-    copier.name(&mut target, &archive.catalogue, batch).await.unwrap();
-    to.delete(&doubtful).await.unwrap();
-    let named = Catalogue::read(&to, CLUSTER).await.unwrap();
-    assert_eq!((named.objects().count(), named.object(&gone), named.object(&doubtful)), (6, None, None));
+    copier.list_in_manifest(&mut target, &archive.catalogue, batch).await.unwrap();
+    to.delete(&at_risk).await.unwrap();
+    let listed = Catalogue::read(&to, CLUSTER).await.unwrap();
+    assert_eq!((listed.objects().count(), listed.object(&gone), listed.object(&at_risk)), (6, None, None));
     check(&to, &Identities::default(), &sample).await;
 }
 
 #[tokio::test]
-async fn killed_at_any_point_a_copy_restores_what_it_names_and_is_gone_on_with() {
+async fn a_copy_killed_at_any_point_is_restorable_and_resumable() {
     let keys = keys();
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
-    for encrypted_anew in [false, true] {
-        let recipients = if encrypted_anew { keys.1.clone() } else { Recipients::default() };
+    for reencrypt in [false, true] {
+        let recipients = if reencrypt { keys.1.clone() } else { Recipients::default() };
         let (none, scratch) = (Identities::default(), sample.folder.path());
         let reseal = ReencryptOptions { identities: &none, recipients: &recipients, scratch };
-        let reseal = Some(reseal).filter(|_| encrypted_anew);
+        let reseal = Some(reseal).filter(|_| reencrypt);
         let (mut killed_after, mut done) = (0, false);
         while !done {
             let (to, faults) = Faults::repository();
             faults.set(Fault::KilledAfter(killed_after));
             done = copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.is_ok();
             faults.clear();
-            let named = Catalogue::read(&to, CLUSTER).await.unwrap();
-            if named.head().is_some() {
+            let listed = Catalogue::read(&to, CLUSTER).await.unwrap();
+            if listed.head().is_some() {
                 check(&to, &keys.0, &sample).await;
             }
             copy(&archive.repository, &to, CLUSTER, reseal, "test", |_, _| {}).await.unwrap();

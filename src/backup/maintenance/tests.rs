@@ -28,23 +28,23 @@ fn names(archive: &Archive) -> BTreeSet<String> {
     archive.catalogue.objects().map(|object| object.name.clone()).collect()
 }
 
-/// What the archive holds by now.
+/// Refreshes the catalogue, and returns the names of its objects.
 async fn reread(archive: &mut Archive) -> BTreeSet<String> {
     archive.catalogue.refresh(&archive.repository).await.unwrap();
     names(archive)
 }
 
-/// So many minutes from now: what is prepared in a test is younger.
+/// A time in the future, so that the objects that a test has just created have an age.
 fn in_minutes(minutes: u64) -> WallTime {
     WallTime::new(clock::wall().get() + minutes * MINUTE)
 }
 
-/// Of a node that has archived for long.
-fn known() -> MaintenanceState {
+/// The state of a node that has been the archiver for a long time.
+fn long_active() -> MaintenanceState {
     MaintenanceState { active_since: Some(WallTime::ZERO), ..MaintenanceState::default() }
 }
 
-/// Appends until there are so many manifests.
+/// Appends until the chain has this many manifests.
 async fn lengthen(archive: &mut Archive, manifests: u64) {
     while archive.catalogue.head().unwrap().seq < manifests {
         archive.catalogue.append(&archive.repository, "n1", vec![], vec![]).await.unwrap();
@@ -56,7 +56,7 @@ async fn manifests(repository: &Repository) -> usize {
 }
 
 #[tokio::test]
-async fn a_file_of_private_keys_that_never_ends_does_not_hold_up_the_target() {
+async fn a_pipe_as_identity_file_fails_instead_of_blocking() {
     let archive = archive().await;
     let (mut maintainer, dir) = maintainer(&archive.repository, None);
     let pipe = dir.path().join("key.txt");
@@ -67,19 +67,19 @@ async fn a_file_of_private_keys_that_never_ends_does_not_hold_up_the_target() {
 }
 
 #[tokio::test]
-async fn that_a_target_is_still_empty_is_nothing_to_warn_of() {
+async fn an_empty_target_causes_no_warning() {
     let (repository, _) = Faults::repository();
     let (maintainer, _dir) = maintainer(&repository, None);
     let active = latest_value::Sender::new(false);
     for is_active in [false, true] {
         active.send_replace(is_active);
-        let looked = maintainer.run_due(&active.subscribe(), &mut known(), in_minutes(2)).await;
-        assert!(looked.as_ref().is_err_and(MaintenanceError::is_early), "{looked:?}");
+        let result = maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(2)).await;
+        assert!(result.as_ref().is_err_and(MaintenanceError::is_empty_archive), "{result:?}");
     }
 }
 
 #[test]
-fn a_schedule_is_due_once_it_has_come_since_the_last_time() {
+fn a_run_is_due_once_a_scheduled_time_has_passed_since_the_last_run() {
     let schedule: Schedule = "*/10 * * * *".parse().unwrap();
     let at = |minutes: u64| WallTime::new(minutes * MINUTE);
     let is_due = |last, now| is_due(&schedule, at(last), WallTime::ZERO, at(now));
@@ -88,28 +88,32 @@ fn a_schedule_is_due_once_it_has_come_since_the_last_time() {
 }
 
 #[test]
-fn what_was_missed_while_no_node_ran_is_done_once_one_has_run_for_a_while() {
+fn a_missed_run_is_made_up_once_after_a_delay() {
     let schedule: Schedule = "0 5 * * *".parse().unwrap();
     let at = |hours: u64, minutes: u64| WallTime::new((hours * 60 + minutes) * MINUTE);
-    // Last done on the first day; up again at nine on the third.
+    // The last run was on day one. The node starts again at 09:00 on day three.
     let (last, began) = (at(5, 7), at(57, 0));
-    assert!(!is_due(&schedule, last, began, at(57, 4)), "it may end again at once");
+    assert!(!is_due(&schedule, last, began, at(57, 4)), "the node may be in a crash loop");
     assert!(is_due(&schedule, last, began, at(57, 5)));
-    assert!(!is_due(&schedule, at(57, 6), began, at(57, 30)), "once");
-    assert!(is_due(&schedule, at(57, 6), at(76, 59), at(77, 0)), "what comes now is not late");
+    assert!(!is_due(&schedule, at(57, 6), began, at(57, 30)), "the run is made up only once");
+    assert!(is_due(&schedule, at(57, 6), at(76, 59), at(77, 0)), "a run that is on time is not delayed");
 }
 
 #[tokio::test]
-async fn the_node_that_archives_verifies_and_the_others_hear_of_it() {
+async fn only_the_archiver_verifies_and_it_stores_a_report() {
     let mut archive = archive().await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(false), known());
+    let (active, mut state) = (latest_value::Sender::new(false), long_active());
     let before = names(&archive);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(2)).await.unwrap();
     assert_eq!(maintainer.health.borrow().as_ref().unwrap().verified, None, "another node archives");
     active.send_replace(true);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(2)).await.unwrap();
-    assert_eq!(maintainer.health.borrow().as_ref().unwrap().verified, None, "it may be gone again at once");
+    assert_eq!(
+        maintainer.health.borrow().as_ref().unwrap().verified,
+        None,
+        "the node has only just become the archiver"
+    );
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(8)).await.unwrap();
     let health = maintainer.health.borrow().clone().unwrap();
     assert!(health.verified.is_some() && health.read.is_some(), "{health:?}");
@@ -117,11 +121,11 @@ async fn the_node_that_archives_verifies_and_the_others_hear_of_it() {
     let proof = report::newest(&archive.repository, CLUSTER, ReportKind::Verify, true).await.unwrap().unwrap();
     assert_eq!((proof.level, proof.by.as_str()), (Some(4), "n1"));
     assert!(!maintainer.scratch.exists());
-    assert_eq!(reread(&mut archive).await, before, "nothing is removed unasked");
+    assert_eq!(reread(&mut archive).await, before, "nothing is removed without a retention policy");
 }
 
 #[tokio::test]
-async fn what_is_not_to_be_kept_is_removed_by_the_node_that_archives_alone() {
+async fn only_the_archiver_prunes() {
     let mut archive = archive().await;
     let none = RetentionPolicy {
         window: Duration::ZERO,
@@ -134,34 +138,34 @@ async fn what_is_not_to_be_kept_is_removed_by_the_node_that_archives_alone() {
     let (maintainer, _dir) = maintainer(&archive.repository, Some(none));
     let active = latest_value::Sender::new(false);
     let before = names(&archive);
-    maintainer.run_due(&active.subscribe(), &mut known(), in_minutes(2)).await.unwrap();
+    maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(2)).await.unwrap();
     assert_eq!(reread(&mut archive).await, before);
     active.send_replace(true);
-    maintainer.run_due(&active.subscribe(), &mut known(), in_minutes(2)).await.unwrap();
+    maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(2)).await.unwrap();
     let after = reread(&mut archive).await;
     assert!(after.len() < before.len() && archive.catalogue.fulls().len() == 1, "{after:?}");
-    // Each run is kept, also where there is nothing to take out, so that the next node does not do it again.
-    maintainer.run_due(&active.subscribe(), &mut known(), in_minutes(4)).await.unwrap();
+    // Every run stores a report, even if it drops nothing, so that the next archiver does not repeat it.
+    maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(4)).await.unwrap();
     let summaries = report::list(&archive.repository, CLUSTER).await.unwrap();
     assert_eq!(summaries.iter().filter(|summary| summary.kind == ReportKind::Prune).count(), 3);
 }
 
 #[tokio::test]
-async fn damage_is_told_until_a_verification_passes() {
+async fn corruption_is_reported_until_a_verification_passes() {
     let archive = archive().await;
     let victim = names(&archive).into_iter().next().unwrap();
     let kept = archive.repository.get(&victim, 1 << 24).await.unwrap();
     archive.repository.delete(&victim).await.unwrap();
     let (maintainer, _dir) = maintainer(&archive.repository, None);
     let active = latest_value::Sender::new(true);
-    maintainer.run_due(&active.subscribe(), &mut known(), in_minutes(2)).await.unwrap();
+    maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(2)).await.unwrap();
     let failed = maintainer.health.borrow().clone().unwrap().failed.unwrap().1;
     assert!(failed.starts_with("verify: ") && failed.contains(&victim), "{failed}");
     archive.repository.create(&victim, kept).await.unwrap();
-    let mut state = known();
+    let mut state = long_active();
     maintainer.verify(Level::Chain).await.unwrap();
     maintainer.read(&mut state).await.unwrap();
-    assert!(maintainer.health.borrow().clone().unwrap().failed.is_some(), "a shallower look settles nothing");
+    assert!(maintainer.health.borrow().clone().unwrap().failed.is_some(), "a lower level does not clear it");
     maintainer.verify(Level::Replay).await.unwrap();
     maintainer.read(&mut state).await.unwrap();
     let health = maintainer.health.borrow().clone().unwrap();
@@ -169,65 +173,65 @@ async fn damage_is_told_until_a_verification_passes() {
 }
 
 #[tokio::test]
-async fn superseded_manifests_go_without_a_retention_and_each_hour_alone() {
+async fn superseded_manifests_are_trimmed_hourly_without_a_retention_policy() {
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 5).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(false), known());
+    let (active, mut state) = (latest_value::Sender::new(false), long_active());
     let before = names(&archive);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(61)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "another node archives");
     active.send_replace(true);
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(2)).await.unwrap();
-    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "whoever reads the chain is not done yet");
+    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "the grace period is not over");
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(62)).await.unwrap();
-    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "the clock of this node alone is ahead");
+    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 5, "only this node's clock is ahead");
     faults.set_ahead(Duration::from_secs(61 * 60));
     lengthen(&mut archive, BASE_EVERY + 6).await;
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(121)).await.unwrap();
-    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 6, "it was looked less than an hour ago");
+    assert_eq!(manifests(&archive.repository).await as u64, BASE_EVERY + 6, "the last trim was under an hour ago");
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(122)).await.unwrap();
     assert_eq!(manifests(&archive.repository).await, 7);
     assert_eq!(reread(&mut archive).await, before);
 }
 
 #[tokio::test]
-async fn who_may_not_remove_is_told_so_once_it_matters_and_tries_no_more_for_a_day() {
+async fn a_denied_trim_is_reported_for_a_long_chain_and_retried_after_a_day() {
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 1).await;
     faults.set_ahead(Duration::from_secs(61 * 60));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
-    let (active, mut state) = (latest_value::Sender::new(true), known());
+    let (active, mut state) = (latest_value::Sender::new(true), long_active());
     faults.set(Fault::Forbid("delete"));
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(62)).await.unwrap();
     let unpruned = |maintainer: &Maintainer| maintainer.health.borrow().clone().unwrap().unpruned;
-    let (since, why) = unpruned(&maintainer).expect("there are many, for a test");
+    let (since, why) = unpruned(&maintainer).expect("the chain exceeds the test's limit");
     assert!(why.contains("258 manifests") && why.contains("AccessDenied"), "{why}");
     faults.clear();
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(200)).await.unwrap();
-    assert_eq!(unpruned(&maintainer).map(|(summary, _)| summary), Some(since), "since then, and not tried again");
+    assert_eq!(unpruned(&maintainer).map(|(summary, _)| summary), Some(since), "the trim is not retried yet");
     maintainer.run_due(&active.subscribe(), &mut state, in_minutes(62 + 24 * 60 + 1)).await.unwrap();
     assert_eq!((manifests(&archive.repository).await, unpruned(&maintainer)), (3, None));
 }
 
 #[tokio::test]
-async fn of_a_chain_that_is_not_whole_nothing_is_removed_and_that_is_kept_as_report() {
+async fn a_broken_chain_is_not_trimmed_and_gets_one_report() {
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 1).await;
     faults.set_ahead(Duration::from_secs(61 * 60));
     lengthen(&mut archive, BASE_EVERY + 2).await;
     let name = Layout::new(CLUSTER).manifest(99);
-    let sound = archive.repository.get(&name, 1 << 20).await.unwrap();
-    faults.put_raw(&name, String::from_utf8(sound.to_vec()).unwrap().replace("n1", "n9").into()).await;
+    let intact = archive.repository.get(&name, 1 << 20).await.unwrap();
+    faults.put_raw(&name, String::from_utf8(intact.to_vec()).unwrap().replace("n1", "n9").into()).await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
     let care =
         MaintenanceSettings { verify: "0 0 1 1 *".parse().unwrap(), level: Level::Exist, ..maintainer.care.clone() };
     let maintainer = Maintainer { care, ..maintainer };
-    let (active, mut state) = (latest_value::Sender::new(true), known());
+    let (active, mut state) = (latest_value::Sender::new(true), long_active());
     for hours in 1..4 {
         maintainer.run_due(&active.subscribe(), &mut state, in_minutes(hours * 61)).await.unwrap_err();
         let health = maintainer.health.borrow().clone().unwrap();
@@ -241,7 +245,7 @@ async fn of_a_chain_that_is_not_whole_nothing_is_removed_and_that_is_kept_as_rep
 }
 
 #[tokio::test]
-async fn what_a_deep_check_found_is_told_however_often_a_shallow_one_has_passed_since() {
+async fn passes_at_a_lower_level_never_clear_a_failure_at_a_higher_level() {
     let archive = archive().await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
     let mut at = 1_000;
@@ -256,7 +260,7 @@ async fn what_a_deep_check_found_is_told_however_often_a_shallow_one_has_passed_
         }
     };
     let failed = async |maintainer: &Maintainer| {
-        maintainer.read(&mut known()).await.unwrap();
+        maintainer.read(&mut long_active()).await.unwrap();
         maintainer.health.borrow().clone().unwrap().failed.is_some()
     };
     verified(4, false, 1).await;
@@ -264,10 +268,10 @@ async fn what_a_deep_check_found_is_told_however_often_a_shallow_one_has_passed_
     verified(2, false, 1).await;
     verified(2, true, 120).await;
     assert!(failed(&maintainer).await);
-    // Nor does pruning make it forgotten.
-    let ever = RetentionPolicy { window: Duration::from_secs(u64::from(u32::MAX)), ..RetentionPolicy::default() };
-    let how = PruneOptions { keep: &ever, grace: prune::GRACE, by: "test", lost: false, dry_run: false };
-    let pruned = prune::run(&archive.repository, CLUSTER, how, clock::wall()).await.unwrap();
+    // Pruning keeps the failed report.
+    let forever = RetentionPolicy { window: Duration::from_secs(u64::from(u32::MAX)), ..RetentionPolicy::default() };
+    let options = PruneOptions { keep: &forever, grace: prune::GRACE, by: "test", lost: false, dry_run: false };
+    let pruned = prune::run(&archive.repository, CLUSTER, options, clock::wall()).await.unwrap();
     assert!(pruned.proofs > 90 && failed(&maintainer).await, "{}", pruned.proofs);
     verified(4, true, 1).await;
     verified(2, true, REPORTS_MIN + 1).await;

@@ -6,10 +6,10 @@ use crate::backup::layout::{Kind, Layout};
 use crate::backup::manifest::{ManifestPosition, ManifestState, Sha};
 use crate::backup::tests::history::{CLUSTER, repository};
 
-/// Minutes as milliseconds.
+/// One minute, in milliseconds.
 const MINUTE: u64 = 60_000;
 
-fn place(index: u64) -> ManifestPosition {
+fn position(index: u64) -> ManifestPosition {
     ManifestPosition { term: 1, leader: 1, index }
 }
 
@@ -17,7 +17,7 @@ fn state(revision: u64) -> Option<ManifestState> {
     Some(ManifestState { revision, hash: [1; 16] })
 }
 
-/// A snapshot behind entry `last`, at revision ten times that and at minute `last`.
+/// A snapshot at entry `last`, with revision `10 * last`, written at minute `last`.
 fn full(last: u64) -> Object {
     Object {
         name: Layout::new(CLUSTER).full(last, 0, true),
@@ -26,23 +26,23 @@ fn full(last: u64) -> Object {
         sha256: Sha([0; 32]),
         plain_bytes: 2_000,
         previous: None,
-        last: place(last),
+        last: position(last),
         state: state(10 * last),
         times: Some((last * MINUTE, last * MINUTE)),
     }
 }
 
-/// Entries `first` to `last`, each at the minute of its index; with what the state behind them amounts to, if so.
-fn piece(first: u64, last: u64, marked: bool) -> Object {
+/// Entries `first` to `last`, each proposed at the minute of its index. `marked` records the state after them.
+fn segment(first: u64, last: u64, marked: bool) -> Object {
     Object {
         name: Layout::new(CLUSTER).log(first, last, 0, true),
         kind: Kind::Log,
         bytes: 100,
         plain_bytes: 800,
-        previous: first.checked_sub(1).map(place),
+        previous: first.checked_sub(1).map(position),
         state: state(10 * last).filter(|_| marked),
         times: Some((first * MINUTE, last * MINUTE)),
-        last: place(last),
+        last: position(last),
         ..full(0)
     }
 }
@@ -53,17 +53,17 @@ async fn catalogue(objects: impl IntoIterator<Item = Object>) -> Catalogue {
     catalogue
 }
 
-/// Snapshots behind 10 and 30, the log from 11 to 60; then a gap, and a snapshot behind 90 with the log up to 99.
+/// Snapshots at 10 and 30 with the log from 11 to 60, then a gap, then a snapshot at 90 with the log up to 99.
 async fn with_gap() -> Catalogue {
     catalogue([
         full(10),
-        piece(11, 20, true),
-        piece(21, 30, true),
+        segment(11, 20, true),
+        segment(21, 30, true),
         full(30),
-        piece(31, 45, false),
-        piece(46, 60, true),
+        segment(31, 45, false),
+        segment(46, 60, true),
         full(90),
-        piece(91, 99, false),
+        segment(91, 99, false),
     ])
     .await
 }
@@ -80,7 +80,7 @@ fn to_minute(minute: u64) -> RestorePoint {
     RestorePoint::Time(WallTime::new(minute * MINUTE))
 }
 
-/// What is read: the last entries of the snapshot and of the pieces.
+/// The last index of the plan's snapshot, and of each of its segments.
 fn read(plan: &Plan) -> (u64, Vec<u64>) {
     (plan.full.last.index, plan.segments.iter().map(|object| object.last.index).collect())
 }
@@ -98,14 +98,14 @@ async fn the_newest_snapshot_before_the_point_and_the_log_up_to_it_are_read() {
         (to_index(60), (30, vec![45, 60]), 60..=60, (600, Some(600))),
         (to_revision(100), (10, vec![]), 10..=10, (100, Some(100))),
         (to_revision(299), (10, vec![20, 30]), 20..=30, (299, Some(299))),
-        // Where only reading tells, all that may be needed is read.
+        // If the manifests can't locate the point, every segment that may hold it is read.
         (to_revision(301), (30, vec![45, 60]), 30..=60, (301, Some(301))),
         (to_revision(950), (90, vec![99]), 90..=99, (950, Some(950))),
         (to_minute(10), (10, vec![]), 10..=10, (100, Some(100))),
-        // What is proposed at that very time belongs to it; the first that is later ends it.
+        // A command proposed at exactly that time is included. The first later one ends the restore.
         (to_minute(20), (10, vec![20]), 10..=20, (100, Some(200))),
         (to_minute(21), (10, vec![20, 30]), 20..=30, (200, Some(300))),
-        // A snapshot that was written right before is not trusted to be from before, by another clock.
+        // A snapshot written just before the time is not used, because its clock may be skewed.
         (to_minute(34), (10, vec![20, 30, 45]), 30..=45, (300, None)),
         (to_minute(35), (30, vec![45]), 30..=45, (300, None)),
         (to_minute(91), (90, vec![99]), 90..=99, (900, None)),
@@ -121,18 +121,18 @@ async fn the_newest_snapshot_before_the_point_and_the_log_up_to_it_are_read() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_restored_is_refused_with_what_can() {
+async fn an_unreachable_point_is_rejected_with_the_restorable_ranges() {
     let catalogue = with_gap().await;
     assert_eq!(windows(&catalogue).len(), 2);
-    let told = "1970-01-01T00:10:00.000Z (revision 100, index 10) to 1970-01-01T01:00:00.000Z (revision 600, index 60); \
+    let ranges = "1970-01-01T00:10:00.000Z (revision 100, index 10) to 1970-01-01T01:00:00.000Z (revision 600, index 60); \
                 1970-01-01T01:30:00.000Z (revision 900, index 90) to 1970-01-01T01:39:00.000Z (index 99)";
     for (target, name) in [(to_index(9), "index 9"), (to_revision(99), "revision 99"), (to_index(100), "index 100")] {
         let error = plan(&catalogue, target).unwrap_err();
-        assert_eq!(error.to_string(), format!("{name} is outside the restorable range: {told}"));
+        assert_eq!(error.to_string(), format!("{name} is outside the restorable range: {ranges}"));
     }
     let future = RestorePoint::Time(WallTime::new(crate::clock::wall().get() + MINUTE));
     assert!(matches!(plan(&catalogue, to_minute(9)), Err(PlanError::Outside { .. })));
-    // Of what came behind the last write nothing is known, but when that was.
+    // For a time after the last archived write, the error gives the time of that write.
     let error = plan(&catalogue, future).unwrap_err();
     let end = WallTime::new(99 * MINUTE);
     assert!(matches!(error, PlanError::Beyond { end: at, .. } if at == end), "{error}");
@@ -141,7 +141,7 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
     for (target, name) in [(to_index(61), "index 61"), (to_index(89), "index 89"), (to_revision(700), "revision 700")] {
         let error = plan(&catalogue, target).unwrap_err();
         let expected =
-            format!("{name} lies in a gap of the archive: entries 61 to 89 are missing; restorable range: {told}");
+            format!("{name} lies in a gap of the archive: entries 61 to 89 are missing; restorable range: {ranges}");
         assert_eq!(error.to_string(), expected);
     }
     assert!(matches!(plan(&catalogue, to_minute(70)), Err(PlanError::Gap { .. })));
@@ -151,14 +151,14 @@ async fn what_can_not_be_restored_is_refused_with_what_can() {
 async fn an_archive_without_a_snapshot_says_what_is_missing() {
     let empty = Catalogue::empty(CLUSTER);
     assert_eq!(plan(&empty, RestorePoint::Latest), Err(PlanError::Nothing));
-    let error = plan(&catalogue([piece(0, 5, true)]).await, RestorePoint::Latest).unwrap_err();
+    let error = plan(&catalogue([segment(0, 5, true)]).await, RestorePoint::Latest).unwrap_err();
     assert!(error.to_string().contains("no snapshot to start from"), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_not_known_begins_behind_the_last_entry_whoever_wrote_the_last_manifest() {
+async fn the_archive_ends_at_its_last_entry_not_its_last_manifest() {
     // Nothing was archived for years, but the manifest was written now, as pruning does.
-    let catalogue = catalogue([full(10), piece(11, 20, true)]).await;
+    let catalogue = catalogue([full(10), segment(11, 20, true)]).await;
     let until = plan(&catalogue, RestorePoint::Latest).unwrap().archived_until;
     assert!(until < WallTime::new(catalogue.head().unwrap().written_at));
     let at = plan(&catalogue, RestorePoint::Time(until)).unwrap();
@@ -168,34 +168,35 @@ async fn what_is_not_known_begins_behind_the_last_entry_whoever_wrote_the_last_m
 }
 
 #[tokio::test]
-async fn a_stretch_that_was_stamped_ahead_is_told_with_the_revisions_around_it_and_read_past() {
-    let ahead = Object { times: Some((141 * MINUTE, 145 * MINUTE)), ..piece(21, 25, true) };
-    let catalogue = catalogue([full(10), piece(11, 20, true), ahead, piece(26, 40, true), piece(41, 60, true)]).await;
-    let doubtful = plan(&catalogue, to_minute(45)).unwrap();
-    assert_eq!((read(&doubtful), doubtful.index), ((10, vec![20, 25, 40, 60]), 20..=60));
-    let astray = doubtful.astray.unwrap();
+async fn a_range_with_future_timestamps_is_reported_and_read_past() {
+    let ahead = Object { times: Some((141 * MINUTE, 145 * MINUTE)), ..segment(21, 25, true) };
+    let catalogue =
+        catalogue([full(10), segment(11, 20, true), ahead, segment(26, 40, true), segment(41, 60, true)]).await;
+    let ambiguous = plan(&catalogue, to_minute(45)).unwrap();
+    assert_eq!((read(&ambiguous), ambiguous.index), ((10, vec![20, 25, 40, 60]), 20..=60));
+    let astray = ambiguous.astray.unwrap();
     let marks = [astray.from, astray.to, astray.until].map(|mark| (mark.index.get(), mark.revision.map(Revision::get)));
     assert_eq!(marks, [(20, Some(200)), (25, Some(250)), (40, Some(400))]);
     assert_eq!(astray.ahead_ms, 119 * MINUTE);
-    assert_eq!(doubtful.archived_until, WallTime::new(60 * MINUTE));
-    // A time before all that is as clear as ever.
+    assert_eq!(ambiguous.archived_until, WallTime::new(60 * MINUTE));
+    // A time before the anomaly is not ambiguous.
     let clear = plan(&catalogue, to_minute(15)).unwrap();
     assert_eq!((read(&clear), clear.astray), ((10, vec![20]), None));
 }
 
 #[tokio::test]
-async fn an_object_that_may_hide_times_ahead_is_read() {
+async fn a_merged_object_that_may_hide_earlier_timestamps_is_read() {
     // It begins with entries that were stamped two hours ahead, and holds all that was written in these hours.
-    let merged = Object { times: Some((141 * MINUTE, 142 * MINUTE)), ..piece(21, 140, true) };
-    let catalogue = catalogue([full(10), piece(11, 20, true), merged, piece(141, 150, true)]).await;
+    let merged = Object { times: Some((141 * MINUTE, 142 * MINUTE)), ..segment(21, 140, true) };
+    let catalogue = catalogue([full(10), segment(11, 20, true), merged, segment(141, 150, true)]).await;
     assert_eq!(read(&plan(&catalogue, to_minute(45)).unwrap()), (10, vec![20, 140]));
 }
 
 #[tokio::test]
-async fn revisions_go_on_above_all_that_may_have_been_seen() {
+async fn revisions_continue_above_any_that_clients_may_have_seen() {
     let catalogue = with_gap().await;
     let plan = plan(&catalogue, to_index(20)).unwrap();
-    // The last piece tells no revision; its 800 bytes can't hold more than a hundred commands.
+    // The last segment records no revision. Its 800 bytes can't hold more than 100 commands.
     assert_eq!(plan.revision_archived_max.get(), 900 + 100);
     let unseen = |seconds: u64| {
         let now = WallTime::new(plan.archived_until.get() + 1_000 * seconds);

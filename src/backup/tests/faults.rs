@@ -23,49 +23,48 @@ use parking_lot::Mutex;
 
 use crate::backup::repository::{PARTS_MAX, Repository};
 
-/// What goes wrong.
+/// A fault to inject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Every request fails, as with a storm of 503.
     Unavailable,
-    /// Puts succeed, and are told as failed, so many times: the answer was lost.
-    LoseAnswers(usize),
+    /// This many puts succeed but return an error, as if the response were lost.
+    LoseResponses(usize),
     /// list, get, put or delete is forbidden.
     Forbid(&'static str),
-    /// Objects are replaced though they should be created only.
+    /// Create-only writes overwrite existing objects.
     IgnoreCreate,
-    /// Reading what ends in this gives one byte changed.
+    /// Reads of objects with this name suffix return one changed byte.
     Flip(&'static str),
-    /// Reading what ends in this breaks off in the middle with an error.
+    /// Reads of objects with this name suffix fail halfway.
     Break(&'static str),
     /// Every response breaks off with an error, after at most this many bytes.
     BreakAfter(usize),
-    /// Reading what ends in this gives less, and says so.
+    /// Reads of objects with this name suffix end halfway, without an error.
     Cut(&'static str),
-    /// What ends in this is not there, though it is listed.
+    /// Objects with this name suffix are listed, but reads don't find them.
     Missing(&'static str),
-    /// What ends in this is not there when it is read, so many times, though it is listed: it came in between.
+    /// Like `Missing`, but only for this many reads, as if the object were created in between.
     NotYet(usize, &'static str),
-    /// Parts of large objects fail from this one on.
+    /// Multipart uploads fail from this part on.
     FailParts(usize),
     /// list, get, put, part, complete or delete never ends.
     Hang(&'static str),
-    /// So many more changes are made, and then nothing at all is answered with success: whoever asked was killed there.
+    /// After this many more changes every request fails, as if the client had been killed.
     KilledAfter(usize),
-    /// Everything is removed behind so many more requests, and that is all.
-    EmptiedBehind(usize),
+    /// All objects are deleted once, after this many more requests.
+    EmptiedAfter(usize),
 }
 
-/// The store.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     inner: Arc<InMemory>,
     fault: Arc<Mutex<Option<Fault>>>,
-    /// Uploads in parts that were given up in good order.
+    /// The number of multipart uploads that were aborted explicitly.
     aborted: Arc<AtomicUsize>,
     /// How far the clock of the store is ahead of ours, in milliseconds.
     ahead: AtomicI64,
-    /// How far it was when an object was stored.
+    /// The value of `ahead` when each object was stored.
     stored_ahead: Mutex<BTreeMap<Path, i64>>,
 }
 
@@ -86,8 +85,8 @@ impl Faults {
         (Repository::new(Arc::clone(&faults) as Arc<dyn ObjectStore>, Path::from("some/prefix"), "faults:"), faults)
     }
 
-    /// The same objects, as one sees them who has no trouble.
-    pub(crate) fn sound(&self) -> Repository {
+    /// A view of the same objects without fault injection.
+    pub(crate) fn without_faults(&self) -> Repository {
         Repository::new(Arc::clone(&self.inner) as Arc<dyn ObjectStore>, Path::from("some/prefix"), "sound:")
     }
 
@@ -99,17 +98,16 @@ impl Faults {
         *self.fault.lock() = None;
     }
 
-    /// Whether there is no fault, or none any more.
     pub(crate) fn is_clear(&self) -> bool {
         self.fault.lock().is_none()
     }
 
-    /// The bytes of an object, by the end of its name, whatever fault there is.
+    /// Overwrites an object, bypassing any fault.
     pub(crate) async fn put_raw(&self, name: &str, content: Bytes) {
         self.inner.put(&Path::from(format!("some/prefix/{name}")), content.into()).await.unwrap();
     }
 
-    /// What is stored from now on is so much younger by the store's clock than by ours.
+    /// Sets the store's clock ahead of the real one, for objects stored from now on.
     pub(crate) fn set_ahead(&self, ahead: Duration) {
         self.ahead.store(i64::try_from(ahead.as_millis()).unwrap(), Ordering::Relaxed);
     }
@@ -126,63 +124,63 @@ impl Faults {
         meta
     }
 
-    fn now(&self) -> Option<Fault> {
+    fn current_fault(&self) -> Option<Fault> {
         self.fault.lock().clone()
     }
 
-    /// How many uploads in parts were given up in good order.
+    /// The number of multipart uploads that were aborted explicitly.
     pub(crate) fn aborted(&self) -> usize {
         self.aborted.load(Ordering::Relaxed)
     }
 
-    /// Whether a request of this kind goes through at all.
-    fn admit(&self, right: &'static str, path: &Path) -> Result<()> {
-        admit(&self.fault, right, path)
+    /// Fails if the current fault rejects this operation.
+    fn admit(&self, operation: &'static str, path: &Path) -> Result<()> {
+        admit(&self.fault, operation, path)
     }
 
-    /// Whether an upload in parts may begin, which asks for the right to put.
+    /// Starting a multipart upload needs the permission to put.
     fn admit_upload(&self, path: &Path) -> Result<()> {
-        match self.now() {
+        match self.current_fault() {
             Some(Fault::Forbid("put")) => self.admit("put", path),
             _ => Ok(()),
         }
     }
 
-    /// As [`Self::admit`]; never ends where the store hangs.
-    async fn pass(&self, right: &'static str, path: &Path) -> Result<()> {
-        empty_in_time(&self.fault, &self.inner);
-        hang(&self.fault, right).await;
-        self.admit(right, path)
+    /// Like [`Self::admit`], but may first empty the store or hang.
+    async fn intercept(&self, operation: &'static str, path: &Path) -> Result<()> {
+        empty_if_due(&self.fault, &self.inner);
+        hang(&self.fault, operation).await;
+        self.admit(operation, path)
     }
 }
 
-/// Empties the store in front of a request, if that is what happens behind the one before.
-fn empty_in_time(fault: &Mutex<Option<Fault>>, inner: &InMemory) {
+/// Counts a request for [`Fault::EmptiedAfter`], and empties the store first if the count has run out.
+fn empty_if_due(fault: &Mutex<Option<Fault>>, inner: &InMemory) {
     let mut fault = fault.lock();
     match &mut *fault {
-        Some(Fault::EmptiedBehind(0)) => {
+        Some(Fault::EmptiedAfter(0)) => {
             let names = inner.list(None).map_ok(|meta| meta.location).boxed();
             let removed = inner.delete_stream(names).try_collect::<Vec<_>>().now_or_never();
-            removed.expect("a store in memory does not wait").expect("they are there");
+            removed.expect("a store in memory does not wait").expect("the listed objects exist");
             *fault = None;
         }
-        Some(Fault::EmptiedBehind(left)) => *left -= 1,
+        Some(Fault::EmptiedAfter(left)) => *left -= 1,
         _ => {}
     }
 }
 
-async fn hang(fault: &Mutex<Option<Fault>>, right: &'static str) {
-    let hangs = *fault.lock() == Some(Fault::Hang(right));
+async fn hang(fault: &Mutex<Option<Fault>>, operation: &'static str) {
+    let hangs = *fault.lock() == Some(Fault::Hang(operation));
     if hangs {
         std::future::pending::<()>().await;
     }
 }
 
-fn admit(fault: &Mutex<Option<Fault>>, right: &'static str, path: &Path) -> Result<()> {
-    let changes = matches!(right, "put" | "complete" | "delete");
+fn admit(fault: &Mutex<Option<Fault>>, operation: &'static str, path: &Path) -> Result<()> {
+    let changes = matches!(operation, "put" | "complete" | "delete");
     match &mut *fault.lock() {
         Some(Fault::Unavailable) => Err(failed("503 slow down")),
-        Some(Fault::Forbid(forbidden)) if *forbidden == right => {
+        Some(Fault::Forbid(forbidden)) if *forbidden == operation => {
             Err(Error::PermissionDenied { path: path.to_string(), source: "AccessDenied".into() })
         }
         Some(Fault::KilledAfter(0)) => Err(failed("killed")),
@@ -197,13 +195,13 @@ fn admit(fault: &Mutex<Option<Fault>>, right: &'static str, path: &Path) -> Resu
 #[async_trait]
 impl ObjectStore for Faults {
     async fn put_opts(&self, location: &Path, payload: PutPayload, mut opts: PutOptions) -> Result<PutResult> {
-        self.pass("put", location).await?;
-        if self.now() == Some(Fault::IgnoreCreate) {
+        self.intercept("put", location).await?;
+        if self.current_fault() == Some(Fault::IgnoreCreate) {
             opts.mode = PutMode::Overwrite;
         }
         let done = self.inner.put_opts(location, payload, opts).await?;
         self.note_time(location);
-        if let Some(Fault::LoseAnswers(left @ 1..)) = &mut *self.fault.lock() {
+        if let Some(Fault::LoseResponses(left @ 1..)) = &mut *self.fault.lock() {
             *left -= 1;
             return Err(failed("connection reset"));
         }
@@ -211,8 +209,8 @@ impl ObjectStore for Faults {
     }
 
     async fn put_multipart_opts(&self, location: &Path, opts: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        // Nothing appears by this alone.
-        self.pass("part", location).await?;
+        // Starting an upload creates no object, so it does not count as a put.
+        self.intercept("part", location).await?;
         self.admit_upload(location)?;
         let upload = self.inner.put_multipart_opts(location, opts).await?;
         let (fault, aborted) = (Arc::clone(&self.fault), Arc::clone(&self.aborted));
@@ -220,9 +218,9 @@ impl ObjectStore for Faults {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.pass("get", location).await?;
+        self.intercept("get", location).await?;
         let hit = |end: &str| location.as_ref().ends_with(end);
-        let fault = self.now();
+        let fault = self.current_fault();
         let mut gone = matches!(&fault, Some(Fault::Missing(end)) if hit(end));
         if let Some(Fault::NotYet(left @ 1.., end)) = &mut *self.fault.lock()
             && hit(end)
@@ -271,8 +269,8 @@ impl ObjectStore for Faults {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        empty_in_time(&self.fault, &self.inner);
-        if self.now() == Some(Fault::Hang("delete")) {
+        empty_if_due(&self.fault, &self.inner);
+        if self.current_fault() == Some(Fault::Hang("delete")) {
             return stream::pending().boxed();
         }
         match self.admit("delete", &Path::default()) {
@@ -282,8 +280,8 @@ impl ObjectStore for Faults {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        empty_in_time(&self.fault, &self.inner);
-        if self.now() == Some(Fault::Hang("list")) {
+        empty_if_due(&self.fault, &self.inner);
+        if self.current_fault() == Some(Fault::Hang("list")) {
             return stream::pending().boxed();
         }
         match self.admit("list", &Path::default()) {
@@ -296,7 +294,7 @@ impl ObjectStore for Faults {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.pass("list", &Path::default()).await?;
+        self.intercept("list", &Path::default()).await?;
         self.inner.list_with_delimiter(prefix).await
     }
 
@@ -331,7 +329,7 @@ impl MultipartUpload for FaultyUpload {
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        empty_in_time(&self.fault, &self.inner);
+        empty_if_due(&self.fault, &self.inner);
         hang(&self.fault, "complete").await;
         admit(&self.fault, "complete", &Path::default())?;
         self.upload.complete().await

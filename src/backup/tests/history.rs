@@ -40,7 +40,8 @@ pub(crate) enum Does {
     Blank,
     /// The members change.
     Membership,
-    /// Commands, each with how much later than the one before it was proposed: clocks of leaders may go back.
+    /// Commands, each with its time offset from the previous one. Offsets can be negative, because leaders' clocks may
+    /// go back.
     Commands(Vec<(i64, Txn)>),
 }
 
@@ -79,14 +80,14 @@ fn txn() -> impl Strategy<Value = Txn> {
     })
 }
 
-/// What entries do, the first members apart.
+/// Generates the entries that follow the initial membership entry.
 pub(crate) fn entries(most: usize) -> impl Strategy<Value = Vec<Does>> {
     let commands = prop::collection::vec((-40..200_i64, txn()), 1..5).prop_map(Does::Commands);
     let does = prop_oneof![1 => Just(Does::Blank), 1 => Just(Does::Membership), 8 => commands];
     prop::collection::vec(does, 1..most)
 }
 
-/// What the state amounted to.
+/// The revision and state hash at a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(crate) index: u64,
@@ -94,19 +95,19 @@ pub(crate) struct Point {
     pub(crate) hash: u128,
 }
 
-/// What happened in a cluster.
+/// A cluster's log, with the states and snapshots that it produced.
 pub(crate) struct History {
     pub(crate) entries: Vec<LogEntry>,
-    /// Behind each entry.
+    /// The state after each entry.
     pub(crate) behind: Vec<Point>,
-    /// Behind each command, with when it was proposed.
+    /// Each command's proposal time, and the state after it.
     pub(crate) commands: Vec<(WallTime, Point)>,
     /// Snapshot files by the last entry in them.
     pub(crate) fulls: Vec<(u64, PathBuf, SnapshotMeta)>,
 }
 
 impl History {
-    /// Lets it happen; snapshots are written into `dir` behind the entries of these indexes.
+    /// Applies `entries`, and writes a snapshot to `dir` at each index in `fulls`.
     pub(crate) fn new(dir: &Path, entries: &[Does], fulls: &[u64]) -> Self {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut history = Self { entries: Vec::new(), behind: Vec::new(), commands: Vec::new(), fulls: Vec::new() };
@@ -158,13 +159,13 @@ impl History {
         self.entries.len() as u64 - 1
     }
 
-    /// What the state behind an entry amounted to, as the archive tells it.
+    /// The state after an entry, as the archive records it.
     pub(crate) fn mark(&self, index: u64) -> StateMark {
         let point = self.behind[usize::try_from(index).unwrap()];
         StateMark { revision: point.revision, hash: point.hash }
     }
 
-    /// Stores entries `first` to `last`, with or without the state behind them.
+    /// Stores entries `first` to `last`. `marked` records the state after them.
     pub(crate) async fn segment(
         &self,
         repository: &Repository,
@@ -178,7 +179,7 @@ impl History {
         store_entries(repository, CLUSTER, previous, entries, state, recipients).await.unwrap()
     }
 
-    /// Stores the snapshot behind an entry.
+    /// Stores the snapshot at `index`.
     pub(crate) async fn full(&self, repository: &Repository, index: u64, recipients: &Recipients) -> Object {
         let (_, path, meta) = self.fulls.iter().find(|(at, ..)| *at == index).unwrap();
         store_snapshot(repository, path, meta, recipients, async |_| ()).await.unwrap()
@@ -188,7 +189,7 @@ impl History {
     pub(crate) async fn archive(
         &self,
         repository: &Repository,
-        pieces: &[(u64, u64, bool)],
+        segments: &[(u64, u64, bool)],
         recipients: &Recipients,
     ) -> Catalogue {
         let mut catalogue = Catalogue::empty(CLUSTER);
@@ -196,7 +197,7 @@ impl History {
         for (index, ..) in &self.fulls {
             adds.push(self.full(repository, *index, recipients).await);
         }
-        for (first, last, marked) in pieces {
+        for (first, last, marked) in segments {
             adds.push(self.segment(repository, (*first, *last), *marked, recipients).await);
         }
         for object in adds {
@@ -205,8 +206,7 @@ impl History {
         catalogue
     }
 
-    /// The state that a restore must give; `None` where no entry behind the snapshot at `begin` is needed to tell that it
-    /// can't.
+    /// The state that a restore to `target` must produce; `None` if the history has no such point.
     pub(crate) fn state_at(&self, target: RestorePoint) -> Option<(Revision, u128)> {
         let state = |point: &Point| (point.revision, point.hash);
         match target {

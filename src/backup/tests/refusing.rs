@@ -15,12 +15,12 @@ use crate::backup::probe::{ProbeError, probe};
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::target::{self, Options};
 
-/// Longer than a client tries again at a store that is away, and shorter than anybody waits.
-const PATIENCE: Duration = Duration::from_secs(40);
+/// The test timeout, which is longer than a client retries an unavailable store.
+const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Answers every request with the same; gives its address.
+/// Starts a server that gives every request the same response. Returns its address.
 async fn store(status: &str, body: &str) -> (String, JoinHandle<()>) {
-    let (address, serving, _) = store_in_turn(vec![answer(status, "application/xml", body)]).await;
+    let (address, serving, _) = scripted_store(vec![answer(status, "application/xml", body)]).await;
     (address, serving)
 }
 
@@ -31,8 +31,9 @@ fn answer(status: &str, content_type: &str, body: &str) -> String {
     )
 }
 
-/// Answers with one after the other, and then with the last; gives its address, and the requests that came.
-async fn store_in_turn(answers: Vec<String>) -> (String, JoinHandle<()>, Arc<Mutex<Vec<String>>>) {
+/// Starts a server that sends `answers` in order, and then repeats the last. Returns its address and the requests that
+/// it receives.
+async fn scripted_store(answers: Vec<String>) -> (String, JoinHandle<()>, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let requests = Arc::new(Mutex::new(Vec::new()));
@@ -40,7 +41,7 @@ async fn store_in_turn(answers: Vec<String>) -> (String, JoinHandle<()>, Arc<Mut
     let serving = tokio::task::spawn(async move {
         let (mut answers, mut answer) = (answers.into_iter(), String::new());
         while let Ok((mut connection, _)) = listener.accept().await {
-            // Requests without a body fit in one read; those with one are answered as early.
+            // A request without a body fits in one read. Others are answered without waiting for the body.
             let mut request = vec![0; 64 * 1024];
             let length = connection.read(&mut request).await.unwrap_or(0);
             seen.lock().push(String::from_utf8_lossy(&request[..length]).into_owned());
@@ -54,7 +55,7 @@ async fn store_in_turn(answers: Vec<String>) -> (String, JoinHandle<()>, Arc<Mut
     (address, serving, requests)
 }
 
-fn page(code: &str, message: &str) -> String {
+fn error_body(code: &str, message: &str) -> String {
     format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>{message}</Message></Error>")
 }
 
@@ -74,16 +75,16 @@ fn bucket(endpoint: &str) -> Repository {
     target::open("s3://bucket/prefix", &options).unwrap()
 }
 
-/// What the probe of an S3 bucket at an address says.
+/// The error from probing an S3 bucket at `endpoint`.
 async fn s3(endpoint: &str) -> ProbeError {
     let repository = bucket(endpoint);
-    tokio::time::timeout(PATIENCE, probe(&repository)).await.expect("it ends").unwrap_err()
+    tokio::time::timeout(TIMEOUT, probe(&repository)).await.expect("the probe finishes in time").unwrap_err()
 }
 
 #[tokio::test]
-async fn what_s3_refuses_is_told_with_what_to_do() {
-    type Is = fn(&StoreError) -> bool;
-    let cases: [(&str, &str, &str, Is, &str); 8] = [
+async fn s3_errors_are_classified_and_say_what_to_do() {
+    type Predicate = fn(&StoreError) -> bool;
+    let cases: [(&str, &str, &str, Predicate, &str); 8] = [
         (
             "404 Not Found",
             "NoSuchBucket",
@@ -135,20 +136,20 @@ async fn what_s3_refuses_is_told_with_what_to_do() {
         ),
         ("507 Insufficient Storage", "InsufficientStorage", "full", |error| error.is_transient(), "free up space"),
     ];
-    for (status, code, message, is, says) in cases {
-        let (address, serving) = store(status, &page(code, message)).await;
+    for (status, code, message, is_expected, expected) in cases {
+        let (address, serving) = store(status, &error_body(code, message)).await;
         let error = s3(&address).await;
-        assert!(matches!(&error, ProbeError::Store { source, .. } if is(source)), "{code}: {error}");
+        assert!(matches!(&error, ProbeError::Store { source, .. } if is_expected(source)), "{code}: {error}");
         let text = error.to_string();
-        assert!(text.contains(says) && text.contains("s3://bucket/prefix"), "{code}: {text}");
+        assert!(text.contains(expected) && text.contains("s3://bucket/prefix"), "{code}: {text}");
         assert!(!text.contains("hunter2"), "{text}");
         serving.abort();
     }
 }
 
 #[tokio::test]
-async fn a_bucket_that_is_forbidden_is_told_with_the_right_that_lacks() {
-    let (address, serving) = store("403 Forbidden", &page("AccessDenied", "Access Denied")).await;
+async fn a_forbidden_bucket_names_the_missing_permission() {
+    let (address, serving) = store("403 Forbidden", &error_body("AccessDenied", "Access Denied")).await;
     let error = s3(&address).await;
     assert!(matches!(error, ProbeError::Right { right: "list", .. }), "{error}");
     assert!(error.to_string().contains("s3:ListBucket"), "{error}");
@@ -156,7 +157,7 @@ async fn a_bucket_that_is_forbidden_is_told_with_the_right_that_lacks() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_not_there_is_no_fault_of_the_credentials() {
+async fn an_unreachable_store_is_not_blamed_on_the_credentials() {
     // The port is free again, so nobody listens there.
     let (address, serving) = store("200 OK", "").await;
     serving.abort();
@@ -167,10 +168,10 @@ async fn a_store_that_is_not_there_is_no_fault_of_the_credentials() {
 }
 
 #[tokio::test]
-async fn a_conflict_of_two_requests_is_tried_again_and_is_no_object_that_exists() {
-    let conflict = answer("409 Conflict", "application/xml", &page("ConditionalRequestConflict", "try again"));
+async fn a_conditional_write_conflict_is_retried_and_not_mistaken_for_an_existing_object() {
+    let conflict = answer("409 Conflict", "application/xml", &error_body("ConditionalRequestConflict", "try again"));
     let answers = vec![conflict.clone(), conflict.clone(), answer("200 OK", "text/plain", "")];
-    let (address, serving, requests) = store_in_turn(answers).await;
+    let (address, serving, requests) = scripted_store(answers).await;
     bucket(&address).create("a", "content".into()).await.unwrap();
     assert_eq!(requests.lock().iter().filter(|request| request.starts_with("PUT")).count(), 3);
     // SHA-256 of "content", as `printf content | openssl dgst -sha256 -binary | base64` has it.
@@ -178,19 +179,19 @@ async fn a_conflict_of_two_requests_is_tried_again_and_is_no_object_that_exists(
     assert!(requests.lock()[2].contains(checksum), "{:?}", requests.lock());
     serving.abort();
 
-    let (address, serving, _) = store_in_turn(vec![conflict]).await;
+    let (address, serving, _) = scripted_store(vec![conflict]).await;
     let error = bucket(&address).create("a", "content".into()).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("try again"), "{error}");
     serving.abort();
 }
 
 #[tokio::test]
-async fn a_bucket_that_wants_checksums_says_which_option_gives_them() {
+async fn a_missing_checksum_error_names_the_option_to_set() {
     let message =
         "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock parameters";
-    let refused = answer("400 Bad Request", "application/xml", &page("InvalidRequest", message));
-    let missing = answer("404 Not Found", "application/xml", &page("NoSuchKey", "no key"));
-    let (address, serving, _) = store_in_turn(vec![refused, missing]).await;
+    let refused = answer("400 Bad Request", "application/xml", &error_body("InvalidRequest", message));
+    let missing = answer("404 Not Found", "application/xml", &error_body("NoSuchKey", "no key"));
+    let (address, serving, _) = scripted_store(vec![refused, missing]).await;
     let error = bucket(&address).create("a", "content".into()).await.unwrap_err().to_string();
     assert!(error.contains("set the option checksum_algorithm to sha256"), "{error}");
     serving.abort();
@@ -206,8 +207,8 @@ fn azure(endpoint: &str) -> Repository {
 }
 
 #[tokio::test]
-async fn a_right_to_delete_that_lacks_in_azure_is_told_as_such() {
-    for (status, says) in [
+async fn a_denied_delete_in_azure_is_reported_as_forbidden() {
+    for (status, expected) in [
         ("403 This request is not authorized to perform this operation using this permission.", "not authorized"),
         ("409 This operation is not permitted as the blob is immutable due to a policy.", "immutable"),
     ] {
@@ -215,15 +216,15 @@ async fn a_right_to_delete_that_lacks_in_azure_is_told_as_such() {
             "--b\r\nContent-Type: application/http\r\nContent-ID: 0\r\n\r\nHTTP/1.1 {status}\r\nx-ms-version: 2018-11-09\r\n\r\n--b--\r\n"
         );
         let batch = answer("202 Accepted", "multipart/mixed; boundary=b", &body);
-        let (address, serving, _) = store_in_turn(vec![batch]).await;
+        let (address, serving, _) = scripted_store(vec![batch]).await;
         let error = azure(&address).delete("a").await.unwrap_err();
-        assert!(matches!(&error, StoreError::Forbidden { why } if why.contains(says)), "{error}");
+        assert!(matches!(&error, StoreError::Forbidden { why } if why.contains(expected)), "{error}");
         serving.abort();
     }
 }
 
 #[tokio::test]
-async fn a_clock_that_is_wrong_is_not_told_as_wrong_credentials() {
+async fn clock_skew_is_not_reported_as_wrong_credentials() {
     let detail = "<Error><Code>AuthenticationFailed</Code><Message>Server failed to authenticate the request.</Message>\
         <AuthenticationErrorDetail>Request date header too old: 'Fri, 18 Dec 2026 10:00:00 GMT'</AuthenticationErrorDetail></Error>";
     let (address, serving) = store("403 Server failed to authenticate the request", detail).await;
@@ -240,15 +241,17 @@ async fn a_clock_that_is_wrong_is_not_told_as_wrong_credentials() {
 }
 
 #[tokio::test]
-async fn azure_and_google_are_understood_alike() {
-    let (address, serving) =
-        store("403 Server failed to authenticate the request", &page("AuthenticationFailed", "check the signature"))
-            .await;
+async fn azure_and_google_errors_are_classified_like_those_of_s3() {
+    let (address, serving) = store(
+        "403 Server failed to authenticate the request",
+        &error_body("AuthenticationFailed", "check the signature"),
+    )
+    .await;
     let error = probe(&azure(&address)).await.unwrap_err();
     assert!(matches!(&error, ProbeError::Store { source: StoreError::Unauthenticated { .. }, .. }), "{error}");
     serving.abort();
 
-    let (address, serving) = store("404 Not Found", &page("NoSuchBucket", "no bucket")).await;
+    let (address, serving) = store("404 Not Found", &error_body("NoSuchBucket", "no bucket")).await;
     let settings =
         options(&[("google_base_url", &address), ("google_allow_http", "true"), ("google_bearer_token", "hunter2")]);
     let error = probe(&target::open("gs://bucket/x", &settings).unwrap()).await.unwrap_err();
@@ -261,9 +264,9 @@ async fn azure_and_google_are_understood_alike() {
 async fn a_part_is_sent_again_after_the_stores_client_has_given_up_unless_it_is_forbidden() {
     let xml = |status, body: &str| answer(status, "application/xml", body);
     let begun = xml("200 OK", "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>");
-    let busy = vec![xml("503 Service Unavailable", &page("SlowDown", "Later")); 6];
-    let rest = vec![xml("200 OK", ""), xml("403 Forbidden", &page("AccessDenied", "No"))];
-    let (address, serving, requests) = store_in_turn([vec![begun], busy, rest].concat()).await;
+    let busy = vec![xml("503 Service Unavailable", &error_body("SlowDown", "Later")); 6];
+    let rest = vec![xml("200 OK", ""), xml("403 Forbidden", &error_body("AccessDenied", "No"))];
+    let (address, serving, requests) = scripted_store([vec![begun], busy, rest].concat()).await;
     let mut upload = bucket(&address).upload("large").await.unwrap();
     upload.part("first".into()).await.unwrap();
     assert!(matches!(upload.part("second".into()).await, Err(StoreError::Forbidden { .. })));

@@ -32,7 +32,7 @@ pub(crate) struct Sample {
     random: StdRng,
     machine: StateMachine,
     pub(crate) entries: Vec<LogEntry>,
-    /// Behind each entry.
+    /// The state after each entry.
     pub(crate) marks: Vec<StateMark>,
     pub(crate) folder: TempDir,
 }
@@ -42,11 +42,11 @@ pub(crate) fn position(index: u64) -> LogPosition {
 }
 
 impl Sample {
-    /// A history of so many entries.
-    pub(crate) fn new(number: u64, entries: u64) -> Self {
+    /// Generates `entries` entries from `seed`.
+    pub(crate) fn new(seed: u64, entries: u64) -> Self {
         let machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut sample = Self {
-            random: StdRng::seed_from_u64(number),
+            random: StdRng::seed_from_u64(seed),
             machine,
             entries: Vec::new(),
             marks: Vec::new(),
@@ -56,7 +56,7 @@ impl Sample {
         sample
     }
 
-    /// Makes it longer.
+    /// Generates and applies more entries.
     pub(crate) fn grow(&mut self, entries: u64) {
         for _ in 0..entries {
             let position = position(self.entries.len() as u64);
@@ -124,7 +124,7 @@ impl Sample {
         (path, meta)
     }
 
-    /// Entries `range`, as an object that belongs to the archive.
+    /// Archives the entries in `range` as one segment, and returns its name.
     pub(crate) async fn archive_log(&self, archive: &mut Archive, range: RangeInclusive<u64>) -> String {
         let (first, last) = (*range.start() as usize, *range.end() as usize);
         let previous = first.checked_sub(1).map(|index| self.entries[index].position);
@@ -136,7 +136,7 @@ impl Sample {
         name
     }
 
-    /// The state as it is now, as an object that belongs to the archive.
+    /// Archives a snapshot of the current state, and returns its name.
     pub(crate) async fn archive_full(&self, archive: &mut Archive) -> String {
         let (path, meta) = self.snapshot();
         let object = store_snapshot(&archive.repository, &path, &meta, &archive.recipients, async |_| {});
@@ -160,7 +160,7 @@ impl Archive {
         Self { repository, catalogue: Catalogue::empty(CLUSTER), recipients }
     }
 
-    /// A snapshot, forty entries in pieces of ten, and another snapshot.
+    /// A snapshot, four segments of ten entries, and another snapshot.
     pub(crate) async fn filled(repository: Repository, recipients: Recipients) -> (Self, Sample) {
         let (mut archive, mut sample) = (Self::new(repository, recipients).await, Sample::new(1, 30));
         sample.archive_full(&mut archive).await;

@@ -23,7 +23,7 @@ fn read_segment(path: &Path) -> Vec<LogEntry> {
 }
 
 #[tokio::test]
-async fn entries_and_a_snapshot_come_back_encrypted_or_not() {
+async fn entries_and_snapshots_round_trip_with_and_without_encryption() {
     let sample = Sample::new(3, 80);
     let (path, meta) = sample.snapshot();
     let to = sample.folder.path().join("fetched");
@@ -57,11 +57,11 @@ async fn entries_and_a_snapshot_come_back_encrypted_or_not() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_many_parts_comes_back() {
+async fn a_multipart_snapshot_round_trips() {
     let sample = Sample::new(4, 10);
     let (path, meta) = sample.snapshot();
     let large = path.with_extension("large");
-    // Transfer does not look into the file. Random bytes don't get smaller.
+    // The transfer does not parse the file, and random bytes don't compress.
     let mut content = vec![0_u8; PART_BYTES * 5 / 2];
     rand::fill(&mut content[..]);
     fs::write(&large, &content).unwrap();
@@ -86,9 +86,9 @@ async fn a_snapshot_of_many_parts_comes_back() {
     }
 }
 
-/// Stores take so many parts of an object and no more.
+/// Stores limit the number of parts per object.
 #[tokio::test]
-async fn what_is_too_large_for_the_usual_parts_has_fewer_and_equal_ones() {
+async fn a_very_large_object_uses_larger_parts_of_equal_size() {
     let sample = Sample::new(4, 10);
     let (path, meta) = sample.snapshot();
     let large = path.with_extension("large");
@@ -106,7 +106,7 @@ async fn what_is_too_large_for_the_usual_parts_has_fewer_and_equal_ones() {
 }
 
 #[tokio::test]
-async fn what_is_damaged_cut_missing_or_of_another_length_never_gets_its_name() {
+async fn a_corrupt_truncated_or_missing_object_never_gets_its_final_file_name() {
     let sample = Sample::new(5, 60);
     for (identities, recipients) in keys() {
         let (repository, faults) = Faults::repository();
@@ -127,7 +127,7 @@ async fn what_is_damaged_cut_missing_or_of_another_length_never_gets_its_name() 
             faults.set(Fault::Cut(end));
             assert!(matches!(fetch(&stored).await, FetchError::Damaged { .. } | FetchError::Open { .. }));
             faults.set(Fault::Break(end));
-            assert!(matches!(fetch(&stored).await, FetchError::Store(StoreError::Failed { .. })), "not damage");
+            assert!(matches!(fetch(&stored).await, FetchError::Store(StoreError::Failed { .. })), "not corruption");
             faults.set(Fault::Missing(end));
             assert!(matches!(fetch(&stored).await, FetchError::Store(StoreError::Missing { .. })));
         }
@@ -141,21 +141,21 @@ async fn what_is_damaged_cut_missing_or_of_another_length_never_gets_its_name() 
         for other in others {
             assert!(matches!(fetch(&other).await, FetchError::Damaged { .. }));
         }
-        // The same object with something behind its end, which its formats might not look at.
+        // The same object with trailing bytes, which the decoders might not read.
         let longer = [repository.get(&stored.name, 1 << 20).await.unwrap().as_ref(), b"more"].concat();
         faults.put_raw(&stored.name, longer.clone().into()).await;
         assert!(matches!(fetch(&stored).await, FetchError::Damaged { .. }));
-        let told = Object { bytes: stored.bytes + 4, ..stored.clone() };
-        assert!(matches!(fetch(&told).await, FetchError::Damaged { .. }));
+        let padded = Object { bytes: stored.bytes + 4, ..stored.clone() };
+        assert!(matches!(fetch(&padded).await, FetchError::Damaged { .. }));
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_was_lost_is_no_failure_and_a_storm_is_one() {
+async fn an_upload_survives_a_lost_response_but_fails_during_an_outage() {
     let (sample, (repository, faults)) = (Sample::new(6, 20), Faults::repository());
     let entries = || sample.entries[10..].to_vec();
     let keys = Recipients::default();
-    faults.set(Fault::LoseAnswers(1));
+    faults.set(Fault::LoseResponses(1));
     let stored = store_entries(&repository, CLUSTER, Some(position(9)), entries(), None, &keys).await.unwrap();
     let to = sample.folder.path().join("fetched");
     fetch(&repository, &stored, &Identities::default(), &to, |_| {}).await.unwrap();
@@ -165,42 +165,42 @@ async fn an_answer_that_was_lost_is_no_failure_and_a_storm_is_one() {
 }
 
 #[tokio::test]
-async fn a_wrong_key_is_told_as_such() {
+async fn a_wrong_or_missing_key_is_reported_as_such() {
     let (sample, (repository, _)) = (Sample::new(6, 20), Faults::repository());
     let (_, recipients) = &keys()[1];
     let stored = store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, recipients).await.unwrap();
     let to = sample.folder.path().join("fetched");
-    for (keys, says) in [(Identities::generate().0, "other public keys"), (Identities::default(), "--identity")] {
+    for (keys, expected) in [(Identities::generate().0, "other public keys"), (Identities::default(), "--identity")] {
         let error = fetch(&repository, &stored, &keys, &to, |_| {}).await.unwrap_err();
-        assert!(matches!(&error, FetchError::Open { .. }) && error.to_string().contains(says), "{error}");
+        assert!(matches!(&error, FetchError::Open { .. }) && error.to_string().contains(expected), "{error}");
         assert!(!to.exists());
     }
 }
 
-/// What an object is encrypted to stands in it, too.
+/// The recipients are listed in the object's header, so corruption there can look like a wrong key.
 #[tokio::test]
-async fn a_damaged_beginning_is_not_told_as_a_wrong_key() {
+async fn a_corrupt_header_is_not_reported_as_a_wrong_key() {
     let (sample, (repository, faults)) = (Sample::new(6, 20), Faults::repository());
     let (identities, recipients) = &keys()[1];
     let stored = store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, recipients).await.unwrap();
     let to = sample.folder.path().join("fetched");
-    let sound = repository.get(&stored.name, 1 << 20).await.unwrap();
+    let intact = repository.get(&stored.name, 1 << 20).await.unwrap();
     let mut as_wrong_key = 0;
     for at in 0..200 {
-        let mut bad = sound.to_vec();
+        let mut bad = intact.to_vec();
         bad[at] ^= 1;
         let opened = OpenReader::new(&bad[..], true, identities).map(drop);
         as_wrong_key += u32::from(matches!(opened, Err(OpenError::WrongIdentity)));
         faults.put_raw(&stored.name, bad.into()).await;
         let error = fetch(&repository, &stored, identities, &to, |_| {}).await.unwrap_err();
-        let told = error.to_string();
-        assert!(told.contains("corrupt") && !told.contains("other public keys"), "byte {at}: {told}");
+        let message = error.to_string();
+        assert!(message.contains("corrupt") && !message.contains("other public keys"), "byte {at}: {message}");
     }
-    assert!(as_wrong_key > 50, "age itself tells {as_wrong_key} of them as a wrong key");
+    assert!(as_wrong_key > 50, "age itself reports {as_wrong_key} of them as a wrong key");
 }
 
 #[tokio::test]
-async fn a_disk_that_is_full_or_not_there_is_no_damage() {
+async fn a_local_disk_error_is_not_reported_as_corruption() {
     let (sample, (repository, _)) = (Sample::new(6, 20), Faults::repository());
     let stored =
         store_entries(&repository, CLUSTER, None, sample.entries.clone(), None, &Recipients::default()).await.unwrap();

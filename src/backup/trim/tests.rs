@@ -11,7 +11,7 @@ use crate::clock;
 
 const LAYOUT: Layout = Layout::new(CLUSTER);
 
-/// An archive whose chain has so many manifests.
+/// An archive whose chain has this many manifests.
 async fn archive(manifests: u64) -> (Archive, Arc<Faults>) {
     let (repository, faults) = Faults::repository();
     let (mut archive, _) = Archive::filled(repository, Recipients::default()).await;
@@ -38,25 +38,25 @@ async fn seqs(archive: &Archive) -> Vec<u64> {
     listed.iter().filter_map(|object| LAYOUT.manifest_seq(&object.name)).collect()
 }
 
-/// It reads as it did before, back to its newest list and from its oldest one on.
+/// Asserts that both a read and a walk give the unchanged catalogue.
 async fn check(archive: &Archive) {
     assert_eq!(Catalogue::read(&archive.repository, CLUSTER).await.unwrap(), archive.catalogue);
     assert_eq!(Catalogue::walk(&archive.repository, CLUSTER, |_, _| ()).await.unwrap(), archive.catalogue);
 }
 
 #[tokio::test]
-async fn superseded_manifests_go_after_a_grace_and_a_lock_and_the_archive_stays_the_same() {
+async fn superseded_manifests_are_deleted_after_the_grace_period_and_object_lock() {
     let (mut archive, _) = archive(2 * BASE_EVERY + 3).await;
-    assert_eq!(trim(&archive, 0).await.unwrap().removed, 0, "whoever reads is not done");
+    assert_eq!(trim(&archive, 0).await.unwrap().removed, 0, "the grace period is not over");
     let locked = run(&archive.repository, CLUSTER, 5 * GRACE, in_hours(4)).await.unwrap();
     assert_eq!(locked.removed, 0, "the store would refuse");
-    let told = look(&archive.repository, CLUSTER, Duration::ZERO, in_hours(1)).await.unwrap();
-    assert_eq!(seqs(&archive).await.len() as u64, 2 * BASE_EVERY + 3, "it only looks");
-    assert_eq!(trim(&archive, 1).await.unwrap(), told);
-    assert_eq!((told.removed as u64, told.left), (2 * BASE_EVERY - 1, 4));
+    let planned = look(&archive.repository, CLUSTER, Duration::ZERO, in_hours(1)).await.unwrap();
+    assert_eq!(seqs(&archive).await.len() as u64, 2 * BASE_EVERY + 3, "a dry run deletes nothing");
+    assert_eq!(trim(&archive, 1).await.unwrap(), planned);
+    assert_eq!((planned.removed as u64, planned.left), (2 * BASE_EVERY - 1, 4));
     assert_eq!(trim(&archive, 1).await.unwrap(), TrimSummary { removed: 0, left: 4 });
     check(&archive).await;
-    // And on from there.
+    // The trimmed chain can grow and be trimmed again.
     lengthen(&mut archive, 4 * BASE_EVERY).await;
     assert_eq!(trim(&archive, 1).await.unwrap(), TrimSummary { removed: 2 * BASE_EVERY as usize, left: 1 });
     check(&archive).await;
@@ -65,14 +65,14 @@ async fn superseded_manifests_go_after_a_grace_and_a_lock_and_the_archive_stays_
 }
 
 #[tokio::test]
-async fn a_short_chain_stays_whole() {
+async fn a_short_chain_is_not_trimmed() {
     let (archive, _) = archive(BASE_EVERY - 1).await;
     assert_eq!(trim(&archive, 999).await.unwrap(), TrimSummary { removed: 0, left: BASE_EVERY as usize - 1 });
     check(&archive).await;
 }
 
 #[tokio::test]
-async fn of_a_chain_that_is_not_whole_nothing_goes() {
+async fn a_broken_chain_is_not_trimmed() {
     // A manifest that was changed, one that is missing, and a list that lost an object.
     for damage in 0..3 {
         let (archive, faults) = archive(2 * BASE_EVERY + 1).await;
@@ -95,7 +95,7 @@ async fn of_a_chain_that_is_not_whole_nothing_goes() {
 }
 
 #[tokio::test]
-async fn killed_at_any_point_it_leaves_a_chain_that_is_read_and_gone_on_with() {
+async fn a_trim_killed_at_any_point_leaves_a_usable_chain() {
     for killed_after in [0, 1, 2, 31, 100, BASE_EVERY as usize - 2, BASE_EVERY as usize + 9] {
         let (mut archive, faults) = archive(2 * BASE_EVERY + 3).await;
         faults.set(Fault::KilledAfter(killed_after));
@@ -111,7 +111,7 @@ async fn killed_at_any_point_it_leaves_a_chain_that_is_read_and_gone_on_with() {
 }
 
 #[tokio::test]
-async fn two_at_the_same_time_do_no_harm() {
+async fn concurrent_trims_are_safe() {
     let (archive, _) = archive(2 * BASE_EVERY + 3).await;
     let (one, other) = tokio::join!(trim(&archive, 1), trim(&archive, 1));
     assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
@@ -120,18 +120,18 @@ async fn two_at_the_same_time_do_no_harm() {
 }
 
 #[tokio::test]
-async fn a_writer_that_slept_while_all_it_knew_was_superseded_is_not_told_that_it_has_appended() {
+async fn a_paused_writer_cannot_append_under_a_trimmed_number() {
     let (mut archive, _) = archive(100).await;
-    let mut slept = archive.catalogue.clone();
+    let mut paused = archive.catalogue.clone();
     let mut stray = archive.catalogue.clone();
     lengthen(&mut archive, BASE_EVERY + 2).await;
     trim(&archive, 1).await.unwrap();
-    // Its name is new again.
-    let appended = slept.append(&archive.repository, "n2", vec![], vec![]).await;
+    // Trimming has freed the number of the paused writer's next manifest.
+    let appended = paused.append(&archive.repository, "n2", vec![], vec![]).await;
     assert!(matches!(appended, Err(CatalogueError::Overtaken)), "{appended:?}");
-    assert_eq!(slept, archive.catalogue, "it goes on behind the others");
+    assert_eq!(paused, archive.catalogue, "the paused writer has caught up");
     assert_eq!(seqs(&archive).await, [BASE_EVERY, BASE_EVERY + 1, BASE_EVERY + 2]);
-    // Even if it fell asleep right in front of the request itself.
+    // A writer that paused just before its put stores a stray manifest, which is also harmless.
     archive.repository.create(&LAYOUT.manifest(101), "what it wrote".into()).await.unwrap();
     archive.repository.create(&LAYOUT.manifest(BASE_EVERY - 1), "or this".into()).await.unwrap();
     check(&archive).await;

@@ -9,7 +9,7 @@ use super::super::probe::SKEW_MILLIS_MAX;
 use super::super::repository::{ObjectInfo, Repository, StoreError};
 use super::{Finding, Level, Report, VerifyError};
 
-/// How often a walk is begun again because a manifest that was listed is gone.
+/// How many times a walk is attempted when a listed manifest has vanished.
 const WALKS_MAX: usize = 3;
 
 const BROKEN_CHAIN: &str = "the earlier part of the archive can't be trusted; restore from another repository if \
@@ -26,7 +26,7 @@ const LOST_ARCHIVE: &str = "they belong to an earlier archive whose manifests ar
 const SKEW: &str = "synchronize the clocks, for example with NTP; point-in-time recovery and retention \
      depend on them";
 
-/// The catalogue, and whether its chain is whole; `None` if it can't be read at all.
+/// Reads the catalogue, and adds a finding if its chain is broken. `None` if it can't be read at all.
 pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> Result<Option<Catalogue>, VerifyError> {
     if report.level >= Level::Chain {
         let mut walked = walk(repository, report).await;
@@ -42,7 +42,7 @@ pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> R
             Err(error) => report.findings.push(broken(error)?),
         }
     }
-    // What is wrong with old manifests need not matter for what those behind the last list amount to.
+    // A fault in old manifests need not affect the catalogue, which starts at the newest base manifest.
     match Catalogue::read(repository, report.cluster).await {
         Ok(catalogue) => Ok(Some(catalogue)),
         Err(error) => {
@@ -55,7 +55,7 @@ pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> R
     }
 }
 
-/// Walks over the chain, and notes what it says twice of one object.
+/// Walks the chain, and reports objects that two manifests describe differently.
 async fn walk(repository: &Repository, report: &mut Report) -> Result<Catalogue, CatalogueError> {
     let (mut manifests, mut replaced) = (0, Vec::new());
     let walked = Catalogue::walk(repository, report.cluster, |before, manifest| {
@@ -71,10 +71,10 @@ async fn walk(repository: &Repository, report: &mut Report) -> Result<Catalogue,
     walked
 }
 
-/// The finding that an error of the chain is, unless the store is the reason.
+/// Converts a chain error into a finding. A store failure stays an error.
 fn broken(error: CatalogueError) -> Result<Finding, StoreError> {
     match error {
-        // Listed, and gone when it was read: neither pruning nor archiving does that to those that are read.
+        // Neither pruning nor archiving deletes a manifest that readers need.
         CatalogueError::Store(StoreError::Missing { name }) => {
             Ok(Finding::damage(Some(&name), "it is listed, but missing", BROKEN_CHAIN))
         }
@@ -83,7 +83,7 @@ fn broken(error: CatalogueError) -> Result<Finding, StoreError> {
     }
 }
 
-/// Level 1.
+/// Level 1: checks that each object exists with the right size, and reports unlisted objects.
 pub(super) fn existence(
     catalogue: &Catalogue,
     listed: &BTreeMap<String, ObjectInfo>,
@@ -100,8 +100,8 @@ pub(super) fn existence(
             Some(_) => {}
         }
     }
-    let unnamed = listed.values().filter(|found| catalogue.object(&found.name).is_none()).cloned();
-    (report.lost, report.orphans) = unnamed.partition(|found| predating.contains(&found.name));
+    let unlisted = listed.values().filter(|found| catalogue.object(&found.name).is_none()).cloned();
+    (report.lost, report.orphans) = unlisted.partition(|found| predating.contains(&found.name));
     for (objects, what, advice) in [
         (&report.orphans, "do not belong to the archive", ORPHANS),
         (&report.lost, "were stored before this archive began", LOST_ARCHIVE),
@@ -118,7 +118,7 @@ pub(super) fn existence(
     }
 }
 
-/// Whether the clock of whoever wrote last is that of the store.
+/// Reports clock skew between the store and the writer of the last manifest.
 pub(super) async fn clock(
     repository: &Repository,
     catalogue: &Catalogue,
@@ -142,7 +142,7 @@ pub(super) async fn clock(
     Ok(())
 }
 
-/// Level 2: all that the catalogue says of one point of the log agrees.
+/// Level 2: checks that all objects agree on the position and state at each log index.
 pub(super) fn consistency(catalogue: &Catalogue, report: &mut Report) {
     let mut points: BTreeMap<u64, (ManifestPosition, Option<ManifestState>, &Object)> = BTreeMap::new();
     for object in catalogue.objects() {

@@ -30,7 +30,7 @@ use crate::state::snapshot::{SnapshotError, SnapshotReader};
 use crate::state::{LogContent, LogEntry};
 use crate::types::{ClusterId, LogIndex, LogPosition};
 
-/// So many objects are fetched at a time.
+/// How many objects are downloaded concurrently.
 const FETCHES_AT_ONCE: usize = 4;
 
 const WRONG_KEY: &str = "give --identity with the private key for a recipient that was configured when the object \
@@ -41,11 +41,11 @@ const STATE_MISMATCH: &str = "replaying the archive does not reproduce the clust
 const WRONG_HASHES: &str = "no action is needed: a later hash matches, so the log is right, and the archiving \
      member's replica was corrupt for a while";
 
-/// The pause between two tries to remove a folder in which somebody may still be writing, and how many follow the first.
+/// The delay and the number of retries for removing a directory that another thread may still write to.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(2);
 const REMOVALS_MAX: usize = 50;
 
-/// A folder that is removed with all that is in it.
+/// A temporary directory that is removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -59,9 +59,9 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // A thread of a transfer that was given up may add a file meanwhile.
-        let patience = ConstantBuilder::new().with_delay(REMOVAL_PAUSE).with_max_times(REMOVALS_MAX);
-        if let Err(error) = (|| fs::remove_dir_all(&self.0)).retry(patience).sleep(std::thread::sleep).call() {
+        // The thread of a cancelled download may still add a file.
+        let backoff = ConstantBuilder::new().with_delay(REMOVAL_PAUSE).with_max_times(REMOVALS_MAX);
+        if let Err(error) = (|| fs::remove_dir_all(&self.0)).retry(backoff).sleep(std::thread::sleep).call() {
             tracing::warn!(folder = %self.0.display(), %error, "can't remove a temporary verification directory");
         }
     }
@@ -89,9 +89,9 @@ struct Fetcher<'a> {
     bytes: AtomicU64,
     bytes_total: u64,
     progress: &'a (dyn Fn(Progress) + Send + Sync),
-    /// Whether any encrypted object was opened, and whether any was not, for want of the right key.
-    opened: AtomicBool,
-    shut: AtomicBool,
+    /// Whether any encrypted object was decrypted, and whether any failed because no key matched.
+    any_decrypted: AtomicBool,
+    any_wrong_key: AtomicBool,
 }
 
 impl Fetcher<'_> {
@@ -104,7 +104,7 @@ impl Fetcher<'_> {
         let fetched = transfer::fetch(self.repository, object, self.scope.identities, &path, seen).await;
         let file = match fetched {
             Ok(()) => {
-                self.opened.fetch_or(is_encrypted(&object.name), Ordering::Relaxed);
+                self.any_decrypted.fetch_or(is_encrypted(&object.name), Ordering::Relaxed);
                 Ok(LocalFile(path))
             }
             Err(FetchError::Store(StoreError::Missing { .. })) => {
@@ -114,7 +114,7 @@ impl Fetcher<'_> {
             Err(FetchError::Local { path, source }) => return Err(VerifyError::Scratch { path, source }),
             Err(FetchError::Open { source: OpenError::NoIdentity, .. }) => return Err(VerifyError::NoIdentity),
             Err(FetchError::Open { source: error @ OpenError::WrongIdentity, .. }) => {
-                self.shut.store(true, Ordering::Relaxed);
+                self.any_wrong_key.store(true, Ordering::Relaxed);
                 Err(Finding::damage(Some(&object.name), error.to_string(), WRONG_KEY))
             }
             Err(FetchError::Open { source, .. }) => {
@@ -136,8 +136,9 @@ pub(super) async fn check(
 ) -> Result<(), VerifyError> {
     let scratch = Scratch::new(scope.scratch)?;
     let (bytes, bytes_total) = (AtomicU64::new(0), report.bytes);
-    let (opened, shut) = (AtomicBool::new(false), AtomicBool::new(false));
-    let fetcher = Fetcher { repository, scope, scratch: &scratch, bytes, bytes_total, progress, opened, shut };
+    let (any_decrypted, any_wrong_key) = (AtomicBool::new(false), AtomicBool::new(false));
+    let fetcher =
+        Fetcher { repository, scope, scratch: &scratch, bytes, bytes_total, progress, any_decrypted, any_wrong_key };
     let mut replayed = BTreeSet::new();
     if scope.level >= Level::Replay {
         for run in report.runs.clone() {
@@ -148,7 +149,7 @@ pub(super) async fn check(
     let others: Vec<&Object> = catalogue.objects().filter(|object| !replayed.contains(&object.name)).collect();
     let mut fetched = stream::iter(others).map(|object| fetcher.fetch(object)).buffer_unordered(FETCHES_AT_ONCE);
     while let Some(FetchedObject { object, file }) = fetched.try_next().await? {
-        let (what, cluster) = (object.clone(), report.cluster);
+        let (expected, cluster) = (object.clone(), report.cluster);
         let file = match file {
             Ok(file) => file,
             Err(finding) => {
@@ -156,9 +157,9 @@ pub(super) async fn check(
                 continue;
             }
         };
-        let decoded = blocking(move || match what.kind {
-            Kind::Log => decode_segment(&file.0, &what, cluster, |_| Ok(())).map(|entries| (entries, 0)),
-            Kind::Full => decode_full(&file.0, &what, cluster).map(|records| (0, records)),
+        let decoded = blocking(move || match expected.kind {
+            Kind::Log => decode_segment(&file.0, &expected, cluster, |_| Ok(())).map(|entries| (entries, 0)),
+            Kind::Full => decode_full(&file.0, &expected, cluster).map(|records| (0, records)),
         });
         match decoded.await? {
             Ok((entries, records)) => {
@@ -168,14 +169,13 @@ pub(super) async fn check(
             Err(broken) => report.findings.push(broken.finding(object)?),
         }
     }
-    // A key that opens some of it is told of each object that it does not open; one that opens nothing is a wrong one.
-    if fetcher.shut.load(Ordering::Relaxed) && !fetcher.opened.load(Ordering::Relaxed) {
+    // Keys that decrypt nothing are simply wrong. If they decrypt some objects, each of the others is a finding.
+    if fetcher.any_wrong_key.load(Ordering::Relaxed) && !fetcher.any_decrypted.load(Ordering::Relaxed) {
         return Err(VerifyError::WrongIdentity);
     }
     Ok(())
 }
 
-/// Runs something on a thread that may block.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, VerifyError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| VerifyError::Scratch { path: PathBuf::new(), source: std::io::Error::other(error) })
@@ -210,7 +210,7 @@ impl From<SnapshotError> for DecodeFailure {
 }
 
 impl DecodeFailure {
-    /// What is told of it, where it says something of the archive.
+    /// Converts corruption into a finding, and other failures into errors.
     fn finding(self, object: &Object) -> Result<Finding, VerifyError> {
         match self {
             Self::Content(why) => Ok(Finding::damage(Some(&object.name), why, UNUSABLE_OBJECT)),
@@ -220,7 +220,7 @@ impl DecodeFailure {
     }
 }
 
-/// Reads a file of entries to its end, and shows each; gives their number.
+/// Decodes a whole segment, and passes each entry to `seen`. Returns the number of entries.
 fn decode_segment(
     path: &Path,
     object: &Object,
@@ -245,14 +245,14 @@ fn decode_segment(
         }
         seen(&entry).map_err(DecodeFailure::Replay)?;
     }
-    let end = reader.end().expect("a reader that has read all knows the end");
+    let end = reader.end().expect("the end frame was read after the last entry");
     if end.last != object.last.into() || end.state != object.state.map(Into::into) {
         return Err(broken(&"its last entry or state does not match the manifest"));
     }
     Ok(end.entries)
 }
 
-/// Reads a snapshot file to its end; gives the number of records.
+/// Decodes a whole snapshot. Returns the number of records.
 fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, DecodeFailure> {
     let broken = |error: &dyn std::fmt::Display| DecodeFailure::Content(error.to_string());
     let summary = SnapshotReader::open(path).and_then(SnapshotReader::finish)?;
@@ -270,7 +270,7 @@ fn decode_full(path: &Path, object: &Object, cluster: ClusterId) -> Result<u64, 
 /// The states recorded in the archive, with the object that records each, by log index.
 type RecordedStates = BTreeMap<u64, Vec<(StateMark, Kind, String)>>;
 
-/// Replays a run from its snapshot to its end, as far as it goes.
+/// Replays a restorable range from its snapshot, until its end or the first fault.
 async fn replay(
     fetcher: &Fetcher<'_>,
     catalogue: &Catalogue,
@@ -290,13 +290,13 @@ async fn replay(
             Ok(file) => file,
             Err(finding) => {
                 player.findings.push(finding);
-                // The log does not go on without it; what is behind is still decoded.
+                // The replay can't continue without this object. Later objects are still decoded.
                 player.stopped = true;
                 continue;
             }
         };
-        let (what, folder) = (object.clone(), folder.clone());
-        let (back, done) = blocking(move || player.play(&file, &what, cluster, &folder)).await?;
+        let (expected, folder) = (object.clone(), folder.clone());
+        let (back, done) = blocking(move || player.play(&file, &expected, cluster, &folder)).await?;
         player = back;
         match done {
             Ok((entries, records)) => {
@@ -314,7 +314,7 @@ async fn replay(
     report.findings.append(&mut player.findings);
     report.reached = player.reached.or(report.reached);
     drop(player);
-    // The next run needs the room.
+    // Free the disk space for the next range.
     let _ = fs::remove_dir_all(folder);
     Ok(())
 }
@@ -325,7 +325,7 @@ struct Replayer {
     trial: Option<ScratchReplay>,
     marks: RecordedStates,
     compared: u64,
-    /// The last state that was as it should be.
+    /// The last state that matched the recorded one.
     reached: Option<(LogPosition, StateMark)>,
     findings: Vec<Finding>,
     mismatches: HashMismatches,
@@ -336,7 +336,7 @@ struct Replayer {
 }
 
 impl Replayer {
-    /// Loads a snapshot, or applies entries; gives itself back with the numbers of entries and records.
+    /// Loads a snapshot or applies a segment. Returns the replayer, and the numbers of entries and records.
     fn play(
         mut self,
         file: &LocalFile,
@@ -389,7 +389,7 @@ impl Replayer {
         Ok(())
     }
 
-    /// Compares the state with what was noted of it, if anything was.
+    /// Compares the replayed state with each state recorded for `index`.
     fn compare(&mut self, index: u64) {
         let (Some(trial), Some(marks)) = (&mut self.trial, self.marks.get(&index)) else { return };
         self.compared += 1;
@@ -398,7 +398,7 @@ impl Replayer {
             match (&compared, kind) {
                 (Ok(position), _) => (self.reached, self.mismatched) = (Some((*position, *expected)), None),
                 (Err(_), Kind::Log) => self.mismatched = self.mismatched.take().or_else(|| Some(name.clone())),
-                // Restores start from it, whatever later hashes say.
+                // A wrong snapshot is corruption even if later hashes match, because restores start from it.
                 (Err(error), Kind::Full) => {
                     self.findings.push(Finding::damage(Some(name), error.to_string(), STATE_MISMATCH));
                     continue;

@@ -32,16 +32,16 @@ use super::seal::Identities;
 use super::segment::StateMark;
 use crate::types::{ClusterId, LogPosition, WallTime};
 
-/// How deep to look.
+/// The verification level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Existence and lengths.
+    /// Every object exists and has the right size.
     Exist = 1,
-    /// The chain, and what it says.
+    /// The manifest chain is complete and consistent.
     Chain = 2,
-    /// Content.
+    /// Every object is downloaded, decrypted and decoded.
     Content = 3,
-    /// Replay.
+    /// A replay reproduces the recorded state hashes.
     Replay = 4,
 }
 
@@ -77,32 +77,32 @@ pub struct VerifyOptions<'a> {
     pub scratch: &'a Path,
 }
 
-/// How far a check has come.
+/// The download progress of a verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes of objects that were fetched.
     pub bytes: u64,
-    /// Bytes that will be in the end.
+    /// The total bytes to download.
     pub bytes_total: u64,
 }
 
 /// How bad a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Worth knowing; nothing is wrong with what the archive promises.
+    /// Informational: restores are not affected.
     Note,
-    /// Something that the archive promises can't be restored.
+    /// A point that the archive lists can't be restored.
     Damage,
 }
 
-/// What was found.
+/// A problem or observation from a verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// How bad it is.
     pub severity: Severity,
     /// The object it is about, if it is about one.
     pub object: Option<String>,
-    /// What is the matter.
+    /// A description of the problem.
     pub what: String,
     /// What to do about it.
     pub advice: &'static str,
@@ -138,36 +138,36 @@ pub struct RestorableRange {
     pub end: LogPosition,
 }
 
-/// What was checked and found.
+/// The result of a verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// The cluster.
     pub cluster: ClusterId,
-    /// How deep.
+    /// The verification level.
     pub level: Level,
     /// The newest manifest.
     pub head: Option<Head>,
     /// Manifests that were read, at level 2 and above.
     pub manifests: u64,
-    /// Objects of data that belong to the archive.
+    /// The number of data objects in the archive.
     pub objects: u64,
     /// Their bytes.
     pub bytes: u64,
-    /// What can be restored, oldest first. Between two runs lie points that can't be.
+    /// The restorable ranges, oldest first. Points between two ranges can't be restored.
     pub runs: Vec<RestorableRange>,
-    /// Objects that belong to nothing; pruning removes them.
+    /// Objects that no manifest lists. Pruning removes them.
     pub orphans: Vec<ObjectInfo>,
-    /// Objects that were stored before the archive began: of another one, whose manifests are gone. Pruning leaves them.
+    /// Objects of an earlier archive whose manifests are lost. Pruning keeps them.
     pub lost: Vec<ObjectInfo>,
     /// Entries that were decoded, from level 3 on.
     pub entries: u64,
     /// Records of snapshots that were decoded, from level 3 on.
     pub records: u64,
-    /// How often a replayed state was compared with what the cluster had noted, at level 4.
+    /// How many replayed states were compared with recorded ones, at level 4.
     pub compared: u64,
     /// The last point that was replayed and compared, at level 4.
     pub reached: Option<(LogPosition, StateMark)>,
-    /// What was found, the worst first.
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
 }
 
@@ -178,7 +178,7 @@ impl Report {
         self.findings.iter().all(|finding| finding.severity < Severity::Damage)
     }
 
-    /// What is kept beside the archive of a check that `by` has made.
+    /// The report to store next to the archive, with `by` as its author.
     #[must_use]
     pub fn proof(&self, by: &str, began: WallTime, ended: WallTime) -> StoredReport {
         let figures = [
@@ -231,15 +231,15 @@ pub enum VerifyError {
     /// There is no archive of this cluster.
     #[error("the repository holds no archive of cluster {cluster}; it holds {there}")]
     NoArchive {
-        /// Which was asked for.
+        /// The requested cluster.
         cluster: String,
-        /// Which there are, for people.
+        /// The clusters that the repository holds, as text.
         there: String,
     },
     /// Objects are encrypted, and there is no key.
     #[error("the archive is encrypted: levels 3 and 4 need a private key (--identity FILE); levels 1 and 2 don't")]
     NoIdentity,
-    /// The keys that were given open nothing.
+    /// The given keys decrypt no object.
     #[error(
         "none of the given private keys opens any encrypted object of the archive: it was encrypted to other public \
          keys; pass the file of the key that was configured when it was archived (--identity FILE)"
@@ -248,29 +248,29 @@ pub enum VerifyError {
     /// An object was written by a newer program.
     #[error("{name}: {why}; check it with the version of Quorate that wrote the archive, or a newer one")]
     Newer {
-        /// Which.
+        /// The object's name.
         name: String,
-        /// What is newer.
+        /// Which part has a newer format.
         why: String,
     },
-    /// The local disk does not do.
+    /// The scratch directory can't be used.
     #[error("can't use {} for the check: {source}", .path.display())]
     Scratch {
-        /// Where.
+        /// The path that failed.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The engine of the replay does not do.
+    /// The replay failed for a local reason.
     #[error("the replay stopped: {0}")]
     Replay(#[source] RebuildError),
 }
 
-/// Checks the archive of a cluster. `progress` hears of the bytes that are fetched, from level 3 on.
+/// Verifies the archive of a cluster. From level 3 on, `progress` receives the download progress.
 ///
 /// # Errors
-/// [`VerifyError`] if it could not be checked; damage is told in the report.
+/// [`VerifyError`] if the check could not run. Corruption is a finding in the report.
 pub async fn verify(
     repository: &Repository,
     cluster: ClusterId,
@@ -282,7 +282,7 @@ pub async fn verify(
     let Some(catalogue) = chain::catalogue(repository, &mut report).await? else { return Ok(report) };
     report.head = catalogue.head();
     report.objects = catalogue.objects().count() as u64;
-    // The numbers of manifests are anybody's.
+    // Sizes in manifests are untrusted, so the sum could overflow.
     report.bytes = catalogue.objects().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
     report.runs = runs(&catalogue);
     let listed = listed(repository, cluster).await?;
@@ -313,7 +313,7 @@ async fn exists(repository: &Repository, cluster: ClusterId) -> Result<(), Verif
     Err(VerifyError::NoArchive { cluster: layout::cluster_name(cluster), there })
 }
 
-/// All objects of data of a cluster that are in the store, by name, whether they belong to the archive or not.
+/// All of a cluster's data objects in the store, by name, including those that no manifest lists.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -330,7 +330,7 @@ pub(super) async fn listed(
     Ok(found)
 }
 
-/// What of an archive can be restored, oldest first: the stretches of the log without a gap that begin with a snapshot.
+/// The restorable ranges, oldest first. Each is a snapshot and the log that follows it without a gap.
 #[must_use]
 pub fn runs(catalogue: &Catalogue) -> Vec<RestorableRange> {
     let mut runs: Vec<RestorableRange> = Vec::new();

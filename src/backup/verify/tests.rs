@@ -41,13 +41,13 @@ impl Setup {
         report
     }
 
-    /// From `level` on a check finds damage that says this, before it none.
-    async fn found_from(&self, level: Level, says: &str) {
+    /// Asserts that verification fails with a finding that contains `expected` from `level` on, and passes below it.
+    async fn assert_fails_from(&self, level: Level, expected: &str) {
         for at in LEVELS {
             let report = self.check(at).await.unwrap();
             assert_eq!(report.passed(), at < level, "level {at:?}: {:?}", report.findings);
             let text = report.findings.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
-            assert_eq!(text.contains(says), at >= level, "level {at:?}: {text}");
+            assert_eq!(text.contains(expected), at >= level, "level {at:?}: {text}");
         }
     }
 
@@ -59,8 +59,8 @@ impl Setup {
         objects[nth].clone()
     }
 
-    /// Has the archive say something else of an object.
-    async fn say(&mut self, object: Object) {
+    /// Replaces the catalogue's description of an object.
+    async fn relist(&mut self, object: Object) {
         let drops = vec![object.name.clone()];
         self.archive.catalogue.append(&self.archive.repository, "n2", vec![], drops).await.unwrap();
         self.archive.catalogue.append(&self.archive.repository, "n2", vec![object], vec![]).await.unwrap();
@@ -68,7 +68,7 @@ impl Setup {
 }
 
 #[tokio::test]
-async fn a_sound_archive_passes_at_every_level() {
+async fn an_intact_archive_passes_at_every_level() {
     for encrypted in [false, true] {
         let setup = setup(encrypted).await;
         for level in LEVELS {
@@ -88,31 +88,31 @@ async fn a_sound_archive_passes_at_every_level() {
 }
 
 #[tokio::test]
-async fn a_missing_or_cut_object_is_found_by_the_listing_alone() {
+async fn a_missing_or_truncated_object_is_found_at_level_1() {
     let setup = setup(true).await;
     let object = setup.object(Kind::Log, 1);
     let kept = setup.archive.repository.get(&object.name, 1 << 20).await.unwrap();
     setup.archive.repository.delete(&object.name).await.unwrap();
-    setup.found_from(Level::Exist, "it is missing").await;
+    setup.assert_fails_from(Level::Exist, "it is missing").await;
     setup.faults.put_raw(&object.name, kept.slice(..kept.len() - 1)).await;
-    setup.found_from(Level::Exist, "and should have").await;
+    setup.assert_fails_from(Level::Exist, "and should have").await;
     setup.faults.put_raw(&object.name, kept).await;
     assert!(setup.check(Level::Replay).await.unwrap().passed());
 }
 
 #[tokio::test]
-async fn a_flipped_byte_is_found_where_the_content_is_read() {
+async fn a_flipped_byte_is_found_at_level_3() {
     for encrypted in [false, true] {
         let setup = setup(encrypted).await;
         for (kind, end) in [(Kind::Log, ".log.zst"), (Kind::Full, ".snapshot.zst")] {
             let name = setup.object(kind, 0).name;
-            let sound = setup.archive.repository.get(&name, 1 << 20).await.unwrap();
+            let intact = setup.archive.repository.get(&name, 1 << 20).await.unwrap();
             assert!(name.contains(end));
-            let mut flipped = sound.to_vec();
-            flipped[sound.len() / 2] ^= 1;
+            let mut flipped = intact.to_vec();
+            flipped[intact.len() / 2] ^= 1;
             setup.faults.put_raw(&name, flipped.into()).await;
-            setup.found_from(Level::Content, &name).await;
-            setup.faults.put_raw(&name, sound).await;
+            setup.assert_fails_from(Level::Content, &name).await;
+            setup.faults.put_raw(&name, intact).await;
         }
     }
 }
@@ -121,38 +121,38 @@ async fn a_flipped_byte_is_found_where_the_content_is_read() {
 async fn a_chain_that_was_changed_is_found_though_its_end_can_be_read() {
     let setup = setup(false).await;
     let name = Layout::new(CLUSTER).manifest(3);
-    let sound = setup.archive.repository.get(&name, 1 << 20).await.unwrap();
-    let changed = String::from_utf8(sound.to_vec()).unwrap().replace("n1", "n9");
+    let intact = setup.archive.repository.get(&name, 1 << 20).await.unwrap();
+    let changed = String::from_utf8(intact.to_vec()).unwrap().replace("n1", "n9");
     setup.faults.put_raw(&name, changed.into()).await;
-    setup.found_from(Level::Exist, "does not continue the one before").await;
+    setup.assert_fails_from(Level::Exist, "does not continue the one before").await;
     setup.faults.put_raw(&name, bytes::Bytes::from_static(b"{")).await;
-    setup.found_from(Level::Exist, "manifest 3: corrupt").await;
+    setup.assert_fails_from(Level::Exist, "manifest 3: corrupt").await;
     setup.archive.repository.delete(&name).await.unwrap();
-    setup.found_from(Level::Exist, "manifest 3 is missing").await;
-    setup.faults.put_raw(&name, sound).await;
+    setup.assert_fails_from(Level::Exist, "manifest 3 is missing").await;
+    setup.faults.put_raw(&name, intact).await;
     assert!(setup.check(Level::Chain).await.unwrap().passed());
 }
 
 #[tokio::test]
-async fn a_manifest_that_is_missing_in_front_of_a_list_of_all_is_found_at_level_2() {
+async fn a_manifest_missing_before_a_base_manifest_is_found_at_level_2() {
     let mut setup = setup(false).await;
     for _ in 0..crate::backup::catalogue::BASE_EVERY {
         setup.archive.catalogue.append(&setup.archive.repository, "n1", vec![], vec![]).await.unwrap();
     }
     let name = Layout::new(CLUSTER).manifest(100);
     setup.archive.repository.delete(&name).await.unwrap();
-    setup.found_from(Level::Chain, "manifest 100 is missing").await;
+    setup.assert_fails_from(Level::Chain, "manifest 100 is missing").await;
 }
 
 #[tokio::test]
-async fn what_is_left_of_an_archive_whose_manifests_are_gone_is_told_as_that() {
+async fn objects_of_an_archive_without_manifests_are_reported_as_lost() {
     let mut setup = setup(false).await;
     let repository = setup.archive.repository.clone();
     for object in repository.list(&Layout::new(CLUSTER).chain(), None).await.unwrap() {
         repository.delete(&object.name).await.unwrap();
     }
     let report = setup.check(Level::Exist).await.unwrap();
-    assert_eq!((report.lost.len(), report.orphans.len()), (6, 0), "without any manifest all is");
+    assert_eq!((report.lost.len(), report.orphans.len()), (6, 0), "without manifests every object is lost");
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     setup.archive.catalogue = Catalogue::empty(CLUSTER);
     setup.sample.archive_full(&mut setup.archive).await;
@@ -164,7 +164,7 @@ async fn what_is_left_of_an_archive_whose_manifests_are_gone_is_told_as_that() {
 }
 
 #[tokio::test]
-async fn a_list_of_all_that_differs_from_what_was_added_is_found_at_level_2() {
+async fn a_wrong_base_manifest_is_found_at_level_2() {
     let mut setup = setup(false).await;
     let catalogue = &mut setup.archive.catalogue;
     let head = catalogue.head().unwrap();
@@ -204,23 +204,23 @@ async fn two_histories_under_one_id_are_found_at_level_2() {
     let bytes = setup.archive.repository.get(&object.name, 1 << 20).await.unwrap();
     setup.archive.repository.create(&other.name, bytes).await.unwrap();
     setup.archive.catalogue.append(&setup.archive.repository, "n2", vec![other], vec![]).await.unwrap();
-    setup.found_from(Level::Chain, "another history").await;
+    setup.assert_fails_from(Level::Chain, "another history").await;
 }
 
 #[tokio::test]
-async fn an_object_that_is_sound_but_another_is_found_at_level_3() {
+async fn an_intact_object_with_the_wrong_entries_is_found_at_level_3() {
     let mut setup = setup(false).await;
     let (log, other) = (setup.object(Kind::Log, 0), setup.object(Kind::Log, 1));
-    // The right hash, length and keys, of other entries.
+    // A valid object with a matching hash and size, but with other entries.
     let swapped = Object { bytes: other.bytes, sha256: other.sha256, plain_bytes: other.plain_bytes, ..log.clone() };
     let bytes = setup.archive.repository.get(&other.name, 1 << 20).await.unwrap();
     setup.faults.put_raw(&log.name, bytes).await;
-    setup.say(swapped).await;
-    setup.found_from(Level::Content, "does not match the manifest").await;
+    setup.relist(swapped).await;
+    setup.assert_fails_from(Level::Content, "does not match the manifest").await;
 }
 
 #[tokio::test]
-async fn a_state_that_replay_does_not_lead_to_is_found_at_level_4() {
+async fn a_wrong_state_hash_is_found_at_level_4() {
     // A member whose state machine went wrong noted this hash.
     let (repository, faults) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(2, 30));
@@ -232,7 +232,7 @@ async fn a_state_that_replay_does_not_lead_to_is_found_at_level_4() {
     let wrong = wrong.await.unwrap();
     archive.catalogue.append(&archive.repository, "n1", vec![wrong], vec![]).await.unwrap();
     let mut setup = Setup { archive, sample, faults, identities: Identities::default() };
-    setup.found_from(Level::Replay, "but was 00000000000000000000000000000063 at").await;
+    setup.assert_fails_from(Level::Replay, "but was 00000000000000000000000000000063 at").await;
     let reached = setup.check(Level::Replay).await.unwrap().reached.unwrap();
     assert_eq!(reached.0.index.get(), 29, "the last state that was right");
 
@@ -265,7 +265,7 @@ async fn gaps_split_what_can_be_restored_and_each_part_is_replayed() {
 }
 
 #[tokio::test]
-async fn what_could_not_be_checked_is_an_error_and_not_damage() {
+async fn a_check_that_cannot_run_is_an_error_and_not_corruption() {
     let mut setup = setup(true).await;
     setup.faults.set(Fault::Break(".age"));
     assert!(matches!(setup.check(Level::Content).await, Err(VerifyError::Store(error)) if error.is_transient()));
@@ -287,14 +287,14 @@ async fn what_could_not_be_checked_is_an_error_and_not_damage() {
 }
 
 #[tokio::test]
-async fn what_a_newer_program_wrote_is_an_error_and_not_damage() {
+async fn a_newer_format_is_an_error_and_not_corruption() {
     for (kind, magic) in [(Kind::Log, *b"QLGH"), (Kind::Full, *b"QSNH")] {
         let mut setup = setup(false).await;
         let object = setup.object(kind, 0);
         let sealed = setup.archive.repository.get(&object.name, 1 << 20).await.unwrap();
         let mut plain = zstd::decode_all(&sealed[..]).unwrap();
         let at = plain.windows(4).position(|bytes| bytes == magic).unwrap();
-        // The frame ends where its checksum is that of all before it.
+        // Find the end of the frame by its checksum, which covers all of the frame's earlier bytes.
         let end = (at + 5..plain.len() - 4)
             .find(|end| crc32c::crc32c(&plain[at..*end]).to_le_bytes() == plain[*end..*end + 4])
             .unwrap();
@@ -303,7 +303,7 @@ async fn what_a_newer_program_wrote_is_an_error_and_not_damage() {
         let sealed = zstd::encode_all(&plain[..], 1).unwrap();
         let sha256 = Sha(Sha256::digest(&sealed).into());
         setup.faults.put_raw(&object.name, sealed.clone().into()).await;
-        setup.say(Object { bytes: sealed.len() as u64, sha256, ..object.clone() }).await;
+        setup.relist(Object { bytes: sealed.len() as u64, sha256, ..object.clone() }).await;
         assert!(setup.check(Level::Chain).await.unwrap().passed());
         for level in [Level::Content, Level::Replay] {
             let error = setup.check(level).await.unwrap_err();
@@ -314,24 +314,25 @@ async fn what_a_newer_program_wrote_is_an_error_and_not_damage() {
 }
 
 #[tokio::test]
-async fn what_a_key_does_not_open_is_found_where_it_opens_the_rest() {
+async fn one_object_encrypted_to_another_key_is_a_finding() {
     let mut setup = setup(true).await;
     setup.sample.grow(10);
     setup.archive.recipients = Recipients::parse(&[Identities::generate().1]).unwrap();
     let name = setup.sample.archive_log(&mut setup.archive, 70..=79).await;
     for level in [Level::Content, Level::Replay] {
         let report = setup.check(level).await.unwrap();
-        let shut: Vec<_> = report.findings.iter().map(|finding| (finding.object.as_deref(), finding.advice)).collect();
+        let findings: Vec<_> =
+            report.findings.iter().map(|finding| (finding.object.as_deref(), finding.advice)).collect();
         assert!(!report.passed(), "level {level:?}");
         assert!(
-            matches!(&shut[..], [(Some(object), advice)] if *object == name && advice.contains("--identity")),
-            "{shut:?}"
+            matches!(&findings[..], [(Some(object), advice)] if *object == name && advice.contains("--identity")),
+            "{findings:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn orphans_and_a_clock_that_differs_are_told_but_no_damage() {
+async fn orphans_and_clock_skew_are_notes_and_not_corruption() {
     let setup = setup(false).await;
     let orphan = Layout::new(CLUSTER).full(99, 1, false);
     setup.archive.repository.create(&orphan, "x".into()).await.unwrap();
@@ -364,12 +365,12 @@ async fn an_archive_without_a_snapshot_does_not_pass() {
     let (mut archive, sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(4, 20));
     sample.archive_log(&mut archive, 0..=19).await;
     let setup = Setup { archive, sample, faults, identities: Identities::default() };
-    setup.found_from(Level::Exist, "nothing can be restored").await;
+    setup.assert_fails_from(Level::Exist, "nothing can be restored").await;
     assert_eq!(setup.check(Level::Replay).await.unwrap().entries, 20);
 }
 
 #[tokio::test]
-async fn progress_ends_with_every_byte() {
+async fn progress_reaches_the_total_size() {
     let setup = setup(true).await;
     let (seen, total) = (AtomicU64::new(0), AtomicU64::new(0));
     let scope =

@@ -7,7 +7,7 @@ use crate::backup::marker;
 use crate::backup::transfer::store_entries;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_archive_that_somebody_removed_is_noticed_and_begun_anew() {
+async fn a_deleted_archive_is_started_again() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -34,22 +34,22 @@ async fn empty(repository: &Repository) {
 }
 
 #[tokio::test]
-async fn what_comes_behind_an_archive_that_was_emptied_is_not_told_as_archived_and_the_loss_stays_told() {
+async fn entries_after_an_emptied_archive_do_not_count_as_archived_and_the_loss_stays_reported() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
     empty(&repository).await;
     node.write(10);
-    let mut told = None;
-    let lost = running.until("it is told", |status| {
-        told = told.max(status.archived.map(|archived| archived.position.index.get()));
+    let mut reported = None;
+    let lost = running.until("the failure is reported", |status| {
+        reported = reported.max(status.archived.map(|archived| archived.position.index.get()));
         status.lost.is_some()
     });
     let lost = lost.await.lost.unwrap();
-    assert_eq!((told, lost.upto), (Some(9), Some(LogIndex::new(9))), "nobody was told that more was archived");
+    assert_eq!((reported, lost.upto), (Some(9), Some(LogIndex::new(9))), "no later entry counted as archived");
     assert!(lost.what.contains("emptied or replaced"), "{}", lost.what);
-    // A new archive is begun, with a full snapshot, and what happened is not forgotten.
+    // A new archive starts with a full snapshot, and the loss is still reported.
     let status = running.archived(19).await;
     assert_eq!((status.lost, status.failing), (Some(lost), None));
     let chain = check(&repository, &node, &Identities::default()).await;
@@ -57,7 +57,7 @@ async fn what_comes_behind_an_archive_that_was_emptied_is_not_told_as_archived_a
 }
 
 #[tokio::test]
-async fn an_archive_that_is_emptied_while_nothing_is_written_is_told() {
+async fn an_archive_emptied_while_idle_is_reported() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -66,13 +66,13 @@ async fn an_archive_that_is_emptied_while_nothing_is_written_is_told() {
     tokio::time::pause();
     tokio::time::advance(super::super::worker::CHECK_INTERVAL).await;
     tokio::time::resume();
-    let lost = running.until("it is told", |status| status.lost.is_some()).await.lost.unwrap();
+    let lost = running.until("the failure is reported", |status| status.lost.is_some()).await.lost.unwrap();
     assert!(lost.what.contains("emptied or replaced"), "{}", lost.what);
     assert_eq!(running.archived(9).await.lost, Some(lost));
 }
 
 #[tokio::test]
-async fn a_full_snapshot_that_is_gone_is_noticed_before_more_is_told_as_archived_behind_it() {
+async fn a_missing_snapshot_is_detected_before_later_entries_count_as_archived() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -80,13 +80,13 @@ async fn a_full_snapshot_that_is_gone_is_noticed_before_more_is_told_as_archived
     let full = Catalogue::read(&repository, CLUSTER).await.unwrap().fulls()[0].name.clone();
     repository.delete(&full).await.unwrap();
     node.write(10);
-    let status = running.until("it is told", |status| status.lost.is_some()).await;
+    let status = running.until("the failure is reported", |status| status.lost.is_some()).await;
     assert!(status.lost.unwrap().what.contains(&full));
     assert!(status.archived.is_none_or(|archived| archived.position.index.get() == 9));
 }
 
 #[tokio::test]
-async fn who_waits_for_its_turn_counts_no_more_on_an_archive_that_was_emptied() {
+async fn a_standby_detects_an_emptied_archive() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -96,15 +96,15 @@ async fn who_waits_for_its_turn_counts_no_more_on_an_archive_that_was_emptied() 
     tokio::time::pause();
     tokio::time::advance(RECHECK_INTERVAL * 2).await;
     tokio::time::resume();
-    let status = running.until("it is told", |status| status.archived.is_none()).await;
+    let status = running.until("the failure is reported", |status| status.archived.is_none()).await;
     assert!(status.errors > 0);
-    // What comes then is a new archive.
+    // Once active again, the node starts a new archive.
     running.active.send_replace(true);
     running.archived(9).await;
     check(&repository, &node, &Identities::default()).await;
 }
 
-/// Removes the newest full snapshot; gives its name.
+/// Deletes the newest full snapshot and returns its name.
 async fn remove_full(repository: &Repository) -> String {
     let full = Catalogue::read(repository, CLUSTER).await.unwrap().newest_full().unwrap().name.clone();
     repository.delete(&full).await.unwrap();
@@ -112,51 +112,51 @@ async fn remove_full(repository: &Repository) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_the_newest_full_snapshot_is_gone_nothing_is_sent_or_told_before_another_one_is_there() {
+async fn log_uploads_pause_until_a_missing_snapshot_is_replaced() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
-    // The next one takes long.
+    // Block the next snapshot.
     node.snapshots.send_replace(false);
     let full = remove_full(&repository).await;
     node.write(10);
     let begun = |status: &ArchiverStatus| status.lost.is_some() && status.full_under_way;
-    let lost = running.until("another one is begun", begun).await;
-    let told = lost.lost.clone().unwrap();
-    assert!(told.what.contains(&full) && told.upto == Some(LogIndex::new(9)), "{told:?}");
+    let lost = running.until("a new snapshot starts", begun).await;
+    let reported = lost.lost.clone().unwrap();
+    assert!(reported.what.contains(&full) && reported.upto == Some(LogIndex::new(9)), "{reported:?}");
     node.write(10);
     running.handle.request_revision(node.reached().unwrap().state.revision);
     running.handle.request_snapshot();
     tokio::time::sleep(3 * super::super::worker::CHECK_INTERVAL).await;
     let status = running.handle.status().borrow().clone();
-    assert_eq!((status.archived, status.full, status.errors), (None, None, 1), "somebody would count on it");
-    assert!(status.full_under_way, "what was begun is not given up");
+    assert_eq!((status.archived, status.full, status.errors), (None, None, 1), "lost data must not count as archived");
+    assert!(status.full_under_way, "the running snapshot is not cancelled");
     assert_eq!(status.sent_log.objects, lost.sent_log.objects);
     node.snapshots.send_replace(true);
     let status = running.archived(29).await;
-    assert_eq!((status.errors, status.lost), (1, Some(told)));
+    assert_eq!((status.errors, status.lost), (1, Some(reported)));
     node.write(10);
     running.archived(39).await;
     let chain = check(&repository, &node, &Identities::default()).await;
     let newest = chain.newest_full().unwrap();
     assert_eq!((chain.fulls().len(), newest.last.index), (2, 29));
-    assert_eq!(chain.fulls()[0].name, full, "should somebody put it back, it is of use");
+    assert_eq!(chain.fulls()[0].name, full, "the missing snapshot stays listed in case it is put back");
     repository.head(&newest.name).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_snapshot_that_is_gone_while_nothing_is_written_or_no_node_runs_is_replaced_by_one_of_the_same_state() {
+async fn a_snapshot_lost_while_idle_or_stopped_is_replaced_at_the_same_position() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
     let gone = remove_full(&repository).await;
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL).await;
-    running.until("it is told", |status| status.lost.is_some()).await;
+    running.until("the failure is reported", |status| status.lost.is_some()).await;
     running.archived(9).await;
     let chain = check(&repository, &node, &Identities::default()).await;
-    assert!(chain.fulls().len() == 1 && chain.fulls()[0].name != gone, "that is the newest, whatever its name");
+    assert!(chain.fulls().len() == 1 && chain.fulls()[0].name != gone, "only the replacement is listed");
     drop(running);
     remove_full(&repository).await;
     let running = Running::start(&node, &repository, settings(), "n2");
@@ -167,7 +167,7 @@ async fn a_full_snapshot_that_is_gone_while_nothing_is_written_or_no_node_runs_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_it_before_another_full_snapshot() {
+async fn after_a_segment_is_lost_nothing_counts_as_archived_until_the_next_snapshot() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -177,18 +177,18 @@ async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_i
         running.archived(last).await;
     }
     let chain = Catalogue::read(&repository, CLUSTER).await.unwrap();
-    let pieces = chain.follow(chain.newest_full().unwrap().last.into()).1;
-    let gone = &pieces[pieces.len() / 2].name;
+    let segments = chain.follow(chain.newest_full().unwrap().last.into()).1;
+    let gone = &segments[segments.len() / 2].name;
     repository.delete(gone).await.unwrap();
     node.snapshots.send_replace(false);
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL).await;
     let lost = |status: &ArchiverStatus| status.lost.is_some() && status.full_under_way;
-    let status = running.until("it is told, and a full snapshot is begun", lost).await;
+    let status = running.until("the loss is reported and a full snapshot starts", lost).await;
     assert!(status.lost.as_ref().unwrap().what.contains(gone), "{status:?}");
     node.write(10);
     running.handle.request_revision(node.reached().unwrap().state.revision);
     tokio::time::sleep(3 * super::super::worker::CHECK_INTERVAL).await;
-    assert_eq!(running.handle.status().borrow().archived, None, "somebody would count on it");
+    assert_eq!(running.handle.status().borrow().archived, None, "lost data must not count as archived");
     node.snapshots.send_replace(true);
     let status = running.archived(49).await;
     assert_eq!((status.errors, status.full.unwrap().position.index), (1, LogIndex::new(49)));
@@ -200,7 +200,7 @@ async fn a_piece_of_the_log_that_is_gone_is_noticed_and_nothing_is_told_behind_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lags_puts_no_older_state_in_the_target_of_one_that_is_gone() {
+async fn a_lagging_node_does_not_replace_a_missing_snapshot_with_an_older_one() {
     let (node, lagging, repository) = (Node::new(), Node::new(), memory());
     node.write(20);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -209,7 +209,7 @@ async fn who_lags_puts_no_older_state_in_the_target_of_one_that_is_gone() {
     remove_full(&repository).await;
     lagging.write(10);
     let running = Running::start(&lagging, &repository, settings(), "n2");
-    running.until("it is told", |status| status.lost.is_some()).await;
+    running.until("the failure is reported", |status| status.lost.is_some()).await;
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL).await;
     let status = running.handle.status().borrow().clone();
     assert_eq!((status.archived, status.full_under_way, status.sent_full.objects), (None, false, 0));
@@ -218,7 +218,7 @@ async fn who_lags_puts_no_older_state_in_the_target_of_one_that_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_its_turn_counts_no_more_on_an_archive_without_its_newest_full_snapshot() {
+async fn a_standby_detects_that_the_newest_snapshot_is_missing() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -227,14 +227,14 @@ async fn who_waits_for_its_turn_counts_no_more_on_an_archive_without_its_newest_
     tokio::task::yield_now().await;
     remove_full(&repository).await;
     tokio::time::sleep(RECHECK_INTERVAL).await;
-    let status = running.until("it is told", |status| status.archived.is_none()).await;
+    let status = running.until("the failure is reported", |status| status.archived.is_none()).await;
     assert!(status.lost.is_some(), "{status:?}");
     running.active.send_replace(true);
     running.archived(9).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chain_that_is_broken_is_told_and_not_added_to_and_goes_on_once_it_is_mended() {
+async fn a_broken_chain_is_reported_and_pauses_archiving_until_repaired() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -256,22 +256,23 @@ async fn a_chain_that_is_broken_is_told_and_not_added_to_and_goes_on_once_it_is_
             _ => repository.create(&layout.manifest(2), other.into()).await.unwrap(),
         }
         let running = Running::start(&node, &repository, settings(), "n2");
-        let status = running.until("it is told", |status| status.broken.is_some() && status.errors > 3).await;
+        let status =
+            running.until("the failure is reported", |status| status.broken.is_some() && status.errors > 3).await;
         let broken = status.broken.clone().unwrap();
         assert!(broken.error.contains("manifest 2") || broken.error.contains("manifest 3"), "{}", broken.error);
-        assert_eq!((status.archived, status.sent_full.objects), (None, 0), "nothing is begun beside it");
+        assert_eq!((status.archived, status.sent_full.objects), (None, 0), "no second archive is started");
         if damage != "gone" {
             repository.delete(&layout.manifest(2)).await.unwrap();
         }
         repository.create(&layout.manifest(2), sound.clone()).await.unwrap();
         let status = running.archived(39).await;
-        assert_eq!((status.broken, status.sent_full.objects), (None, 0), "it goes on where it was");
+        assert_eq!((status.broken, status.sent_full.objects), (None, 0), "the same archive continues");
     }
     assert_eq!(check(&repository, &node, &Identities::default()).await, before);
 }
 
-/// Whether whoever restores finds all that the node has.
-async fn is_whole(repository: &Repository, node: &Node) {
+/// Asserts that a restore would find all of the node's data.
+async fn assert_restorable(repository: &Repository, node: &Node) {
     assert!(marker::read(repository).await.unwrap().is_some());
     assert_eq!(marker::clusters(repository).await.unwrap(), [CLUSTER]);
     let chain = check(repository, node, &Identities::default()).await;
@@ -281,18 +282,18 @@ async fn is_whole(repository: &Repository, node: &Node) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_target_that_is_emptied_behind_any_request_is_begun_anew_and_nothing_is_told_before_it_can_be_restored() {
+async fn a_target_emptied_after_any_request_gets_a_new_restorable_archive() {
     for in_use in [false, true] {
         for requests in 0..40 {
             let (node, (repository, faults)) = (Node::new(), Faults::repository());
             node.write(10);
             if !in_use {
-                faults.set(Fault::EmptiedBehind(requests));
+                faults.set(Fault::EmptiedAfter(requests));
             }
             let running = Running::start(&node, &repository, settings(), "n1");
             let before = running.archived(9).await;
             if in_use {
-                faults.set(Fault::EmptiedBehind(requests));
+                faults.set(Fault::EmptiedAfter(requests));
             }
             while !faults.is_clear() {
                 node.write(10);
@@ -300,15 +301,15 @@ async fn a_target_that_is_emptied_behind_any_request_is_begun_anew_and_nothing_i
             }
             node.write(10);
             let status = running.archived(node.last()).await;
-            is_whole(&faults.sound(), &node).await;
-            assert!(status.lost.is_some() || !in_use, "behind {requests}: {before:?} {status:?}");
+            assert_restorable(&faults.without_faults(), &node).await;
+            assert!(status.lost.is_some() || !in_use, "after {requests}: {before:?} {status:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_appended_while_a_target_is_emptied_is_told_only_where_that_came_later() {
-    let course = async |requests| {
+async fn an_append_fails_if_the_target_is_emptied_during_it() {
+    let append_emptied_after = async |requests| {
         let (repository, faults) = Faults::repository();
         let (node, handle) = (Node::new(), ArchiverHandle::default());
         let mut worker = outcomes::worker(&node, &repository, &handle).await;
@@ -316,22 +317,22 @@ async fn what_is_appended_while_a_target_is_emptied_is_told_only_where_that_came
         let entries = node.inner.lock().log[10..].to_vec();
         let object = store_entries(&repository, CLUSTER, after, entries, None, &Recipients::default()).await.unwrap();
         let shipment = LogUpload { is_confirmed: None, after, upto: node.reached().unwrap(), at: clock::now() };
-        faults.set(Fault::EmptiedBehind(requests));
-        let told = worker.finish(JobOutcome::Shipped(shipment, UploadedObject { object, at: clock::wall() })).await;
-        (told.is_ok(), faults.is_clear())
+        faults.set(Fault::EmptiedAfter(requests));
+        let reported = worker.finish(JobOutcome::Shipped(shipment, UploadedObject { object, at: clock::wall() })).await;
+        (reported.is_ok(), faults.is_clear())
     };
     for requests in 0.. {
-        let (told, is_emptied) = course(requests).await;
+        let (reported, is_emptied) = append_emptied_after(requests).await;
         if !is_emptied {
-            assert!(told && requests > 5, "{requests}");
+            assert!(reported && requests > 5, "{requests}");
             return;
         }
-        assert!(!told, "emptied behind request {requests} of those that tell it");
+        assert!(!reported, "the append succeeded although the target was emptied after request {requests}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_empties_a_target_slowly_and_misses_what_comes_meanwhile_leaves_one_that_is_begun_anew() {
+async fn a_target_emptied_slowly_during_uploads_gets_a_new_archive() {
     for order in [
         ["chain", "full", "log", REPOSITORY],
         [REPOSITORY, "log", "full", "chain"],
@@ -362,14 +363,14 @@ async fn who_empties_a_target_slowly_and_misses_what_comes_meanwhile_leaves_one_
             }
             node.write(10);
             let status = running.archived(node.last()).await;
-            is_whole(&repository, &node).await;
+            assert_restorable(&repository, &node).await;
             assert!(status.lost.is_some() && status.broken.is_none(), "{order:?}: {status:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_marker_that_alone_is_gone_is_put_back_with_the_next_manifest_and_without_one_in_a_minute() {
+async fn a_deleted_marker_is_recreated_by_the_next_append_or_periodic_check() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -377,16 +378,16 @@ async fn a_marker_that_alone_is_gone_is_put_back_with_the_next_manifest_and_with
     repository.delete(REPOSITORY).await.unwrap();
     node.write(10);
     running.archived(19).await;
-    is_whole(&repository, &node).await;
+    assert_restorable(&repository, &node).await;
     repository.delete(REPOSITORY).await.unwrap();
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL * 2).await;
-    is_whole(&repository, &node).await;
+    assert_restorable(&repository, &node).await;
     let status = running.handle.status().borrow().clone();
     assert_eq!((status.errors, status.lost, status.sent_full.objects), (0, None, 1), "nothing else is done");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_manifest_that_is_gone_from_the_middle_is_told_within_a_minute() {
+async fn a_manifest_missing_mid_chain_is_reported_by_the_periodic_check() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -397,6 +398,6 @@ async fn a_manifest_that_is_gone_from_the_middle_is_told_within_a_minute() {
     running.archived(node.last()).await;
     repository.delete(&Layout::new(CLUSTER).manifest(3)).await.unwrap();
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL * 2).await;
-    let status = running.until("it is told", |status| status.broken.is_some()).await;
+    let status = running.until("the failure is reported", |status| status.broken.is_some()).await;
     assert_eq!(status.archived, None, "a restore would refuse");
 }

@@ -37,13 +37,13 @@ use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, 
 const CLUSTER: ClusterId = ClusterId::new(7);
 
 /// How long anything may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node: a log, the state it gives, and the state hashes on the way.
+/// A fake node: a log, its state machine, and the state hash after each entry.
 struct Node {
     dir: TempDir,
     inner: Mutex<Inner>,
-    /// Whether snapshots come to an end.
+    /// Snapshots block while this is false.
     snapshots: latest_value::Sender<bool>,
 }
 
@@ -53,7 +53,7 @@ struct Inner {
     purged: Option<LogPosition>,
     marks: BTreeMap<u64, StateMark>,
     bytes: u64,
-    /// Whether it gives no entries for the time being.
+    /// Whether reading entries hangs.
     stuck: bool,
 }
 
@@ -66,7 +66,7 @@ impl Node {
         Arc::new(Self { dir, inner, snapshots })
     }
 
-    /// Applies so many more entries, a blank and a membership among them now and then.
+    /// Appends and applies `entries` entries, including some blank and membership entries.
     fn write(&self, entries: u64) {
         let mut inner = self.inner.lock();
         for _ in 0..entries {
@@ -148,8 +148,8 @@ impl LogSource for Node {
         if let Some(purged) = inner.purged.filter(|purged| purged.index.get() >= first) {
             return Err(SourceError::Gone { purged });
         }
-        let behind = inner.log.iter().filter(|entry| (first..=upto.get()).contains(&entry.position.index.get()));
-        Ok(behind.take(usize::try_from(bytes_max / 100).unwrap().max(1)).cloned().collect())
+        let later = inner.log.iter().filter(|entry| (first..=upto.get()).contains(&entry.position.index.get()));
+        Ok(later.take(usize::try_from(bytes_max / 100).unwrap().max(1)).cloned().collect())
     }
 
     async fn snapshot(&self) -> Result<SourceSnapshot, SourceError> {
@@ -169,7 +169,7 @@ fn settings() -> TargetSettings {
     TargetSettings { flush_interval: Duration::from_millis(5), ..TargetSettings::sample() }
 }
 
-/// An archiver at work; ends with this.
+/// A running archiver, which stops when this is dropped.
 struct Running {
     handle: Arc<ArchiverHandle>,
     active: latest_value::Sender<bool>,
@@ -186,13 +186,13 @@ impl Running {
         Self { handle, active, _task: task }
     }
 
-    /// Waits until what it tells is so.
+    /// Waits until the archiver's status satisfies `holds`.
     async fn until(&self, what: &str, holds: impl FnMut(&ArchiverStatus) -> bool) -> ArchiverStatus {
         let mut status = self.handle.status();
-        let told = tokio::time::timeout(PATIENCE, status.wait_for(holds)).await;
-        match told {
-            Ok(told) => told.unwrap().clone(),
-            Err(_) => panic!("not within {PATIENCE:?}: {what}: {:?}", *self.handle.status().borrow()),
+        let reported = tokio::time::timeout(TIMEOUT, status.wait_for(holds)).await;
+        match reported {
+            Ok(reported) => reported.unwrap().clone(),
+            Err(_) => panic!("not within {TIMEOUT:?}: {what}: {:?}", *self.handle.status().borrow()),
         }
     }
 
@@ -212,7 +212,7 @@ async fn unpacked(repository: &Repository, object: &Object, keys: &Identities) -
     plain
 }
 
-/// Reads the archive back: every entry behind the oldest full snapshot is there, and the states are those of the node.
+/// Reads the archive back. Asserts that it has every entry after the oldest full snapshot, and the node's state hashes.
 async fn check(repository: &Repository, node: &Node, keys: &Identities) -> Catalogue {
     let chain = Catalogue::read(repository, CLUSTER).await.unwrap();
     let begin = LogPosition::from(chain.fulls().first().expect("a full snapshot").last);
@@ -254,7 +254,7 @@ async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
         node.write(7);
         running.archived(node.last()).await;
     }
-    // More than one object holds.
+    // More entries than fit in one object.
     node.write(500);
     let status = running.archived(node.last()).await;
     assert_eq!(status.archived.unwrap().revision, node.reached().unwrap().state.revision);
@@ -262,13 +262,13 @@ async fn a_full_snapshot_comes_first_and_then_every_entry_without_a_gap() {
     let chain = check(&repository, &node, &private).await;
     assert_eq!(chain.fulls()[0].last.index, 24);
     assert!(chain.segments().len() >= 500 / 20 + 10);
-    // The last object of each flush knows the state behind it.
+    // The last object of each flush records the state after it.
     assert_eq!(chain.segments().last().unwrap().state.unwrap().revision, status.archived.unwrap().revision.get());
     assert!(chain.objects().all(|object| object.name.ends_with(".age")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopped_anywhere_it_leaves_an_archive_that_the_next_one_continues() {
+async fn an_archiver_cancelled_at_any_point_leaves_an_archive_that_the_next_one_continues() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     for polls in 1..60_usize {
@@ -295,7 +295,7 @@ async fn stopped_anywhere_it_leaves_an_archive_that_the_next_one_continues() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_that_archive_at_the_same_time_leave_neither_gap_nor_harm() {
+async fn concurrent_archivers_leave_a_complete_archive() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let one = Running::start(&node, &repository, settings(), "n1");
@@ -309,12 +309,12 @@ async fn two_that_archive_at_the_same_time_leave_neither_gap_nor_harm() {
     }
     let status = two.archived(node.last()).await;
     assert_eq!(status.errors, 0);
-    assert!(overtaken > 0, "they never met");
+    assert!(overtaken > 0, "the archivers never conflicted");
     check(&repository, &node, &Identities::default()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_node_goes_on_where_the_one_before_it_stopped() {
+async fn another_node_continues_where_the_previous_archiver_stopped() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let one = Running::start(&node, &repository, settings(), "n1");

@@ -4,7 +4,7 @@ use super::super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::*;
 use crate::backup::transfer::{store_entries, store_snapshot};
 
-/// A worker behind an archive that ends with entry 9 of a node that has thirty.
+/// A worker whose archive ends at entry 9, for a node with thirty entries.
 pub(super) async fn worker<'a>(
     node: &Arc<Node>,
     repository: &Repository,
@@ -28,17 +28,17 @@ fn position(node: &Node, index: usize) -> LogPosition {
 }
 
 #[tokio::test]
-async fn that_entries_are_gone_is_no_news_where_another_node_has_archived_them() {
+async fn purged_entries_are_no_gap_if_another_node_archived_them() {
     let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     let mut worker = worker(&node, &repository, &handle).await;
     let purged = position(&node, 7);
-    // Asked for entries behind 5, when the archive ended there.
+    // This job asked for the entries after 5, when the archive still ended there.
     worker.urgent = false;
     worker.finish(JobOutcome::Gone { after: Some(position(&node, 5)), purged }).await.unwrap();
     assert_eq!(handle.status().borrow().gap, None);
-    assert!(!worker.bridging && worker.urgent, "it looks again, from where the archive ends now");
+    assert!(!worker.bridging && worker.urgent, "the worker retries from the new end of the archive");
     assert_eq!(worker.shipped, Some(position(&node, 9)));
-    // And those that were wanted.
+    // Now entries that are not archived yet are purged.
     let purged = position(&node, 15);
     worker.finish(JobOutcome::Gone { after: worker.shipped, purged }).await.unwrap();
     let gap = handle.status().borrow().gap.unwrap();
@@ -46,7 +46,7 @@ async fn that_entries_are_gone_is_no_news_where_another_node_has_archived_them()
 }
 
 #[tokio::test]
-async fn an_object_that_was_stored_long_ago_is_not_named_but_sent_again() {
+async fn an_object_uploaded_too_long_ago_is_not_listed() {
     let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     let mut worker = worker(&node, &repository, &handle).await;
     let (after, entries) = (worker.shipped, node.inner.lock().log[10..].to_vec());
@@ -63,7 +63,7 @@ async fn an_object_that_was_stored_long_ago_is_not_named_but_sent_again() {
 }
 
 #[tokio::test]
-async fn a_full_snapshot_that_comes_behind_a_newer_one_begins_no_part_of_the_archive_that_nothing_follows() {
+async fn a_snapshot_that_finishes_after_a_newer_one_is_not_listed() {
     let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     node.write(10);
     let snapshot = node.snapshot().await.unwrap();
@@ -72,8 +72,8 @@ async fn a_full_snapshot_that_comes_behind_a_newer_one_begins_no_part_of_the_arc
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(29).await;
     drop(running);
-    let (nobody, pace) = (Recipients::default(), |_| std::future::ready(()));
-    let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &nobody, pace);
+    let (no_recipients, pace) = (Recipients::default(), |_| std::future::ready(()));
+    let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &no_recipients, pace);
     let stored = UploadedObject { object: stored.await.unwrap(), at: clock::wall() };
     let source = Arc::clone(&node);
     let bandwidth = ByteRateLimiter::new(None);

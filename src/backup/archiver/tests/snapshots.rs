@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gap_is_bridged_by_a_full_snapshot_and_told() {
+async fn a_gap_is_bridged_by_a_full_snapshot_and_reported() {
     let (node, repository) = (Node::new(), memory());
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -14,7 +14,7 @@ async fn a_gap_is_bridged_by_a_full_snapshot_and_told() {
     running.active.send_replace(true);
     node.write(10);
     running.archived(node.last()).await;
-    let gap = running.until("the gap is told", |status| status.gap.is_some_and(|gap| gap.until.is_some())).await;
+    let gap = running.until("the gap is reported", |status| status.gap.is_some_and(|gap| gap.until.is_some())).await;
     assert!(gap.gap.unwrap().after.get() >= 29 && gap.gap.unwrap().until.unwrap().get() >= 80);
     node.write(40);
     running.archived(node.last()).await;
@@ -22,8 +22,8 @@ async fn a_gap_is_bridged_by_a_full_snapshot_and_told() {
     assert_eq!(chain.fulls().len(), 2, "one bridge is enough");
     assert_eq!(chain.end().unwrap().index.get(), node.last());
     let bridge = chain.fulls()[1].last;
-    let behind = chain.follow(bridge.into()).1;
-    assert_eq!(behind.first().unwrap().previous, Some(bridge), "the log goes on right behind it");
+    let later = chain.follow(bridge.into()).1;
+    assert_eq!(later.first().unwrap().previous, Some(bridge), "the log continues right after the snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,18 +40,18 @@ async fn a_log_that_begins_within_the_archive_needs_no_bridge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_objects_become_one_and_the_archive_stays_the_same() {
+async fn merging_small_objects_preserves_the_archived_entries() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let merging = TargetSettings { merge_interval: Duration::from_millis(300), ..settings() };
     let running = Running::start(&node, &repository, merging, "n1");
     running.archived(9).await;
-    let give_up = clock::now() + PATIENCE;
-    // Until the last third of a second, which is not merged yet, is less than half of all.
+    let deadline = clock::now() + TIMEOUT;
+    // Write until the objects of the last 300 ms, which are not merged yet, are less than half of all uploads.
     let merged =
         |status: &ArchiverStatus| status.sent_merged.objects >= 3 && status.objects < status.sent_log.objects / 2;
     while !merged(&running.handle.status().borrow()) {
-        assert!(clock::now() < give_up, "objects are not merged: {:?}", *running.handle.status().borrow());
+        assert!(clock::now() < deadline, "objects are not merged: {:?}", *running.handle.status().borrow());
         node.write(3);
         running.archived(node.last()).await;
     }
@@ -61,14 +61,14 @@ async fn small_objects_become_one_and_the_archive_stays_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_snapshots_come_when_asked_for_and_by_their_schedule_but_not_for_nothing() {
+async fn a_snapshot_is_uploaded_on_request_but_not_on_schedule_for_an_unchanged_state() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
     running.archived(9).await;
     node.write(10);
     running.handle.request_snapshot();
-    let status = running.until("it is sent", |status| status.sent_full.objects == 2).await;
+    let status = running.until("the snapshot is uploaded", |status| status.sent_full.objects == 2).await;
     assert_eq!(status.full.unwrap().position.index.get(), 19);
     drop(running);
     let chain = Catalogue::read(&repository, CLUSTER).await.unwrap();
@@ -77,7 +77,7 @@ async fn full_snapshots_come_when_asked_for_and_by_their_schedule_but_not_for_no
     let minutes = TargetSettings { full: "* * * * *".parse().unwrap(), ..settings() };
     assert!(minutes.full.next_after(WallTime::new(made_at)).unwrap().get() - made_at <= 60_000);
     let running = Running::start(&node, &repository, minutes, "n1");
-    let status = running.until("it has looked", |status| status.covered_at.is_some()).await;
+    let status = running.until("the archiver has checked for work", |status| status.covered_at.is_some()).await;
     assert_eq!((status.sent_full.objects, status.full_under_way), (0, false), "the state is the same");
     check(&repository, &node, &Identities::default()).await;
 }
@@ -96,7 +96,7 @@ async fn without_the_log_only_full_snapshots_are_archived() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_whole_state_that_overtakes_the_log_is_not_taken_for_its_end() {
+async fn entries_before_a_newer_snapshot_are_still_archived() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, settings(), "n1");
@@ -105,7 +105,7 @@ async fn a_whole_state_that_overtakes_the_log_is_not_taken_for_its_end() {
     node.write(20);
     running.handle.request_snapshot();
     let status = running.archived(29).await;
-    assert_eq!(status.shipped.unwrap().index.get(), 9, "what lies between is still wanted");
+    assert_eq!(status.shipped.unwrap().index.get(), 9, "the entries in between must still be uploaded");
     drop(running);
     node.inner.lock().stuck = false;
     let running = Running::start(&node, &repository, settings(), "n1");

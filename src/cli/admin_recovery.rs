@@ -62,7 +62,7 @@ impl RecoverAdmin {
             () = tokio::time::sleep(timeout + RESULT_GRACE) => None,
             () = interrupted => None,
         };
-        result.unwrap_or_else(|| Err(give_up(&files))).map_err(|error| failure(error, &request.id))?;
+        result.unwrap_or_else(|| Err(withdraw(&files))).map_err(|error| failure(error, &request.id))?;
         let mut out = global.out();
         match out.format {
             Format::Json => out.json(&serde_json::json!({
@@ -103,7 +103,7 @@ async fn result_of(files: &RequestFiles) -> Result<(), RecoveryError> {
 }
 
 /// Withdraws the request, unless the node has it already.
-fn give_up(files: &RequestFiles) -> RecoveryError {
+fn withdraw(files: &RequestFiles) -> RecoveryError {
     if !files.claim() {
         return RecoveryError::Unknown("the node has read the request, but has not reported a result".to_owned());
     }

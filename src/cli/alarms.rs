@@ -36,13 +36,13 @@ impl Alarms {
             [] => String::new(),
             silent => format!("{} did not answer, so alarms may be missing", silent.join(", ")),
         };
-        let standing = match reply.alarms.len() {
+        let summary = match reply.alarms.len() {
             0 if silent.is_empty() => return Ok(()),
             0 => return Err(Failure::unavailable(format!("the members that answered have no alarms, but {silent}"))),
             1 => "1 alarm is active".to_owned(),
             count => format!("{count} alarms are active"),
         };
-        Err(Failure::refused(if silent.is_empty() { standing } else { format!("{standing}; {silent}") }))
+        Err(Failure::refused(if silent.is_empty() { summary } else { format!("{summary}; {silent}") }))
     }
 }
 

@@ -25,7 +25,7 @@ use crate::node::RestoreError;
 use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, WallTime};
 
-/// How a store is reached, beside its URL.
+/// The object store's options and credentials.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct StoreArgs {
     /// Object store option, such as aws_region=eu-central-1; the environment is read too
@@ -34,7 +34,7 @@ pub(super) struct StoreArgs {
     /// File with object store options, one NAME=VALUE per line; use it for credentials that are not in the environment
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// More of them, that come from the node which has started this.
+    /// Further options, from the node that started this command.
     #[arg(skip)]
     given: StoreOptions,
     /// The options of a backup target that was given by name. All other sources override them.
@@ -42,7 +42,7 @@ pub(super) struct StoreArgs {
     defaults: target::Options,
 }
 
-/// The private keys that open what is encrypted.
+/// The private keys that decrypt an archive.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct KeyArgs {
     /// File with a private key that decrypts the archive, as age-keygen writes it; can be repeated
@@ -50,7 +50,7 @@ pub(super) struct KeyArgs {
     identity: Vec<PathBuf>,
 }
 
-/// Which cluster of a repository.
+/// Selects one cluster of a repository.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ClusterArg {
     /// Cluster id, if the repository holds several; 'quorate backup list' shows them
@@ -59,12 +59,12 @@ pub(super) struct ClusterArg {
 }
 
 impl StoreArgs {
-    /// Of another store than the one that the usual flags are for.
+    /// The options of a second store, which has its own flags.
     pub(super) fn new(store_option: Vec<String>, credentials_file: Option<PathBuf>) -> Self {
         Self { store_option, credentials_file, given: StoreOptions::default(), defaults: target::Options::new() }
     }
 
-    /// Takes settings besides those of arguments.
+    /// Sets options in addition to those from flags.
     pub(super) fn take(&mut self, given: StoreOptions) {
         self.given = given;
     }
@@ -74,7 +74,7 @@ impl StoreArgs {
         Self { defaults, ..self }
     }
 
-    /// Opens the repository. Nothing is written, and of a folder not even the folder.
+    /// Opens the repository without writing anything or creating its directory.
     pub(super) fn open(&self, url: &str) -> Result<Repository, Failure> {
         if let Some(path) = target::folder_of(url).filter(|path| !path.is_dir()) {
             let path = path.display();
@@ -83,12 +83,12 @@ impl StoreArgs {
         self.open_or_make(url)
     }
 
-    /// As [`Self::open`]; a folder is made if it is not there.
+    /// Like [`Self::open`], but creates a missing directory.
     pub(super) fn open_or_make(&self, url: &str) -> Result<Repository, Failure> {
         target::open(url, &self.options()?).map_err(|error| Failure::usage(error.to_string()))
     }
 
-    /// All settings that were given.
+    /// The options from all sources, merged.
     pub(super) fn options(&self) -> Result<BTreeMap<String, String>, Failure> {
         let given = self.given.entries().map(|(option, value)| (option.to_owned(), value.to_owned()));
         let mut options: BTreeMap<_, _> = given.collect();
@@ -125,7 +125,7 @@ impl KeyArgs {
         Ok(all)
     }
 
-    /// The private keys, if what a plan reads can be opened at all.
+    /// The private keys. Fails if the plan has encrypted objects and no key was given.
     pub(super) fn for_plan(&self, plan: &Plan) -> Result<Identities, Failure> {
         let identities = self.identities()?;
         if identities.is_empty() && plan.objects().any(|object| is_encrypted(&object.name)) {
@@ -140,7 +140,7 @@ impl KeyArgs {
 /// A cluster and its catalogue, or the reason why the catalogue can't be read.
 pub(super) type ClusterArchive = (ClusterId, Result<Catalogue, Failure>);
 
-/// The clusters that have an archive here, oldest first by the last thing written, behind those that can't be read.
+/// The repository's archives: the unreadable ones first, then the others by their last write, oldest first.
 pub(super) async fn catalogues(repository: &Repository) -> Result<Vec<ClusterArchive>, Failure> {
     let mut found = Vec::new();
     for cluster in clusters(repository).await? {
@@ -163,29 +163,29 @@ pub(super) async fn read(repository: &Repository, cluster: ClusterId) -> Result<
     read.map_err(|error| catalogue_failure(repository, &format!("cluster {}: ", cluster_name(cluster)), &error))
 }
 
-/// The catalogue of the cluster that is meant.
+/// The catalogue of the selected cluster.
 pub(super) async fn catalogue(repository: &Repository, wanted: &ClusterArg) -> Result<Catalogue, Failure> {
     read(repository, cluster(repository, wanted).await?).await
 }
 
-/// The cluster that is meant.
+/// The cluster that `--cluster` names, or else the repository's only cluster.
 pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Result<ClusterId, Failure> {
     let clusters = clusters(repository).await?;
     let url = repository.url();
     if let Some(wanted) = &wanted.cluster {
-        let meant = clusters.iter().find(|id| cluster_name(**id) == *wanted || id.to_string() == *wanted);
+        let selected = clusters.iter().find(|id| cluster_name(**id) == *wanted || id.to_string() == *wanted);
         let known = || clusters.iter().map(|id| cluster_name(*id)).collect::<Vec<_>>().join(", ");
-        return match meant {
+        return match selected {
             Some(cluster) => Ok(*cluster),
-            None if clusters.is_empty() => Err(nothing(url)),
+            None if clusters.is_empty() => Err(no_archive(url)),
             None => Err(Failure::usage(format!("{url} has no cluster {wanted}; there are: {}", known()))),
         };
     }
     match clusters.as_slice() {
-        [] => Err(nothing(url)),
+        [] => Err(no_archive(url)),
         [cluster] => Ok(*cluster),
         _ => {
-            // Told with their ages, so that whoever is in a hurry needs no second command to choose.
+            // Show when each was last written, so that the operator can choose without a second command.
             let all = catalogues(repository).await?;
             let choices = all.iter().map(|(cluster, read)| {
                 let written = match read {
@@ -203,11 +203,11 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
     }
 }
 
-fn nothing(url: &str) -> Failure {
+fn no_archive(url: &str) -> Failure {
     Failure::usage(format!("{url} holds no archive of a cluster; check the URL and its prefix"))
 }
 
-/// How a store's refusal ends a command.
+/// Maps a store error to an exit code and message.
 pub(super) fn store(repository: &Repository, error: &StoreError) -> Failure {
     let line = format!("{}: {error}", repository.url());
     match error {
@@ -222,7 +222,6 @@ pub(super) fn store(repository: &Repository, error: &StoreError) -> Failure {
     }
 }
 
-/// How a place that is no repository ends a command.
 pub(super) fn marker_failure(repository: &Repository, error: &MarkerError) -> Failure {
     match error {
         MarkerError::Store(error) => store(repository, error),
@@ -233,7 +232,7 @@ pub(super) fn marker_failure(repository: &Repository, error: &MarkerError) -> Fa
     }
 }
 
-/// How a chain that can't be read ends a command.
+/// Maps a chain error to an exit code and message. `what` is put before the error's text.
 pub(super) fn catalogue_failure(repository: &Repository, what: &str, error: &CatalogueError) -> Failure {
     let line = format!("{}: {what}{error}", repository.url());
     match error {
@@ -248,43 +247,40 @@ pub(super) fn catalogue_failure(repository: &Repository, what: &str, error: &Cat
     }
 }
 
-/// How a target that can't be reached ends a command.
 pub(super) fn plan_failure(error: &PlanError) -> Failure {
     Failure::usage(error.to_string())
 }
 
-/// How a failed fetch ends a command.
 pub(super) fn stage_failure(repository: &Repository, error: &StageError) -> Failure {
     match error {
         StageError::Fetch(error) => fetch_failure(repository, error),
-        StageError::Damaged { .. } => damaged(error),
+        StageError::Damaged { .. } => corrupt(error),
         StageError::Io { .. } | StageError::NoRoom { .. } | StageError::Newer { .. } => {
             Failure::usage(error.to_string())
         }
     }
 }
 
-/// How an object that can't be fetched ends a command.
 pub(super) fn fetch_failure(repository: &Repository, error: &FetchError) -> Failure {
     match error {
         FetchError::Store(error) => store(repository, error),
         FetchError::Open { source: OpenError::NoIdentity | OpenError::WrongIdentity, .. }
         | FetchError::Local { .. } => Failure::usage(error.to_string()),
-        FetchError::Damaged { .. } | FetchError::Open { .. } => damaged(error),
+        FetchError::Damaged { .. } | FetchError::Open { .. } => corrupt(error),
     }
 }
 
-fn damaged(error: &impl std::fmt::Display) -> Failure {
+fn corrupt(error: &impl std::fmt::Display) -> Failure {
     Failure::integrity(format!(
         "{error}; another copy of the archive may be intact, and an earlier full backup may not need this object: see \
          'quorate backup verify'"
     ))
 }
 
-/// A bar that counts bytes; on a standard error that is no terminal, nothing.
+/// A progress bar that counts bytes. It is hidden unless standard error is a terminal.
 pub(super) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
     let bar = ProgressBar::new(bytes);
-    // A template that is wrong would only cost the looks.
+    // An invalid template only affects the bar's appearance.
     if let Ok(style) =
         ProgressStyle::with_template("{msg:9} {bar:30} {bytes:>11} of {total_bytes:11} {bytes_per_sec:>13} {eta:>5}")
     {
@@ -294,7 +290,7 @@ pub(super) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
     bar
 }
 
-/// Brings all that a plan reads into a folder, with a bar.
+/// Downloads the objects of a plan into `folder`, with a progress bar.
 pub(super) async fn fetch(
     repository: &Repository,
     plan: &Plan,
@@ -324,7 +320,6 @@ pub(super) async fn fetch_and_share(
     Ok(staged)
 }
 
-/// How a restore that failed ends the command.
 pub(super) fn restore_failure(error: RestoreError) -> Failure {
     if error.is_damage() { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
 }

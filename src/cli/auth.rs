@@ -151,10 +151,10 @@ pub(super) struct SetRole {
     name: Name,
     /// All permissions of the role: read, write, watch, lock or admin, each with a key prefix
     #[arg(value_name = "RIGHT:PREFIX", required_unless_present_any = ["keys", "ranges"])]
-    rights: Vec<RightArgument>,
+    rights: Vec<PermissionArg>,
     /// A permission on exactly one key; can be repeated
     #[arg(long = "key", value_name = "RIGHT:KEY")]
-    keys: Vec<RightArgument>,
+    keys: Vec<PermissionArg>,
     /// A permission on the keys from START to before END; an empty END means no end. Can be repeated
     #[arg(long = "range", num_args = 2, value_names = ["RIGHT:START", "END"])]
     ranges: Vec<String>,
@@ -212,9 +212,9 @@ pub(super) struct ListTokens {}
 
 /// A permission on the command line.
 #[derive(Debug, Clone)]
-struct RightArgument(RightInfo);
+struct PermissionArg(RightInfo);
 
-impl FromStr for RightArgument {
+impl FromStr for PermissionArg {
     type Err = InvalidValue;
 
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
@@ -279,10 +279,10 @@ fn rights(role: &RoleDetails) -> String {
 
 impl SetRole {
     fn into_request(self) -> Result<RoleRights, Failure> {
-        let on_key = |RightArgument(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
+        let on_key = |PermissionArg(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
         let mut ranges: Vec<_> = self.keys.into_iter().map(on_key).collect();
         for pair in self.ranges.chunks_exact(2) {
-            let RightArgument(info) = pair[0].parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
+            let PermissionArg(info) = pair[0].parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
             let keys = Selector::Range { start: info.prefix, end: Some(pair[1].clone().into()) };
             ranges.push(RangeRight { right: info.right, keys });
         }
@@ -372,10 +372,10 @@ impl UserCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
         match self {
-            Self::Set(SetUser { name, roles, no_roles, password: asks }) => {
+            Self::Set(SetUser { name, roles, no_roles, password: prompts }) => {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
-                let password = if asks { Some(password(&format!("New password for {name}: "))?) } else { None };
+                let password = if prompts { Some(password(&format!("New password for {name}: "))?) } else { None };
                 let reply = client.put_user(&name, &SetUserRequest { roles, password }).await?.value;
                 print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
             }

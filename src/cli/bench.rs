@@ -90,7 +90,7 @@ pub(super) struct EchoServer {
     listen: String,
 }
 
-/// What is asked of the cluster.
+/// The options that all benchmarks share.
 #[derive(Debug, clap::Args)]
 struct Load {
     /// Number of concurrent clients; each sends one request at a time
@@ -125,7 +125,7 @@ struct Load {
     protocol: ProtocolName,
 }
 
-/// What the endpoints speak.
+/// The API to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ProtocolName {
     /// Quorate's HTTP API
@@ -192,10 +192,10 @@ impl Load {
     }
 }
 
-/// A line that is drawn anew while the run goes on; on a standard error that is no terminal, nothing.
+/// A progress bar. It is hidden if standard error is not a terminal.
 fn progress_line(duration: Duration) -> ProgressBar {
     let line = ProgressBar::new(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
-    // A template that is wrong would only cost the looks.
+    // An invalid template only leaves the default style.
     if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
         line.set_style(style);
     }

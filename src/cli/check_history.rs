@@ -16,7 +16,7 @@ use super::failure::note;
 use super::output::{Format, Output};
 use crate::workload::history::{self, CheckResult, FileError, History, Verdict};
 
-/// What is read from a file at a time, in bytes.
+/// The size of the read buffer, in bytes.
 const READ_BYTES: usize = 1024 * 1024;
 
 /// Check recorded histories for linearizability and the other consistency guarantees
@@ -39,9 +39,9 @@ impl CheckHistory {
             match read(file) {
                 Err(error) => unreadable.push(format!("{name}: {error}")),
                 Ok(history) => {
-                    let judgement = history::check_history(&history.operations);
-                    wrong += usize::from(judgement.verdict != Verdict::Right);
-                    print(&mut out, &name, &history, &judgement)?;
+                    let result = history::check_history(&history.operations);
+                    wrong += usize::from(result.verdict != Verdict::Right);
+                    print(&mut out, &name, &history, &result)?;
                 }
             }
         }
@@ -70,22 +70,22 @@ fn read(path: &Path) -> Result<History, FileError> {
     read
 }
 
-fn print(out: &mut Output, name: &str, history: &History, judgement: &CheckResult) -> Result<(), Failure> {
+fn print(out: &mut Output, name: &str, history: &History, result: &CheckResult) -> Result<(), Failure> {
     match out.format {
         Format::Json => {
-            let mut report = json!(judgement);
+            let mut report = json!(result);
             report["file"] = json!(name);
             report["started"] = json!(history.head.started);
             report["nodes"] = json!(history.head.nodes);
             out.json(&report)
         }
-        Format::Text => out.text(&text_of(name, history, judgement)),
+        Format::Text => out.text(&text_of(name, history, result)),
     }
 }
 
-fn text_of(name: &str, history: &History, judgement: &CheckResult) -> String {
-    let summary = &judgement.summary;
-    let verdict = match judgement.verdict {
+fn text_of(name: &str, history: &History, result: &CheckResult) -> String {
+    let summary = &result.summary;
+    let verdict = match result.verdict {
         Verdict::Right => "right",
         Verdict::Violated => "NOT RIGHT",
         Verdict::Undecided => "CAN'T BE JUDGED",
@@ -109,11 +109,11 @@ fn text_of(name: &str, history: &History, judgement: &CheckResult) -> String {
         "  {} keys checked by their revisions, {} by a search of {} states; {} without a final read\n",
         summary.keys_by_revision, summary.keys_by_search, summary.search_tried, summary.keys_without_final_read
     );
-    for violation in &judgement.violations {
+    for violation in &result.violations {
         text += &format!("  {violation}\n");
     }
-    if judgement.violations_total > judgement.violations.len() {
-        text += &format!("  and {} more\n", judgement.violations_total - judgement.violations.len());
+    if result.violations_total > result.violations.len() {
+        text += &format!("  and {} more\n", result.violations_total - result.violations.len());
     }
     text
 }

@@ -15,7 +15,7 @@ pub(super) struct Completions {
 
 impl Completions {
     pub(super) fn run(self, mut command: clap::Command) -> Result<(), Failure> {
-        // Through memory, because the generator panics where a pipe is closed.
+        // Generate into a buffer, because the generator panics on a closed pipe.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, "quorate", &mut script);
         let mut out = Output::new(Format::Text);

@@ -56,7 +56,7 @@ fn hide_if_setting(argument: clap::Arg) -> clap::Arg {
 }
 
 impl ConfigCommand {
-    /// `unknown` are variables that look like settings and are none.
+    /// `unknown` are the unrecognized `QUORATE_*` variables.
     pub(super) fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
         match self {
             Self::Check(check) => check.run(global, unknown),
@@ -135,7 +135,7 @@ fn check_data(config: &ServeConfig, server: &ServerConfig, warnings: &mut Vec<St
     Ok(())
 }
 
-/// Binds an address without listening, which keeps nobody else from listening there.
+/// Binds an address without listening, so that the check does not block a node that is starting.
 fn check_address(address: &str) -> io::Result<()> {
     let bind = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;

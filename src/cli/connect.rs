@@ -20,11 +20,11 @@ use crate::workload;
 /// The most bytes that are read from standard input or a file.
 const INPUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Files that a process has open beside the connections of its clients, on a machine of common size.
+/// The typical number of files that this process has open besides its client connections.
 const OTHER_FILES: usize = 32;
 
-/// Has this process open as many connections as clients need: for want of them load would tell of trouble that is not the
-/// cluster's.
+/// Raises the open file limit, and fails if it is too low for `clients` connections. A load generator would otherwise
+/// report errors that the cluster did not cause.
 pub(super) fn ensure_file_limit(clients: usize) -> Result<(), Failure> {
     let allowed = files::raise_limit();
     if clients.saturating_add(OTHER_FILES) <= allowed {
@@ -142,7 +142,7 @@ impl Global {
         }
     }
 
-    /// A client that tries once, for a look at a node that may be down: one of the endpoints, or a member that they name.
+    /// A client that does not retry, to query one endpoint or member that may be down.
     pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
         self.connection()?.client_once(endpoint)
     }
@@ -168,7 +168,7 @@ pub(super) enum ConsistencyName {
     Stale,
 }
 
-/// What reads can ask for.
+/// The options that read commands share.
 #[derive(Debug, clap::Args)]
 pub(super) struct ReadArgs {
     /// Consistency level of the read

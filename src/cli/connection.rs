@@ -84,7 +84,7 @@ impl Connection {
         client.map_err(|failure| self.explained(failure))
     }
 
-    /// Errors name options, which the user may not have typed.
+    /// Adds the context's name to an error, which may mention options that the user did not type.
     fn explained(&self, failure: Failure) -> Failure {
         match &self.context {
             Some(name) => failure.with(&format!("the context '{name}' is in use: see 'quorate context show {name}'")),

@@ -46,7 +46,7 @@ impl Dev {
     }
 }
 
-/// Where the nodes and the console are, three lines to try, and how it ends.
+/// The start-up message: the URLs of the nodes and the console, three commands to try, and how to stop.
 fn banner(nodes: &[ServeConfig], data_dir: &Path) -> String {
     let mut text = String::new();
     for node in nodes {

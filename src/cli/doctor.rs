@@ -56,27 +56,27 @@ impl Doctor {
 
 /// The status of each reachable member, by its id.
 async fn collect_reports(global: &Global, cluster: &ClusterReply) -> Result<BTreeMap<u64, MemberReport>, Failure> {
-    let mut found = ask(global, cluster, global.endpoints()?.iter()).await?;
+    let mut found = fetch_reports(global, cluster, global.endpoints()?.iter()).await?;
     let missing = cluster.members.iter().filter(|member| !found.contains_key(&member.id));
     let urls = missing.map(|member| &member.client_url).filter(|url| !url.is_empty());
-    found.extend(ask(global, cluster, urls).await?);
+    found.extend(fetch_reports(global, cluster, urls).await?);
     Ok(found)
 }
 
-async fn ask(
+async fn fetch_reports(
     global: &Global,
     cluster: &ClusterReply,
     urls: impl Iterator<Item = &String>,
 ) -> Result<BTreeMap<u64, MemberReport>, Failure> {
     let clients: Vec<_> = urls.map(|url| global.client_once(url)).collect::<Result<_, _>>()?;
     let requests = clients.iter().map(|client| async move {
-        // The first opens the connection, so that the second takes a round trip alone.
+        // The first request opens the connection, so that the second measures only a round trip.
         client.status().await.ok()?;
         let (sent, sent_wall) = (clock::now(), clock::wall());
         let status = client.status().await.ok()?.value;
         let took = sent.elapsed();
-        let here = Duration::from_millis(sent_wall.get()) + took / 2;
-        Some(MemberReport { status, here, uncertain: took / 2 })
+        let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
+        Some(MemberReport { status, local_time, clock_error: took / 2 })
     });
     let answered = join_all(requests).await.into_iter().flatten();
     let of_cluster = answered.filter(|report| report.status.cluster_id == cluster.cluster_id);

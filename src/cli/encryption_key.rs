@@ -53,7 +53,7 @@ impl EncryptionArg {
             return Ok(Encryption(None));
         }
         let Some(source) = self.source()? else {
-            // A directory reports it itself.
+            // For a directory, the missing key is reported when the directory is opened.
             return match read.iter().find(|path| path.is_file()) {
                 Some(path) => Err(key_missing(path)),
                 None => Ok(Encryption(None)),
@@ -76,8 +76,8 @@ impl EncryptionArg {
     }
 }
 
-/// The directory that is to be written with a key, if there is one.
-#[must_use = "a new directory is written in plaintext until this is begun"]
+/// The directory to encrypt and its master keys, if a key was given.
+#[must_use = "a new directory is written in plaintext unless `begin` is called"]
 pub(super) struct Encryption<'a>(Option<(&'a Path, MasterKeys)>);
 
 impl Encryption<'_> {
@@ -92,7 +92,7 @@ impl Encryption<'_> {
         }
     }
 
-    /// Gives a new directory its keyring: once the command is confirmed, and holds the lock.
+    /// Creates the new directory's keyring. Call this after the operator has confirmed and the directory is locked.
     pub(super) fn begin(self) -> Result<(), Failure> {
         let Some((dir, masters)) = self.0 else { return Ok(()) };
         node::unlock_held(dir, &masters).map(drop).map_err(|error| Failure::of_recovery(error.into()))

@@ -11,17 +11,17 @@ use clap::{Arg, Command, ValueHint};
 
 use crate::config::{bare, paths};
 
-/// What our variables begin with.
 const PREFIX: &str = "QUORATE_";
 
-/// What those begin with that others read: references to credentials, the build, docker-compose.yml, tests and scripts.
+/// Prefixes of variables that are not settings: they serve credential references, the build, docker-compose.yml, tests
+/// and scripts.
 const NON_SETTING_PREFIXES: [&str; 5] =
     ["QUORATE_BACKUP_", "QUORATE_COMMIT", "QUORATE_IMAGE", "QUORATE_SIM_", "QUORATE_TEST_"];
 
 /// The variables of a process by their names.
 pub(super) type Variables = BTreeMap<OsString, OsString>;
 
-/// The definition of the command line, with values out of the environment as they are meant, and `~` in paths as well.
+/// Changes the command line definition so that it cleans up values from the environment, and expands `~` in paths.
 pub(super) fn normalized(definition: Command, variables: &Variables) -> Command {
     definition
         .mut_args(|argument| with_normalized_value(argument, variables))
@@ -42,11 +42,11 @@ fn with_normalized_value(mut argument: Arg, variables: &Variables) -> Arg {
     if value.is_empty() {
         return argument;
     }
-    // The parser wants it for as long as the process lives.
+    // clap needs a `'static` default value.
     argument.default_value(&*value.to_owned().leak()).hide_default_value(true)
 }
 
-/// Variables that look like ours, and that nothing reads: slips, as a rule.
+/// The `QUORATE_*` variables that nothing reads, which are usually typos.
 pub(super) fn unknown(definition: &Command, variables: &Variables) -> Vec<String> {
     let named = variables.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
     let ours = named.filter(|(name, _)| {
@@ -61,7 +61,8 @@ fn is_read_by(definition: &Command, name: &str) -> bool {
         || definition.get_subcommands().any(|command| is_read_by(command, name))
 }
 
-/// Kubernetes sets these in every container where a service's name begins with `quorate`; nobody has written them.
+/// Whether Kubernetes generated this variable, as it does in every container for a service whose name begins with
+/// `quorate`.
 fn is_service_link(name: &str, value: &str) -> bool {
     let of_port = |rest: &str| rest.starts_with(|first: char| first.is_ascii_digit());
     name.ends_with("_SERVICE_HOST")
@@ -82,10 +83,10 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_nothing_reads_are_told_and_those_of_others_are_not() {
+    fn unknown_variables_are_reported_except_those_of_other_tools() {
         let unknown = |name: &str, value: &str| !unknown(&Cli::command(), &variables(&[(name, value)])).is_empty();
-        for slip in ["QUORATE_DATADIR", "QUORATE_ENDPOINTS", "QUORATE_CLIENT_PORT", "QUORATE_PORT"] {
-            assert!(unknown(slip, "7480"), "{slip}");
+        for typo in ["QUORATE_DATADIR", "QUORATE_ENDPOINTS", "QUORATE_CLIENT_PORT", "QUORATE_PORT"] {
+            assert!(unknown(typo, "7480"), "{typo}");
         }
         for known in ["QUORATE_DATA_DIR", "QUORATE_ENDPOINT", "QUORATE_CONFIG", "QUORATE_BACKUP_TOKEN", "PATH"] {
             assert!(!unknown(known, "7480"), "{known}");

@@ -14,25 +14,25 @@ use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
 use crate::{client, migrate, raft};
 
-/// The exit codes of the contract, besides 0.
+/// The documented exit codes, other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Exit {
-    /// The cluster said no.
+    /// The cluster rejected the request.
     Refused = 1,
-    /// The command makes no sense, or this machine does not allow it.
+    /// The command is invalid, or can't run on this machine.
     Usage = 2,
-    /// Nobody could serve it, or the outcome is not known.
+    /// No node could serve the request, or its outcome is unknown.
     Unavailable = 3,
-    /// Data is damaged.
+    /// Data is corrupt.
     Integrity = 4,
 }
 
 /// Why a command did not succeed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// With an exit code and a line.
+    /// An exit code and a one-line message.
     Line(Exit, String),
-    /// Whoever read the output has had enough.
+    /// The reader closed standard output, as `head` does.
     PipeClosed,
 }
 
@@ -56,11 +56,11 @@ impl Failure {
     pub(super) fn of_recovery(error: RecoverError) -> Self {
         match &error {
             RecoverError::HasQuorum(_) | RecoverError::OtherExchange { .. } => Self::refused(error.to_string()),
-            // A file that is bad says already that another copy is to be used.
+            // This error already advises using another copy.
             RecoverError::Data(raft::RecoverError::Snapshot { .. }) if error.is_damage() => {
                 Self::integrity(error.to_string())
             }
-            // It names better ways itself.
+            // This error lists its own remedies.
             RecoverError::LostEnd { .. } => Self::integrity(error.to_string()),
             error if error.is_damage() => Self::integrity(format!(
                 "{error}; a snapshot file of this or another node may still be intact: see 'quorate recover --from'"
@@ -69,7 +69,7 @@ impl Failure {
         }
     }
 
-    /// The same, with what is to be known about it.
+    /// Appends a hint to the message.
     pub(super) fn with(self, more: &str) -> Self {
         match self {
             Self::Line(exit, message) => Self::Line(exit, format!("{message}; {more}")),
@@ -77,12 +77,12 @@ impl Failure {
         }
     }
 
-    /// Tells it on standard error and gives the exit code.
+    /// Prints the message to standard error, and returns the exit code.
     pub(super) fn report(&self) -> ExitCode {
         match self {
             Self::PipeClosed => ExitCode::SUCCESS,
             Self::Line(exit, _) => {
-                // Whoever closed standard error does not want to know.
+                // If standard error is closed, there is nowhere to report that.
                 let _ = writeln!(io::stderr(), "quorate: {self}");
                 ExitCode::from(*exit as u8)
             }
@@ -90,13 +90,13 @@ impl Failure {
     }
 }
 
-/// Says something beside the result, on standard error.
+/// Prints a note to standard error.
 pub(super) fn note(text: &str) {
-    // Whoever closed standard error does not want to know.
+    // If standard error is closed, there is nowhere to report that.
     let _ = writeln!(io::stderr(), "quorate: {}", without_secrets(text));
 }
 
-/// Its line, without what stands before it on standard error.
+/// The message, without the `quorate:` prefix.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -151,7 +151,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// What the parser of the command line has to say: help and version on standard output, an error as one line.
+/// Prints the outcome of argument parsing: help and version to standard output, an error as one line.
 pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
@@ -177,7 +177,7 @@ pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitC
     }
 }
 
-/// The word that the parser took for a request for help or the version, where it only begins like one: `-hello`.
+/// An argument such as `-hello`, which clap mistook for `-h` or `-V`.
 fn mistaken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
     let mut words = words.skip(1).take_while(|word| word != "--").map(|word| word.to_string_lossy().into_owned());
     let asked = ["--help", "--version"];
@@ -185,7 +185,7 @@ fn mistaken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
     (word.len() > "-h".len() && !asked.contains(&word.as_str())).then_some(word)
 }
 
-/// The message of the parser without the usage block behind it, on one line, with a hint where to read on.
+/// Reduces clap's message to one line without the usage block, and points to `--help`.
 fn parser_line(rendered: &str, command: &str) -> String {
     let paragraphs = rendered.split("\n\n").map(str::trim).take_while(|paragraph| !paragraph.starts_with("Usage:"));
     let kept: Vec<_> = paragraphs.filter(|paragraph| !paragraph.starts_with("For more information")).collect();
@@ -203,7 +203,7 @@ fn without_webhook_path(line: String) -> String {
     }
 }
 
-/// The command that was meant: `quorate` and the names of subcommands among the words that were typed.
+/// The path of the invoked subcommand, such as `quorate member list`.
 fn command_of(mut command: &clap::Command, words: impl Iterator<Item = OsString>) -> String {
     let mut path = command.get_name().to_owned();
     for word in words.skip(1) {
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_the_parser_are_told_on_one_line() {
+    fn parser_errors_are_printed_on_one_line() {
         let rendered = "error: unexpected argument '--zoom' found\n\n  tip: a similar argument exists: '--zone'\n\n\
                         Usage: quorate serve [OPTIONS]\n\nFor more information, try '--help'.\n";
         let expected = "unexpected argument '--zoom' found; tip: a similar argument exists: '--zone'; \
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_begins_like_a_request_for_help_is_none() {
+    fn a_value_that_starts_like_a_help_flag_is_detected() {
         let taken = |line: &str| mistaken_for_help(line.split(' ').map(OsString::from));
         assert_eq!(taken("quorate get -hello").as_deref(), Some("-hello"));
         assert_eq!(taken("quorate del --prefix -Vx").as_deref(), Some("-Vx"));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_names_the_command_that_was_meant() {
+    fn the_hint_names_the_invoked_subcommand() {
         let list = Command::new("list");
         let definition = Command::new("quorate").subcommand(Command::new("member").subcommand(list));
         let words = ["q", "--endpoint", "x", "member", "list", "--zoom"].map(OsString::from);

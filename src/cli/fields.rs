@@ -10,15 +10,15 @@ use super::output::Format;
 use crate::backup::plan::rfc3339;
 use crate::types::WallTime;
 
-/// A name and what stands there.
+/// A field's name and value.
 pub(super) type Field = (&'static str, Value);
 
-/// As one object.
+/// The fields as a JSON object.
 pub(super) fn object(fields: impl IntoIterator<Item = Field>) -> Map<String, Value> {
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// As lines, lined up. `plain` writes what is no number and no text.
+/// The fields as aligned lines. `plain` formats values other than strings and null.
 pub(super) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) -> String {
     let width = fields.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
     let line = |(name, value): &Field| {
@@ -32,7 +32,7 @@ pub(super) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) -> Strin
     fields.iter().map(line).collect()
 }
 
-/// Tells facts, and that is all.
+/// Prints the fields as a command's whole output.
 pub(super) fn print(global: &Global, fields: Vec<Field>) -> Result<(), Failure> {
     let mut out = global.out();
     match out.format {
@@ -42,12 +42,12 @@ pub(super) fn print(global: &Global, fields: Vec<Field>) -> Result<(), Failure> 
     out.finish()
 }
 
-/// A time for people.
+/// Formats a time as RFC 3339 in UTC.
 pub(super) fn time(at: WallTime) -> String {
     rfc3339(at)
 }
 
-/// A number of bytes for people.
+/// Formats a size with a binary unit.
 pub(super) fn size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()
 }

@@ -10,7 +10,7 @@ use super::Failure;
 use super::systemd::{Event, Notifier};
 use crate::host::reload;
 
-/// When a reload is reported as done at the latest. A key command may take 30 s.
+/// How long to wait for the result of a reload. A key command may take 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Keeps SIGHUP from ending the process, from now on. Called before start-up reads any file, and outside a runtime.
@@ -25,7 +25,7 @@ pub(super) fn reload_until(
     notifier: &Notifier,
 ) -> Result<impl Future<Output = ()>, Failure> {
     let mut hangups = listen()?;
-    // The file shows the unit that this version reports its reloads.
+    // Creating the result file shows the systemd unit that this version reports its reloads.
     notifier.report_reload(&[]);
     Ok(async move {
         let (mut until, mut is_reloading) = (std::pin::pin!(until), false);

@@ -6,11 +6,12 @@
 use super::Failure;
 use super::run_server::signal;
 
-/// The command, until a signal comes. It must not block the thread for long, as a question on the terminal would.
+/// Runs `work` until it finishes or a signal arrives. It must not block the thread for long, as a terminal prompt
+/// would.
 pub(super) fn interruptible(
     work: impl Future<Output = Result<(), Failure>>,
 ) -> impl Future<Output = Result<(), Failure>> {
-    // These commands are large, and whoever awaits them need not be.
+    // These futures are large. Boxing keeps the caller's future small.
     let mut work = Box::pin(work);
     async move {
         let signals = signal()?;
@@ -26,7 +27,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_ends_before_a_signal_ends_as_it_is() {
+    async fn the_result_is_passed_through_without_a_signal() {
         assert!(interruptible(async { Ok(()) }).await.is_ok());
         let failed = interruptible(async { Err(Failure::refused("no")) }).await.unwrap_err();
         assert!(format!("{failed:?}").contains("Refused"), "{failed:?}");

@@ -46,10 +46,10 @@ pub(super) struct Put {
     offsite: bool,
 }
 
-/// The value, unless it is an option that does not exist. Behind `--` anything is a value.
+/// Rejects a value that looks like an unknown option, unless it comes after `--`.
 fn reject_option(value: OsString) -> Result<OsString, &'static str> {
-    let is_meant = || std::env::args_os().skip_while(|word| word != "--").skip(1).any(|word| word == value);
-    match value.as_encoded_bytes().starts_with(b"--") && !is_meant() {
+    let is_escaped = || std::env::args_os().skip_while(|word| word != "--").skip(1).any(|word| word == value);
+    match value.as_encoded_bytes().starts_with(b"--") && !is_escaped() {
         true => Err("unknown option; if it is the value, put '--' before it"),
         false => Ok(value),
     }
@@ -133,7 +133,7 @@ pub(super) struct Del {
     #[arg(long, value_name = "KEY", requires = "end")]
     start: Option<OsString>,
     /// End of the range (exclusive)
-    // Conflicts are said beside what it requires: the parser drops a requirement that conflicts with what was given.
+    // The conflicts are explicit, because clap ignores a requirement that conflicts with a given argument.
     #[arg(long, value_name = "KEY", requires = "start", conflicts_with_all = ["key", "prefix"])]
     end: Option<OsString>,
     /// Only if the key's mod revision is this one (compare-and-swap)
@@ -148,8 +148,8 @@ pub(super) struct Del {
     yes: bool,
 }
 
-/// Asks on the terminal before everything goes: an unset variable in `--prefix "$NAME"` says that, too. Where nobody can
-/// answer it is done.
+/// Asks for confirmation before deleting every key, which an unset variable in `--prefix "$NAME"` would do. Without a
+/// terminal, the delete proceeds.
 async fn confirm_deleting_all(client: &Client) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());

@@ -77,10 +77,10 @@ pub(super) struct Show {
     id: LeaseId,
 }
 
-/// So many times a lease is kept alive while it lasts.
+/// The lease is renewed this many times per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// Between two tries to keep one alive.
+/// The pause after a failed keepalive.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) fn seconds(seconds: u64) -> String {
@@ -95,7 +95,7 @@ pub(super) fn lease_id(text: &str) -> Result<LeaseId, String> {
     }
 }
 
-/// Whole seconds of a time to live.
+/// A TTL in seconds. Rejects fractions of a second.
 pub(super) fn whole_seconds(ttl: Span) -> Result<u64, Failure> {
     match ttl.0.subsec_nanos() {
         0 => Ok(ttl.0.as_secs()),
@@ -103,7 +103,7 @@ pub(super) fn whole_seconds(ttl: Span) -> Result<u64, Failure> {
     }
 }
 
-/// Keeps a lease alive until it has ended, or may have.
+/// Renews a lease until the cluster rejects that, or the lease may have expired.
 async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
     let mut expires_at = None;
     loop {
@@ -114,7 +114,7 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
                 expires_at = Some(sent_at + ttl);
                 tokio::time::sleep_until(sent_at + ttl / RENEWALS_PER_TTL).await;
             }
-            // Nobody may answer for a while, as when all nodes start again.
+            // The cluster may be unavailable for a while, for example while all nodes restart.
             Err(error)
                 if !matches!(error, Error::Refused(_))
                     && expires_at.is_some_and(|expires_at| expires_at > clock::now()) =>

@@ -62,7 +62,7 @@ async fn format(global: &Global) -> Result<FormatInfo, Failure> {
     status.format.clone().ok_or_else(|| Failure::usage(older()))
 }
 
-/// How the level stands, in a line.
+/// A one-line status of the format level.
 pub(super) fn describe(FormatInfo { level, newest, held_back_by }: &FormatInfo) -> String {
     let more = match &held_back_by[..] {
         _ if level >= newest => "the newest".to_owned(),

@@ -219,7 +219,7 @@ async fn update(global: &Global, member: &str, change: &UpdateMemberRequest, how
     show(global, member, &reply, done)
 }
 
-/// Tells what was done, or would be, and how voters stand before and after.
+/// Prints the result of a change or a dry run, with the quorum before and after.
 fn show(global: &Global, member: &str, reply: &MemberChangeReply, done: &str) -> Result<(), Failure> {
     let mut out = global.out();
     if out.format == Format::Json {
@@ -296,10 +296,10 @@ async fn list(global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The member that is meant: by its name, or by its id.
+/// Finds a member by name or id.
 pub(super) fn find(cluster: &ClusterReply, wanted: &str) -> Result<NodeId, Failure> {
-    let meant = |member: &&MemberInfo| member.name == wanted || member.id.to_string() == wanted;
-    let found: Vec<_> = cluster.members.iter().filter(meant).collect();
+    let is_wanted = |member: &&MemberInfo| member.name == wanted || member.id.to_string() == wanted;
+    let found: Vec<_> = cluster.members.iter().filter(is_wanted).collect();
     let show = |members: &mut dyn Iterator<Item = &MemberInfo>| {
         members.map(|member| format!("{} ({})", member.name, member.id)).collect::<Vec<_>>().join(", ")
     };
@@ -309,7 +309,7 @@ pub(super) fn find(cluster: &ClusterReply, wanted: &str) -> Result<NodeId, Failu
             let all = show(&mut cluster.members.iter());
             Err(Failure::refused(format!("there is no member {wanted}; the members are {all}")))
         }
-        // One that comes back without its data has its old id beside the new one for a while.
+        // A node that rejoins without its data is listed under both its old and its new id for a while.
         _ => {
             let all = show(&mut found.into_iter());
             Err(Failure::usage(format!("{wanted} matches several members: {all}; use a name or id that is unique")))
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_found_by_name_or_id_unless_both_fit() {
+    fn a_member_is_found_by_name_or_id_unless_that_is_ambiguous() {
         let cluster = cluster(&[(1, "a"), (2, "b"), (3, "2")]);
         assert_eq!(find(&cluster, "a").unwrap(), NodeId::new(1));
         assert_eq!(find(&cluster, "3").unwrap(), NodeId::new(3));

@@ -171,10 +171,10 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// `unknown` are environment variables that look like settings and are none. `warnings` are about the arguments.
+/// `unknown` are the unrecognized `QUORATE_*` variables. `warnings` are about the arguments.
 fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitCode, Failure> {
     let global = &cli.global;
-    // A node tells it in its log. A script may take all that a command says for the answer.
+    // `serve` logs them instead. Warn only on a terminal, because a script may treat all output as the result.
     if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
         unknown.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
     }
@@ -183,8 +183,8 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
     }
     prepare_process(&cli.command)?;
     let done = match cli.command {
-        Command::Lock(lock) => return of_command(client_command(async { lock.run(global).await })),
-        Command::Elect(elect) => return of_command(client_command(async { elect.run(global).await })),
+        Command::Lock(lock) => return child_exit_code(client_command(async { lock.run(global).await })),
+        Command::Elect(elect) => return child_exit_code(client_command(async { elect.run(global).await })),
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
@@ -237,8 +237,8 @@ fn prepare_process(command: &Command) -> Result<(), Failure> {
     if serves { hangup::survive() } else { Ok(()) }
 }
 
-/// The exit code of a command that was run for another one.
-fn of_command(done: Result<Option<i32>, Failure>) -> Result<ExitCode, Failure> {
+/// Passes on the exit code of the command that `lock` or `elect` ran.
+fn child_exit_code(done: Result<Option<i32>, Failure>) -> Result<ExitCode, Failure> {
     Ok(ExitCode::from(u8::try_from(done?.unwrap_or_default()).unwrap_or(u8::MAX)))
 }
 
@@ -247,7 +247,7 @@ fn client_command<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T
     on_one_thread(pin!(work))
 }
 
-/// Takes any future as one type, so that the runtime is not compiled for each command.
+/// Takes a type-erased future, so that `block_on` is not compiled again for each command.
 fn on_one_thread<T>(work: Pin<&mut dyn Future<Output = Result<T, Failure>>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -255,7 +255,7 @@ fn on_one_thread<T>(work: Pin<&mut dyn Future<Output = Result<T, Failure>>>) -> 
         .map_err(|error| Failure::unavailable(format!("can't start the runtime: {error}")))?;
     let result = runtime.block_on(work);
     if result.is_err() {
-        // A thread that still works for a command that was given up is not waited for: it ends with the process.
+        // Don't wait for blocking tasks of a failed or cancelled command. They end with the process.
         runtime.shutdown_background();
     }
     result

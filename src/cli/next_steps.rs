@@ -8,7 +8,7 @@ use crate::raft::Recovered;
 use crate::types::Revision;
 use crate::{clock, encryption};
 
-/// A word for the shell.
+/// Quotes a word for the shell, if needed.
 fn quoted(word: &str) -> String {
     match word.chars().all(|character| character.is_ascii_alphanumeric() || "/:._-".contains(character)) {
         true => word.to_owned(),

@@ -30,23 +30,22 @@ impl Output {
         Self { format, out: BufWriter::new(io::stdout()) }
     }
 
-    /// One line.
     pub(super) fn line(&mut self, text: &str) -> Result<(), Failure> {
         Ok(writeln!(self.out, "{text}")?)
     }
 
-    /// Text without a line end.
+    /// Writes text without a line end.
     pub(super) fn text(&mut self, text: &str) -> Result<(), Failure> {
         Ok(self.out.write_all(text.as_bytes())?)
     }
 
-    /// A value on one line of JSON.
+    /// Writes a value as one line of JSON.
     pub(super) fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
         let text = json_text(value)?;
         self.line(&text)
     }
 
-    /// The bytes as they are; on a terminal with a line end, so that the prompt does not stick to them.
+    /// Writes raw bytes. On a terminal, adds a missing line end so that the prompt starts on a new line.
     pub(super) fn raw(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.out.write_all(bytes)?;
         if io::stdout().is_terminal() && !bytes.ends_with(b"\n") {
@@ -71,13 +70,13 @@ impl Output {
         Ok(())
     }
 
-    /// Hands everything over. A command that forgets it loses the end of its output, so each ends with it.
+    /// Flushes the buffer. Every command must call this last, or the end of its output can be lost unnoticed.
     pub(super) fn finish(mut self) -> Result<(), Failure> {
         Ok(self.out.flush()?)
     }
 }
 
-/// Not by a width of `format!`, which panics above 65,535: the rights of a role can be longer.
+/// Pads by hand, because `format!` panics on widths above 65,535 and a role's permissions can be longer.
 fn padded(cell: &str, width: usize) -> String {
     format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
 }
@@ -87,7 +86,7 @@ pub(super) fn heading(columns: &[&str]) -> Vec<String> {
     columns.iter().map(ToString::to_string).collect()
 }
 
-/// What is not known is a dash.
+/// The value as text, or a dash if it is unknown.
 pub(super) fn known(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
@@ -98,7 +97,7 @@ pub(super) fn json_text(value: &impl Serialize) -> Result<String, Failure> {
         .map_err(|error| Failure::integrity(format!("can't encode the result as JSON: {error}")))
 }
 
-/// Bytes for people: text as it is, control characters, backslashes and other bytes escaped as in Rust.
+/// Bytes as text, with control characters, backslashes and invalid UTF-8 escaped as in Rust.
 pub(super) fn readable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

@@ -1,4 +1,4 @@
-//! File modes: what holds data is readable by the user of the process alone.
+//! File modes: only the process's user can read files and directories that hold data.
 //!
 //! A directory that the operator created keeps its mode. A default ACL on it overrides the umask, which is how to share an archive.
 

@@ -15,12 +15,12 @@ pub(super) fn password(question: &str) -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Tells on standard error, as the output may be for a program, and asks whether to go on.
+/// Prints `explanation` and asks for confirmation. Uses standard error, because a script may read standard output.
 pub(super) async fn ask(explanation: &str) -> Result<(), Failure> {
     let mut terminal = io::stderr();
     write!(terminal, "{explanation}\nTo proceed, type yes: ")?;
     terminal.flush()?;
-    // On a thread of its own, so that a signal ends the command meanwhile.
+    // Read on a blocking thread, so that a signal can still end the command.
     let answer = tokio::task::spawn_blocking(|| confirmed(&mut io::stdin().lock()));
     answer.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }

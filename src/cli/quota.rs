@@ -74,7 +74,7 @@ impl QuotaCommand {
     }
 }
 
-/// What keys begin with; nothing for all of them.
+/// The key prefix; `None` for the whole store.
 fn prefix_of(argument: Option<OsString>) -> Result<Option<Key>, Failure> {
     argument.filter(|prefix| !prefix.is_empty()).map(key).transpose()
 }
@@ -83,7 +83,7 @@ fn subject(quota: &QuotaInfo) -> String {
     if quota.prefix.is_empty() { "the whole store".to_owned() } else { format!("'{}'", readable(&quota.prefix)) }
 }
 
-/// How a quota stands, in a line.
+/// A one-line status of a quota.
 pub(super) fn describe(quota: &QuotaInfo) -> String {
     let limit = known(quota.limit_bytes.map(size));
     match quota.used_bytes {
@@ -112,7 +112,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     match out.format {
         Format::Json => out.json(&reply)?,
         Format::Text => {
-            // Declared or not, the whole store comes first.
+            // The whole store comes first, whether or not it has a quota.
             let others = reply.quotas.iter().filter(|quota| !quota.prefix.is_empty());
             let rows = std::iter::once(&reply.total).chain(others).map(row);
             out.table(&std::iter::once(heading(&["PREFIX", "LIMIT", "USED", "FULL"])).chain(rows).collect::<Vec<_>>())?;

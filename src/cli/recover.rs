@@ -78,7 +78,7 @@ impl Recover {
                 "can't ask for confirmation, because standard input is not a terminal; give --yes to proceed",
             ));
         }
-        // No directory is made where a name is mistyped.
+        // A mistyped path must not create a directory.
         let writes = self.as_new_cluster && self.from.clone().unwrap_or_else(|| self.data_dir.join("LOCK")).exists();
         let read: Vec<_> = self.from.as_deref().into_iter().chain([&*self.data_dir]).collect();
         let encryption = self.encryption.unlock(&read, writes.then_some(&*self.data_dir))?;
@@ -171,7 +171,7 @@ fn report_only(global: &Global, survivor: &Survivor) -> Result<(), Failure> {
 /// Reports the data that was found, and asks for confirmation.
 fn ask(survivor: &Survivor, notice: &str) -> Result<(), Failure> {
     let cluster = survivor.survey().cluster;
-    // On standard error: the output may be for a program.
+    // Use standard error, because a script may read standard output.
     let mut terminal = std::io::stderr().lock();
     let report = format!("{}{}{notice}", text(&fields(survivor)), consequences(survivor));
     write!(terminal, "{report}\nNo command can undo this. To proceed, type the cluster id {cluster}: ")?;
@@ -190,7 +190,7 @@ fn confirmed(cluster: ClusterId, input: &mut impl BufRead) -> Result<(), Failure
     Err(Failure::refused("that is not the cluster id; nothing was changed"))
 }
 
-/// What the operator decides by.
+/// The report on the surviving data, from which the operator chooses a node.
 fn fields(survivor: &Survivor) -> Vec<Field> {
     let survey = survivor.survey();
     let position = |position: LogPosition| json!(position.to_string());
@@ -236,7 +236,7 @@ fn member_json((id, member, voter): &(NodeId, Member, bool)) -> Value {
     json!({ "id": id.get(), "name": member.name, "role": role, "peer_addr": member.peer_addr })
 }
 
-/// What was made of it.
+/// The report on the new cluster.
 pub(super) fn result(created: &NewCluster) -> Vec<Field> {
     let mut fields = vec![
         ("new_cluster_id", json!(created.founder.cluster.get())),
@@ -269,7 +269,7 @@ fn member_text(member: &Value) -> String {
     format!("{} (id {}, {}, {})", text("name"), member["id"], text("role"), text("peer_addr"))
 }
 
-/// What the numbers mean, in sentences.
+/// Explains what a recovery would keep and lose.
 fn consequences(survivor: &Survivor) -> String {
     let survey = survivor.survey();
     if survivor.has_quorum() {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_are_lined_up_and_members_named() {
+    fn fields_are_aligned_and_members_are_named() {
         let member = json!({ "id": 2, "name": "n2", "role": "voter", "peer_addr": "h2:7481" });
         let fields = [("id", json!(1)), ("last_write_at", Value::Null), ("cut_off", json!([member]))];
         let lines = "id:             1\nlast_write_at:  -\ncut_off:        n2 (id 2, voter, h2:7481)\n";

@@ -35,7 +35,7 @@ use crate::node::{NewCluster, OverlappedRestore, Restorable, RestoreDirectory, R
 use crate::raft::RevisionBump;
 use crate::types::{LogIndex, Member, Revision, WallTime};
 
-/// What is to be done.
+/// Whether to preview or perform the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Step {
     /// Show what would be downloaded, which point is reached, and what is lost after it
@@ -102,7 +102,7 @@ pub(super) struct Restore {
     yes: bool,
 }
 
-/// The point that is wanted; the end of the archive if none is given.
+/// The restore point. The default is the end of the archive.
 #[derive(Debug, Clone, clap::Args)]
 #[group(multiple = false)]
 pub(super) struct PointArgs {
@@ -135,7 +135,7 @@ impl PointArgs {
     }
 }
 
-/// Where the new member lives.
+/// The data directory, name and addresses of the new member.
 struct NewNode {
     data_dir: PathBuf,
     member: Member,
@@ -150,7 +150,7 @@ impl Restore {
             ));
         }
         if !self.from.contains(":/") && !Path::new(&self.from).is_dir() {
-            // A plan needs no directory, and makes none that stays.
+            // A plan needs no data directory, so it uses a temporary one.
             let folder = if self.step == Step::Plan { Some(scratch(None)?) } else { None };
             return self.into_recover(folder.as_ref().map(Scratch::path))?.run(global).await;
         }
@@ -168,17 +168,17 @@ impl Restore {
             let (plans, encrypts) = ((&plan, plan.with_later_log(&catalogue)), self.encryption.source()?.is_some());
             return interruptible(self.subtree.run(global, &repository, plans, &identities, asks, encrypts)).await;
         }
-        let node = node.expect("it was asked for above");
+        let node = node.expect("a full restore has a node");
         let encryption = self.encryption.unlock(&[], Some(&node.data_dir))?;
-        let emptied = match RestoreDirectory::open(&node.data_dir).map_err(Failure::of_recovery)? {
-            Restorable::Empty(emptied) => emptied,
+        let empty_dir = match RestoreDirectory::open(&node.data_dir).map_err(Failure::of_recovery)? {
+            Restorable::Empty(empty_dir) => empty_dir,
             Restorable::Unfinished(unfinished) => {
                 let same = unfinished.is_restore_of(plan.cluster, plan.target, &node.member.name);
                 same.map_err(Failure::of_recovery)?;
                 failure::note("an earlier restore was interrupted before its last step; finishing it");
-                let mut founded = unfinished.finish().map_err(Failure::of_recovery)?;
-                founded.founder.member.peer_addr.clone_from(&node.member.peer_addr);
-                return print(global, Vec::new(), recover::result(&founded), &founded, &node);
+                let mut created = unfinished.finish().map_err(Failure::of_recovery)?;
+                created.founder.member.peer_addr.clone_from(&node.member.peer_addr);
+                return print(global, Vec::new(), recover::result(&created), &created, &node);
             }
         };
         self.confirm(global, &fields, &(explanation(&plan) + encryption.notice()), asks).await?;
@@ -193,22 +193,22 @@ impl Restore {
             bar.finish_and_clear();
             Ok::<_, Failure>((restored, fetched))
         };
-        let (mut restored, mut fetched) = Box::pin(attempt(emptied, &plan)).await?;
+        let (mut restored, mut fetched) = Box::pin(attempt(empty_dir, &plan)).await?;
         if let Some(longer) = plan.with_later_log(&catalogue).filter(|_| needs_later_log(&restored))
             && let Ok(Restorable::Empty(directory)) = RestoreDirectory::open(&node.data_dir)
         {
             (restored, fetched) = Box::pin(attempt(directory, &longer)).await?;
         }
         let (restored, mismatches) = restored.map_err(restore_failure)?;
-        let founded = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
-        let mut result = recover::result(&founded);
+        let created = NewCluster { founder: restored.founder.clone(), made: Some(restored.made.clone()), aside: None };
+        let mut result = recover::result(&created);
         result.retain(|(name, _)| *name != "old_data");
         result.extend(reached(&restored).into_iter().chain(report_mismatches(&mismatches, &plan)));
         result.extend([
             ("fetch_ms", json!(u64::try_from(fetched.as_millis()).unwrap_or(u64::MAX))),
             ("build_ms", json!(u64::try_from((started.elapsed() - fetched).as_millis()).unwrap_or(u64::MAX))),
         ]);
-        print(global, fields, result, &founded, &node)
+        print(global, fields, result, &created, &node)
     }
 
     async fn plan(&self, repository: &Repository, catalogue: &Catalogue) -> Result<Plan, Failure> {
@@ -313,7 +313,7 @@ impl Restore {
         out.finish()
     }
 
-    /// Tells what is to be done, and asks on the terminal whether to go on.
+    /// Prints the plan, and asks for confirmation if `asks` is set.
     async fn confirm(&self, global: &Global, fields: &[Field], meaning: &str, asks: bool) -> Result<(), Failure> {
         let text = text(fields) + meaning;
         if asks {
@@ -327,12 +327,12 @@ impl Restore {
         Ok(())
     }
 
-    /// What the operator decides by.
+    /// The report on a plan.
     fn fields(&self, from: &Repository, catalogue: &Catalogue, plan: &Plan) -> Vec<Field> {
         let state = plan.full.state.map(|state| state.revision);
         let revision = match self.raise(plan) {
             RevisionBump::To(revision) => json!(revision.get()),
-            // What it is added to only the end tells.
+            // The base of the bump is known only after the replay.
             RevisionBump::By(_) => Value::Null,
         };
         let windows = plan::windows(catalogue);
@@ -360,7 +360,7 @@ impl Restore {
             ("new_revision", revision),
             ("window", json!(windows.iter().map(ToString::to_string).collect::<Vec<_>>())),
         ];
-        fields.extend(plan.astray.iter().flat_map(untrusted));
+        fields.extend(plan.astray.iter().flat_map(anomaly_fields));
         fields
     }
 }
@@ -383,16 +383,16 @@ async fn download(
     }
 }
 
-/// The entries whose times can't be trusted.
-fn untrusted(astray: &ClockAnomaly) -> [Field; 6] {
+/// The output fields for entries whose timestamps can't be trusted.
+fn anomaly_fields(anomaly: &ClockAnomaly) -> [Field; 6] {
     let revision = |mark: PointInfo| json!(mark.revision.map(Revision::get));
     [
-        ("untrusted_index_min", json!(astray.from.index.get() + 1)),
-        ("untrusted_index_max", json!(astray.to.index.get())),
-        ("untrusted_ahead_ms", json!(astray.ahead_ms)),
-        ("revision_before_untrusted", revision(astray.from)),
-        ("revision_behind_untrusted", revision(astray.to)),
-        ("revision_by_later_times", revision(astray.until)),
+        ("untrusted_index_min", json!(anomaly.from.index.get() + 1)),
+        ("untrusted_index_max", json!(anomaly.to.index.get())),
+        ("untrusted_ahead_ms", json!(anomaly.ahead_ms)),
+        ("revision_before_untrusted", revision(anomaly.from)),
+        ("revision_behind_untrusted", revision(anomaly.to)),
+        ("revision_by_later_times", revision(anomaly.until)),
     ]
 }
 
@@ -436,7 +436,7 @@ fn explanation(plan: &Plan) -> String {
     lines.iter().fold("\n".to_owned(), |text, line| text + line + "\n")
 }
 
-/// What a clock that was wrong means for who wants a time, and what to ask for instead.
+/// Explains a clock anomaly near the requested time, and which revisions to choose from instead.
 fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
     format!(
         "Warning: a leader's clock was wrong. The entries {} to {} are stamped up to {} later than the entries after them. \
@@ -449,7 +449,7 @@ fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockAnomaly) -> String {
     )
 }
 
-/// The point that was reached.
+/// The output fields for the point that the restore reached.
 fn reached(restored: &RestoredCluster) -> [Field; 7] {
     let reached = &restored.reached;
     [
@@ -467,17 +467,17 @@ fn print(
     global: &Global,
     fields: Vec<Field>,
     result: Vec<Field>,
-    founded: &NewCluster,
+    created: &NewCluster,
     node: &NewNode,
 ) -> Result<(), Failure> {
-    next_steps::warn_of_clock(founded);
+    next_steps::warn_of_clock(created);
     let mut out = global.out();
     match out.format {
         Format::Json => out.json(&fields::object(fields.into_iter().chain(result)))?,
         Format::Text => {
             out.line("")?;
             out.text(&text(&result))?;
-            out.text(&next_steps::describe(founded, &node.data_dir, &[]))?;
+            out.text(&next_steps::describe(created, &node.data_dir, &[]))?;
         }
     }
     out.finish()
@@ -488,14 +488,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_wants_a_time_at_which_a_clock_was_wrong_is_told_the_revisions_to_choose_from() {
+    fn the_clock_warning_lists_the_revisions_to_choose_from() {
         let mark = |index, revision| PointInfo {
             index: LogIndex::new(index),
             revision: Some(Revision::new(revision)),
             at: None,
         };
-        let astray = ClockAnomaly { from: mark(10, 7), to: mark(14, 9), ahead_ms: 7_200_000, until: mark(90, 80) };
-        let fields = warning(astray);
+        let anomaly = ClockAnomaly { from: mark(10, 7), to: mark(14, 9), ahead_ms: 7_200_000, until: mark(90, 80) };
+        let fields = warning(anomaly);
         for what in [
             "entries 11 to 14 are stamped up to 2h later",
             "before those entries it was revision 7, index 10",
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_in_utc_and_anything_else_is_told() {
+    fn only_utc_times_are_accepted() {
         assert_eq!(parse_time("2023-11-14T22:13:20.123Z"), Ok(WallTime::new(1_700_000_000_123)));
         assert_eq!(parse_time("2023-11-14 22:13:20"), Ok(WallTime::new(1_700_000_000_000)));
         for other in ["", "yesterday", "2023-11-14", "2023-11-14T22:13:20+02:00", "1969-12-31T00:00:00Z"] {

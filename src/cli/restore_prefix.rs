@@ -53,7 +53,7 @@ pub(super) struct PrefixArgs {
 }
 
 impl PrefixArgs {
-    /// Whether it is asked for.
+    /// Whether `--prefix` was given.
     pub(super) fn is_given(&self) -> bool {
         self.prefix.is_some()
     }

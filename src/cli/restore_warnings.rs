@@ -41,7 +41,8 @@ pub(super) fn report_mismatches(mismatches: &HashMismatches, plan: &Plan) -> Vec
     vec![("state_mismatches", json!(mismatches.count())), ("state_confirmed", json!(mismatches.is_resolved()))]
 }
 
-/// Whether a replay has missed its revision because the plan relied on a wrong one. Says so if it has.
+/// Whether a replay ended before its target revision because the plan relied on a wrong recorded revision. Prints a
+/// note if so.
 pub(super) fn needs_later_log<T>(result: &Result<T, RestoreError>) -> bool {
     let is_short = matches!(result, Err(RestoreError::Rebuild(RebuildError::Mismatch { .. })));
     if is_short {

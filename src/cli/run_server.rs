@@ -28,23 +28,24 @@ use crate::tls::{NodeTls, TlsFiles};
 use crate::types::{Member, build};
 use crate::{clock, telemetry};
 
-/// What is logged where `RUST_LOG` does not say otherwise: our own news, and only trouble from the libraries.
-/// Those that are off tell at level ERROR that Raft has stopped, to whoever asks it then: at each stop of a node. Why it did is
-/// told by others. The last one would tell at each start that `log/end` is no chunk.
+/// The log filter if `RUST_LOG` is not set: info for Quorate, and only problems for libraries.
+///
+/// The targets that are off log "Raft has stopped" as an error at every shutdown; the cause is logged elsewhere. The
+/// last target would warn at every start that `log/end` is not a chunk file.
 const LOG_DEFAULT: &str = "quorate=info,warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
     raft_log=warn,chunked_wal=warn,chunked_wal::wal::chunked_wal=error";
 
-/// What a development cluster logs: its terminal belongs to the person in front of it.
+/// The log filter of `dev`, which keeps the developer's terminal quiet.
 const LOG_DEV: &str = "warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
     quorate::node::lifecycle::bootstrap=error,chunked_wal::wal::chunked_wal=error";
 
-/// How long the nodes of a development cluster may take to serve before it is given up.
+/// How long the nodes of `dev` may take to become ready.
 const DEV_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a runtime may take to end its last tasks.
 const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// With room for fewer clients a process does not begin.
+/// The process does not start if the open file limit allows fewer client connections than this.
 const CONNECTIONS_MIN: usize = 8;
 
 /// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
@@ -120,21 +121,21 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
     init_logs(LogFormat::Text, LOG_DEV)?;
     raise_file_limit(&nodes)?;
     let stop = CancellationToken::new();
-    let (news, all_news) = mpsc::sync_channel(2 * nodes.len());
+    let (results, node_results) = mpsc::sync_channel(2 * nodes.len());
     let threads: Vec<_> = nodes
         .into_iter()
         .map(|config| {
-            let (stop, news) = (stop.clone(), news.clone());
+            let (stop, results) = (stop.clone(), results.clone());
             thread::Builder::new().name(config.name.to_string()).spawn(move || {
-                let result = dev_node(config, &stop, || drop(news.send(Ok(()))));
-                // One that ends takes the others with it.
+                let result = dev_node(config, &stop, || drop(results.send(Ok(()))));
+                // When one node exits, stop the others.
                 stop.cancel();
-                let _ = news.send(result);
+                let _ = results.send(result);
             })
         })
         .collect::<io::Result<_>>()
         .map_err(|error| Failure::unavailable(format!("can't start a thread: {error}")))?;
-    drop(news);
+    drop(results);
 
     let signals = {
         let stop = stop.clone();
@@ -152,17 +153,17 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
         })
     };
     let signals = signals.map_err(|error| Failure::unavailable(format!("can't start a thread: {error}")))?;
-    let mut result = await_ready(&all_news, threads.len()).and_then(|()| ready());
+    let mut result = await_ready(&node_results, threads.len()).and_then(|()| ready());
     if result.is_err() {
         stop.cancel();
     }
     for thread in threads {
-        // A panic was shown by its hook already.
+        // The panic hook has already printed any panic.
         let _ = thread.join();
     }
     let _ = signals.join();
-    for news in all_news.try_iter() {
-        result = result.and(news);
+    for node_result in node_results.try_iter() {
+        result = result.and(node_result);
     }
     result
 }
@@ -191,33 +192,33 @@ fn open_tls(config: &ServeConfig) -> Result<Option<NodeTls>, Failure> {
     config.tls.as_ref().map(open).transpose().map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Has this process open as many files as it may, and refuses to begin where these nodes could not open theirs.
+/// Raises the open file limit as far as allowed. Fails if it is still too low for these nodes.
 pub(super) fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
-    let set_aside: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
-    let room = files::client_connection_capacity();
+    let reserved: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
+    let capacity = files::client_connection_capacity();
     let wanted: usize = nodes.iter().map(|node| node.tuning.connections_max).sum();
-    drop(set_aside);
-    if room < CONNECTIONS_MIN {
+    drop(reserved);
+    if capacity < CONNECTIONS_MIN {
         return Err(Failure::usage(format!(
             "the open file limit is {allowed}, which is too low for the data files and client connections; nothing was \
              changed. {RAISE_LIMIT}"
         )));
     }
-    if room < wanted {
+    if capacity < wanted {
         tracing::warn!(
             allowed,
-            "the open file limit allows only {room} client connections, not {wanted}. {RAISE_LIMIT}"
+            "the open file limit allows only {capacity} client connections, not {wanted}. {RAISE_LIMIT}"
         );
     }
     Ok(())
 }
 
 /// Waits until every node serves, or one of them has ended.
-fn await_ready(news: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> Result<(), Failure> {
+fn await_ready(results: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> Result<(), Failure> {
     let deadline = clock::now() + DEV_READY_TIMEOUT;
     for _ in 0..nodes {
-        match news.recv_timeout(deadline.saturating_duration_since(clock::now())) {
+        match results.recv_timeout(deadline.saturating_duration_since(clock::now())) {
             Ok(result) => result?,
             Err(_) => return Err(Failure::unavailable("the nodes did not become ready in time; see their log")),
         }
@@ -231,7 +232,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
         let (extras, after_start) = (extras(&config), AfterStart::of(&config));
         let settings = config.effective_settings();
         let mut config = server_config(config);
-        // It runs where people browse the web.
+        // A developer's machine also runs a browser, so guard against DNS rebinding.
         config.api.local_hosts_only = true;
         let server = Server::open_with(extras, config).await.map_err(|error| match error {
             ServerError::Listen { address, source, .. } => Failure::usage(format!(
@@ -245,7 +246,7 @@ fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce())
     })
 }
 
-/// Starts a node, tells when it serves, and runs it until `signals`.
+/// Starts a node, calls `ready` once it serves, and runs it until `signals` completes.
 async fn run_server(
     server: &Server,
     AfterStart { location, history, data_dir }: AfterStart,
@@ -277,7 +278,7 @@ async fn run_server(
         () = signals => {
             tracing::info!("stopping: received a signal");
             notifier.send(Event::Stopping);
-            // Where all nodes end at once there is nobody to hand over to.
+            // Skip the leadership transfer if all nodes are stopping.
             if !stop.is_cancelled() {
                 server.step_down().await;
             }
@@ -292,7 +293,7 @@ async fn run_server(
     result
 }
 
-/// How long one look at a node's readiness may take, and the pause before the next.
+/// The timeout of one readiness check, and the pause before the next.
 const READY_PROBE: Duration = Duration::from_secs(1);
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -319,7 +320,7 @@ pub(super) fn signal() -> Result<impl Future<Output = ()>, Failure> {
     })
 }
 
-/// SIGTERM and Ctrl-C, one after the other.
+/// Listens for SIGTERM and Ctrl-C.
 pub(super) struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
@@ -334,7 +335,7 @@ impl Signals {
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
 
-    /// Which one came.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> SignalKind {
         tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
@@ -415,8 +416,8 @@ pub(super) fn server_config(config: ServeConfig) -> ServerConfig {
     }
 }
 
-/// Damage ends with the code for damage; everything else that keeps a node from starting is the operator's to change.
+/// Corruption has its own exit code. Any other start-up failure is a usage error for the operator to fix.
 fn failure(error: &ServerError) -> Failure {
-    let damaged = matches!(error, ServerError::Node(error) if error.is_damage());
-    if damaged { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
+    let is_corrupt = matches!(error, ServerError::Node(error) if error.is_damage());
+    if is_corrupt { Failure::integrity(error.to_string()) } else { Failure::usage(error.to_string()) }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::Failure;
 use crate::encryption::{self, Keyring};
 
-/// How often the removal of a folder is tried in which somebody may still be writing.
+/// How many times to try removing a directory that another thread may still write to.
 const REMOVAL_ATTEMPTS_MAX: usize = 200;
 
-/// The pause between two tries, and so often in a row the folder has to be gone.
+/// The pause between attempts, and how many in a row must find the directory absent.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
 const ABSENT_CHECKS: u32 = 3;
 
-/// A folder that is gone when this is dropped.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub(super) struct Scratch(tempfile::TempDir);
 
@@ -27,7 +27,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // A thread of a command that was interrupted may add files while they are removed, and make folders anew behind that.
+        // A thread of an interrupted command may add files during the removal, or recreate directories afterwards.
         let mut absent = 0;
         for _ in 0..REMOVAL_ATTEMPTS_MAX {
             match std::fs::remove_dir_all(self.path()) {
@@ -42,8 +42,8 @@ impl Drop for Scratch {
     }
 }
 
-/// Makes a folder to work in, for this user alone. In an encrypted directory, where nodes have their drills, it gets a key that
-/// ends with this process.
+/// Creates a temporary directory that only this user can access. Inside an encrypted data directory, where nodes run
+/// their drills, it gets a key that exists only in this process.
 pub(super) fn scratch(parent: Option<&PathBuf>) -> Result<Scratch, Failure> {
     let mut builder = tempfile::Builder::new();
     let builder = builder.prefix("quorate-restore-").permissions(Permissions::from_mode(0o700));
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_unpacked_of_an_archive_is_for_its_user_alone() {
+    fn only_the_owner_can_access_a_scratch_directory() {
         assert_eq!(scratch(None).unwrap().path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    /// `unknown` are variables that look like settings and are none: they may be why one is missing.
+    /// `unknown` are the unrecognized `QUORATE_*` variables. A typo in one may explain a missing setting.
     pub(super) fn run(self, unknown: &[String], mut warnings: Vec<String>) -> Result<(), Failure> {
         let (config, of_file) = resolve(self.config.as_deref(), self.settings, unknown)?;
         warnings.extend(of_file);

@@ -102,7 +102,7 @@ impl SnapshotCommand {
     }
 }
 
-/// Hands a snapshot to whoever reads standard output, as it comes.
+/// Streams a snapshot to standard output.
 async fn pipe(global: &Global) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
         return Err(Failure::usage("refusing to write a snapshot to a terminal; give a file name, or use a pipe"));
@@ -115,7 +115,7 @@ async fn pipe(global: &Global) -> Result<(), Failure> {
     out.finish()
 }
 
-/// Where a file is read from.
+/// The path to read; `-` is standard input.
 fn source(file: &Path) -> Result<&Path, Failure> {
     match file.as_os_str() == "-" {
         true if io::stdin().is_terminal() => {

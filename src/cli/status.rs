@@ -12,7 +12,7 @@ use crate::clock;
 use crate::config::Span;
 use crate::wire::StatusReply;
 
-/// How often `--wait` asks, and when it prints what it waits for.
+/// How often `--wait` polls, and after how long it prints why it is waiting.
 const POLL: Duration = Duration::from_millis(200);
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
@@ -91,14 +91,14 @@ impl Status {
             out.table(&rows)?;
         }
         out.finish()?;
-        // The table is for programs too, which count its columns.
+        // Further details go to standard error, because scripts parse the table's columns.
         if let Some(format) = &format {
             version::by_program(&programs).iter().for_each(|program| note(&format!("version {program}")));
             note(&level::describe(format));
         }
         open.iter().for_each(|alarm| note(&format!("{}; {}", alarm.detail, alarm.action)));
         quotas.iter().for_each(|quota| note(&quota::describe(quota)));
-        // Not everybody may see them, and older nodes have none.
+        // Ignore errors: the caller may lack the permission to list syncs, and older nodes have none.
         if silent.len() < global.endpoints()?.len()
             && let Ok(reply) = sync::known_to_leader(global).await
         {

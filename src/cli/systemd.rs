@@ -30,7 +30,8 @@ const PINGS_PER_TIMEOUT: u32 = 4;
 /// By how much each periodic message extends the start timeout. A start that hangs for so long fails.
 const START_EXTENSION_MICROS: u32 = 300_000_000;
 
-/// A node that has waited so long for others to bootstrap or join is ready. Until then a rejection fails the start.
+/// A node reports readiness once it has waited this long for other members to bootstrap or join. A rejection before
+/// then fails the start.
 const PEER_WAIT_GRACE: Duration = Duration::from_secs(2);
 
 /// How often the node's status is read.
@@ -67,7 +68,7 @@ struct Connection {
 impl Notifier {
     /// Notifies the service manager that started this process, if there is one.
     pub(super) fn from_environment() -> Result<Self, Failure> {
-        #[expect(clippy::disallowed_methods, reason = "set by the service manager, and no setting")]
+        #[expect(clippy::disallowed_methods, reason = "set by the service manager; not a setting")]
         let Some(socket) = std::env::var_os(host::NOTIFY_SOCKET).filter(|socket| !socket.is_empty()) else {
             return Ok(Self::default());
         };
@@ -110,7 +111,7 @@ impl Notifier {
     /// Writes the errors of a reload to the unit's runtime directory, where `ExecReload` reads them. The notify
     /// protocol has no message that fails a reload.
     pub(super) fn report_reload(&self, errors: &[String]) {
-        #[expect(clippy::disallowed_methods, reason = "set by the service manager, and no setting")]
+        #[expect(clippy::disallowed_methods, reason = "set by the service manager; not a setting")]
         let folders = std::env::var_os("RUNTIME_DIRECTORY").filter(|folders| self.0.is_some() && !folders.is_empty());
         let Some(folder) = folders.and_then(|folders| std::env::split_paths(&folders).next()) else { return };
         let lines: String = errors.iter().flat_map(|error| [error, "\n"]).collect();

@@ -19,11 +19,11 @@ use super::output::Format;
 use crate::config::{InvalidValue, Name};
 use crate::tls::{CertificateAuthority, IssuedCertificate};
 
-/// How long an authority is valid, in days: it goes with the machines that trust it.
-const AUTHORITY_DAYS: u32 = 3_650;
+/// How long the CA is valid, in days: about the lifetime of the machines that trust it.
+const CA_DAYS: u32 = 3_650;
 
-/// What the files of the authority are called, so that nobody else can be.
-const AUTHORITY: &str = "ca";
+/// The base name of the CA's files, which no node or client may use.
+const CA_NAME: &str = "ca";
 
 /// Generate certificates for TLS and mTLS
 #[derive(Debug, clap::Subcommand)]
@@ -92,15 +92,15 @@ impl Init {
         let mut files = BTreeMap::new();
         let (authority, is_new) = self.authority()?;
         if is_new {
-            files.insert(AUTHORITY.to_owned(), authority.files());
+            files.insert(CA_NAME.to_owned(), authority.files());
         }
         let nodes =
             self.nodes.iter().map(|node| (&node.name, authority.member(node.name.clone(), &node.hosts, self.days)));
         let clients = self.clients.iter().map(|client| (client, authority.client(client, self.days)));
-        // All before the first is written, so that a mistake changes nothing.
+        // Issue all certificates before writing any, so that an error changes nothing.
         for (name, issued) in nodes.chain(clients) {
             let issued = issued.map_err(|error| Failure::usage(format!("{name}: {error}")))?;
-            if name.as_str() == AUTHORITY || files.insert(name.to_string(), issued).is_some() {
+            if name.as_str() == CA_NAME || files.insert(name.to_string(), issued).is_some() {
                 return Err(Failure::usage(format!(
                     "{name} is given twice, or is reserved for the CA's files; choose another name"
                 )));
@@ -115,16 +115,16 @@ impl Init {
         out.finish()
     }
 
-    /// The one that is there, or a new one.
+    /// Reads the existing CA or creates one. Also returns whether it is new.
     fn authority(&self) -> Result<(CertificateAuthority, bool), Failure> {
-        let [certificate, key] = self.paths(AUTHORITY);
+        let [certificate, key] = self.paths(CA_NAME);
         let usage = |error: InvalidValue| Failure::usage(error.to_string());
         if !certificate.exists() && !key.exists() {
             if self.nodes.is_empty() && self.clients.is_empty() {
                 return Err(Failure::usage("no node was given; give each one, like --node n1=10.0.0.1"));
             }
             let cluster = self.cluster.clone().map_or_else(|| "quorate".parse(), Ok).map_err(usage)?;
-            return Ok((CertificateAuthority::new(cluster, AUTHORITY_DAYS).map_err(usage)?, true));
+            return Ok((CertificateAuthority::new(cluster, CA_DAYS).map_err(usage)?, true));
         }
         let authority = CertificateAuthority::read(&certificate, &key).map_err(usage)?;
         match &self.cluster {
@@ -154,7 +154,7 @@ impl Init {
     }
 }
 
-/// Puts a file in its place at once: a node may be reading the one before.
+/// Replaces a file atomically, because a node may be reading the old one.
 fn write(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     let mut file = NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
     file.write_all(text.as_bytes())?;

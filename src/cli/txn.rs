@@ -46,7 +46,7 @@ impl TxnFile {
     }
 }
 
-/// The answers of one branch, each line behind an indent.
+/// Prints the responses of one branch, with `indent` before each line.
 fn show(out: &mut Output, responses: &[TxnOpReply], indent: &str) -> Result<(), Failure> {
     let records = |out: &mut Output, records: &[Record]| {
         records.iter().try_for_each(|record| {

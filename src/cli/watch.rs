@@ -14,7 +14,7 @@ use crate::client::WatchOptions;
 use crate::types::{Revision, Selector};
 use crate::wire::{WatchEvent, WatchMessage};
 
-/// Which changes are told.
+/// The event type to filter by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Kind {
     /// Keys that are created or updated

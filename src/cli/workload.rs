@@ -74,7 +74,7 @@ pub(super) struct WorkloadCommand {
     final_timeout: Span,
 }
 
-/// What clients do.
+/// The mix of operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum MixName {
     /// All kinds of operations
@@ -102,7 +102,7 @@ impl WorkloadCommand {
         ensure_file_limit(self.clients)?;
         let config = self.config(global.endpoints()?);
         let signals = signal()?;
-        let (sink, notes) = mpsc::channel(NOTES_MAX);
+        let (sink, operations) = mpsc::channel(NOTES_MAX);
         let protocol = match self.protocol {
             ProtocolName::Http => RecordingProtocol::Http,
             ProtocolName::Etcd => RecordingProtocol::Etcd,
@@ -114,9 +114,10 @@ impl WorkloadCommand {
             other => Failure::unavailable(other.to_string()),
         })?;
         let head = recording.head();
-        // Clients that have begun wait for the file, as what they note is bounded; one that can't be made ends them.
+        // The clients are already running. The bounded channel makes them wait for the file, and they stop if it can't
+        // be created.
         let writer = Writer::new(create(&self.history)?, &head).map_err(|error| unwritable(&self.history, &error))?;
-        let writing = write(writer, notes)?;
+        let writing = write(writer, operations)?;
         let line = progress_line(self.duration.0);
         load(&recording, self.duration.0, signals, &line, &writing).await;
         line.set_message("reading all keys");
@@ -149,7 +150,7 @@ impl WorkloadCommand {
 
     fn print(&self, global: &Global, summary: &Summary, watches: &WatchReport) -> Result<(), Failure> {
         let name = self.history.display().to_string();
-        // Where the history itself goes to standard output, nothing else may.
+        // Print no summary if standard output carries the history.
         if !is_standard_output(&self.history) {
             let mut out = global.out();
             match out.format {
@@ -195,7 +196,7 @@ impl WorkloadCommand {
     }
 }
 
-/// Waits for the end of the load: its time, a signal, or a file that can't be written any more.
+/// Shows progress until the duration is over, a signal arrives, or writing the history fails.
 async fn load(
     recording: &Recording,
     duration: Duration,
@@ -222,13 +223,13 @@ async fn load(
     }
 }
 
-/// Notes down what comes, on a thread of its own, and ends the file when nothing more can come.
+/// Writes operations to the history on a separate thread, and completes the file when the channel closes.
 fn write(
     mut writer: Writer<Box<dyn Write + Send>>,
-    mut notes: mpsc::Receiver<Operation>,
+    mut operations: mpsc::Receiver<Operation>,
 ) -> Result<JoinHandle<io::Result<()>>, Failure> {
     let work = move || {
-        while let Some(operation) = notes.blocking_recv() {
+        while let Some(operation) = operations.blocking_recv() {
             writer.push(&operation)?;
         }
         writer.finish().map(drop)
@@ -258,10 +259,10 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::usage(format!("can't write {}: {error}", path.display()))
 }
 
-/// A line that is drawn anew while the run goes on; on a standard error that is no terminal, nothing.
+/// A progress bar. It is hidden if standard error is not a terminal.
 fn progress_line(duration: Duration) -> ProgressBar {
     let line = ProgressBar::new(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
-    // A template that is wrong would only cost the looks.
+    // An invalid template only leaves the default style.
     if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
         line.set_style(style);
     }

@@ -17,7 +17,7 @@ use crate::audit::{ChainError, ChainVerifier, Record};
 use crate::clock;
 use crate::config::Span;
 
-/// The most faults that are told of one log.
+/// The most faults that are reported per log.
 const FAULTS_MAX: usize = 20;
 
 /// Search and verify the audit log
@@ -73,14 +73,14 @@ pub(super) struct Verify {
     holds: Vec<String>,
 }
 
-/// What was found in one log.
+/// The result of verifying one log.
 #[derive(Debug, Default, Serialize)]
 struct LogSummary {
     log: String,
     records: u64,
     first: Option<String>,
     last: Option<String>,
-    /// That of the last record.
+    /// The hash of the last record.
     hash: Option<String>,
     faults: Vec<String>,
 }
@@ -115,7 +115,7 @@ impl Search {
             if log_begins {
                 chain = ChainVerifier::default();
             }
-            // What does not belong there is shown as well; 'verify' tells it.
+            // Also show records that break the hash chain. `audit verify` reports them.
             match chain.read(text).or_else(|fault| serde_json::from_str(text).map_err(|_| fault)) {
                 Ok(record) if self.wants(&record, &since) => found.push((record, text.to_owned())),
                 Ok(_) => {}

@@ -22,7 +22,7 @@ use crate::wire::Code;
 /// The largest object of a repository that is read, in bytes.
 const OBJECT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// What is read instead of all members.
+/// Where to read audit logs. The default is all members.
 #[derive(Debug, clap::Args)]
 pub(super) struct SourceArgs {
     /// Data directories, log files, or URLs of backup repositories [default: ask all members]
@@ -38,18 +38,18 @@ pub(super) struct SourceArgs {
 
 /// A line of a log.
 pub(super) struct Line<'a> {
-    /// Which log.
+    /// The name of the log.
     pub(super) log: &'a str,
-    /// Whether it is the first that is read of it.
+    /// Whether this is the first line read from that log.
     pub(super) log_begins: bool,
-    /// Where the line stands.
+    /// The file or member, and the line number.
     pub(super) location: String,
     pub(super) text: &'a str,
 }
 
-type Each<'a> = &'a mut dyn FnMut(Line<'_>);
+type LineCallback<'a> = &'a mut dyn FnMut(Line<'_>);
 
-/// Gives out the lines of one log.
+/// Passes the lines of one log to the callback.
 struct Lines<'a, 'b> {
     log: &'a str,
     begins: bool,
@@ -57,7 +57,7 @@ struct Lines<'a, 'b> {
 }
 
 impl Lines<'_, '_> {
-    /// Those of a part of it, which is called so.
+    /// Passes on the lines of the file or object named `part`.
     fn read(&mut self, part: &str, text: &str) {
         for (at, text) in (1..).zip(text.lines()) {
             self.line(format!("{part}:{at}"), text);
@@ -70,8 +70,8 @@ impl Lines<'_, '_> {
 }
 
 impl SourceArgs {
-    /// Reads all that was named; tells what is missing because somebody did not answer.
-    pub(super) async fn read(&self, global: &Global, each: Each<'_>) -> Result<Option<String>, Failure> {
+    /// Reads all sources. Returns a message if logs are missing because members did not answer.
+    pub(super) async fn read(&self, global: &Global, each: LineCallback<'_>) -> Result<Option<String>, Failure> {
         if self.from.is_empty() {
             return members(global, each).await;
         }
@@ -86,7 +86,7 @@ impl SourceArgs {
         Ok(None)
     }
 
-    async fn repository(&self, url: &str, keys: &Identities, each: Each<'_>) -> Result<(), Failure> {
+    async fn repository(&self, url: &str, keys: &Identities, each: LineCallback<'_>) -> Result<(), Failure> {
         let repository = self.store.open(url)?;
         let cluster = archive::cluster(&repository, &self.cluster).await?;
         let folder = Layout::new(cluster).audits();
@@ -111,7 +111,7 @@ impl SourceArgs {
     }
 }
 
-/// The text of a file, whatever it is packed in.
+/// The text of a file, decrypted and decompressed as its name requires.
 fn decrypted(name: &str, content: &[u8], keys: &Identities) -> Result<String, Failure> {
     let corrupt = |error: &dyn std::fmt::Display| Failure::integrity(format!("{name}: {error}"));
     let mut plain = Vec::new();
@@ -129,8 +129,8 @@ fn decrypted(name: &str, content: &[u8], keys: &Identities) -> Result<String, Fa
     text::read(content).map(|text| text.into_owned()).map_err(|error| corrupt(&error))
 }
 
-/// Reads a file, or all logs in a folder: that of a node, or one with such files.
-fn files(from: &Path, keys: &Identities, each: Each<'_>) -> Result<(), Failure> {
+/// Reads one file, or all logs in a node's data directory or in a directory of log files.
+fn files(from: &Path, keys: &Identities, each: LineCallback<'_>) -> Result<(), Failure> {
     let unreadable = |path: &Path, why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
     let inner = from.join(audit::FOLDER);
     let folder = if inner.is_dir() { &inner } else { from };
@@ -157,7 +157,7 @@ fn files(from: &Path, keys: &Identities, each: Each<'_>) -> Result<(), Failure> 
             let content = std::fs::read(&part).map_err(|error| unreadable(&part, &error))?;
             let name = part.display().to_string();
             let mut text = decrypted(&name, &content, keys)?;
-            // The node may be writing it.
+            // The node may still be writing the last line.
             if audit::is_log(&part) && !text.ends_with('\n') {
                 text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
             }
@@ -168,10 +168,10 @@ fn files(from: &Path, keys: &Identities, each: Each<'_>) -> Result<(), Failure> 
 }
 
 /// Asks every member for its own log.
-async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Failure> {
+async fn members(global: &Global, each: LineCallback<'_>) -> Result<Option<String>, Failure> {
     let cluster = global.client()?.cluster().await?.value;
     let mut nodes: BTreeMap<u64, Client> = BTreeMap::new();
-    // Under the URLs that were given, which may be the only ones that lead there.
+    // Prefer the configured endpoints: the advertised URLs may not be reachable from here.
     for endpoint in global.endpoints()? {
         let client = global.client_once(endpoint)?;
         if let Ok(status) = client.status().await
@@ -211,11 +211,11 @@ async fn members(global: &Global, each: Each<'_>) -> Result<Option<String>, Fail
     Ok((!silent.is_empty()).then(message))
 }
 
-async fn member_log(client: &Client, name: &str, each: Each<'_>) -> Result<(), client::Error> {
-    let mut pieces = pin!(client.audit(0).await?);
+async fn member_log(client: &Client, name: &str, each: LineCallback<'_>) -> Result<(), client::Error> {
+    let mut chunks = pin!(client.audit(0).await?);
     let (mut lines, mut rest, mut at) = (Lines { log: name, begins: true, each }, Vec::new(), 0);
-    while let Some(piece) = pieces.try_next().await? {
-        rest.extend_from_slice(&piece);
+    while let Some(chunk) = chunks.try_next().await? {
+        rest.extend_from_slice(&chunk);
         let whole = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         for line in String::from_utf8_lossy(&rest[..whole]).lines() {
             at += 1;

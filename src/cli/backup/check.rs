@@ -16,7 +16,7 @@ use crate::config::{Span, StoreOptions};
 use crate::node::DrillSettings;
 use crate::types::ClusterId;
 
-/// What every check is told.
+/// The arguments that `verify` and `drill` share.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
     /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
@@ -37,19 +37,19 @@ pub(super) struct CheckArgs {
     /// Do not store a verification report in the repository
     #[arg(long)]
     no_proof: bool,
-    /// What may be read, in bytes a second.
+    /// The download limit, in bytes per second.
     #[arg(skip)]
     bandwidth: Option<u64>,
 }
 
 impl CheckArgs {
-    /// Does the check once, or again and again with a pause between; then a failure is told and does not end it.
+    /// Runs the check once, or repeatedly with `--every`. A repeated check reports a failure and continues.
     pub(super) async fn run(&self, once: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
         let Some(Span(pause)) = self.every else { return interruptible(once()).await };
         if pause.is_zero() {
             return Err(Failure::usage("--every is 0s; it must be greater than zero"));
         }
-        let again_and_again = async {
+        let repeat = async {
             loop {
                 if let Err(error) = once().await {
                     error.report();
@@ -57,16 +57,16 @@ impl CheckArgs {
                 tokio::time::sleep(pause).await;
             }
         };
-        interruptible(again_and_again).await
+        interruptible(repeat).await
     }
 
-    /// Does what a node says, which has started this.
+    /// Applies the settings sent by the node that started this command.
     pub(super) fn apply_node_options(&mut self, settings: DrillSettings) {
         self.store.take(StoreOptions::from(settings.options));
         self.bandwidth = settings.bandwidth;
     }
 
-    /// The repository, and the cluster whose archive is meant.
+    /// Opens the repository, and selects the cluster.
     pub(super) async fn open(&self, global: &Global) -> Result<(Repository, ClusterId), Failure> {
         let location = Location::resolve(global, &self.repository, &self.store).await?;
         let repository = location.open()?.limited(self.bandwidth);
@@ -74,7 +74,7 @@ impl CheckArgs {
         Ok((repository, cluster))
     }
 
-    /// A folder to work in, gone with what is returned.
+    /// A temporary directory that is removed on drop.
     pub(super) fn scratch(&self) -> Result<Scratch, Failure> {
         scratch(self.scratch.as_ref())
     }

@@ -41,19 +41,19 @@ use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
 use crate::types::{Key, KeyRange, LogIndex, Member};
 use crate::wire::Code;
 
-/// Keys that are read one by one at most.
+/// The most keys that are read individually.
 const SAMPLE_MAX: u32 = 1_000;
 
-/// How long the node that was restored may take to serve: it loads a snapshot.
+/// How long the restored node may take to load its snapshot and become ready.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Between two looks whether it does.
+/// The pause between readiness checks.
 const SERVE_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long one look, or one request, may take.
+/// The timeout of one readiness check or request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who it was, in the report.
+/// The author that the report records.
 const AUTHOR: &str = "quorate backup drill";
 
 /// The node's name, in a cluster of its own.
@@ -78,7 +78,7 @@ pub(in crate::cli) struct Drill {
     by_node: Option<String>,
 }
 
-/// What came of it.
+/// The output fields of a drill, and the state that it restored.
 struct DrillResult {
     fields: Vec<Field>,
     reached: ReplaySummary,
@@ -103,7 +103,7 @@ impl Drill {
             ..StoredReport::new(ReportKind::Drill, author, passed, begun_at, clock::wall())
         };
         let failed = async |error: Failure, doing: &str, manifest| {
-            // Any other failure says nothing about the archive, but about this machine or the store.
+            // Only corruption is stored as a failed drill. Other failures concern this machine or the store.
             if matches!(error, Failure::Line(Exit::Integrity, _)) {
                 let report = StoredReport { findings: vec![format!("{doing}: {error}")], ..report(false, manifest) };
                 self.check.store_report(&repository, cluster, &report).await;
@@ -165,9 +165,9 @@ impl Drill {
         let server = Server::open(config(data_dir, member, by_node)).await;
         let server =
             server.map_err(|error| Failure::unavailable(format!("the restored cluster can't be started: {error}")))?;
-        let asked = start_and_check(&server, &restored, hash).await;
+        let checked = start_and_check(&server, &restored, hash).await;
         server.stop().await;
-        let (served_at, read_keys) = asked?;
+        let (served_at, read_keys) = checked?;
         let reached = restored.reached;
         let fields = vec![
             ("cluster", json!(cluster_name(plan.cluster))),
@@ -193,10 +193,10 @@ impl Drill {
 /// A random restorable point. Every restorable entry is equally likely.
 fn random_point(catalogue: &Catalogue) -> RestorePoint {
     let windows = plan::windows(catalogue);
-    // The numbers of manifests are anybody's, so they need not fit.
+    // Indexes in manifests are untrusted, so the sum saturates.
     let size = |window: &Window| window.to.index.get().saturating_sub(window.from.index.get()).saturating_add(1);
     let mut drawn = match windows.iter().map(size).fold(0, u64::saturating_add) {
-        // Then the plan tells why.
+        // Nothing is restorable. Planning reports why.
         0 => 0,
         all => rand::rng().random_range(0..all),
     };
@@ -209,10 +209,11 @@ fn random_point(catalogue: &Catalogue) -> RestorePoint {
     RestorePoint::Latest
 }
 
-/// A member as `serve` would run it, on any free ports of loopback; `sparing` of memory beside a node.
-fn config(data_dir: PathBuf, member: Member, sparing: bool) -> ServerConfig {
+/// The configuration of a member on free loopback ports. `low_memory` shrinks the caches, for a drill that runs next to
+/// a node.
+fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> ServerConfig {
     const MIB: usize = 1024 * 1024;
-    let (engine_cache_bytes, state, log) = match sparing {
+    let (engine_cache_bytes, state, log) = match low_memory {
         true => {
             (32 * MIB, StateConfig::new(32 * MIB, 8 * MIB), LogConfig { cache_bytes: 8 << 20, ..LogConfig::default() })
         }
@@ -234,8 +235,9 @@ fn config(data_dir: PathBuf, member: Member, sparing: bool) -> ServerConfig {
     ServerConfig { node, client_addr: "127.0.0.1:0".to_owned(), peer_addr: "127.0.0.1:0".to_owned(), api }
 }
 
-/// Makes a user of this copy, which goes with it: of the others only hashes are kept.
-async fn sign_in(server: &Server) -> Result<String, String> {
+/// Creates a temporary administrator in the restored cluster, and returns its token. Existing users' credentials are
+/// stored only as hashes.
+async fn create_admin_token(server: &Server) -> Result<String, String> {
     let new = NewToken::new(NAME, None, None, String::new()).map_err(|error| error.to_string())?;
     let roles = Some(vec![ADMIN_ROLE.to_owned()]);
     let user = UserChange::SetUser { name: NAME.to_owned(), roles, password: None };
@@ -253,16 +255,16 @@ fn mismatch(what: &str) -> Failure {
 
 /// Starts the restored node and checks its state. Returns when it became ready, and how many keys were read.
 async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128) -> Result<(Instant, usize), Failure> {
-    // Its state was compared before it got here, so that is the ports, the disk or the pace of this machine.
-    let here = |what: String| {
+    // The state was already verified, so a failure here points to this machine's ports, disk or speed.
+    let local_failure = |what: String| {
         Failure::unavailable(format!("the restored cluster {what}; the cause may be this machine, not the archive"))
     };
-    server.start().await.map_err(|error| here(format!("can't be started: {error}")))?;
+    server.start().await.map_err(|error| local_failure(format!("can't be started: {error}")))?;
     check_hash(&server.node().status(), &restored.made, hash)?;
     let deadline = clock::now() + SERVE_TIMEOUT;
     while let Err(why) = server.node().ready(clock::now() + REQUEST_TIMEOUT).await {
         if clock::now() > deadline {
-            return Err(here(format!("is not ready: {why}")));
+            return Err(local_failure(format!("is not ready: {why}")));
         }
         tokio::time::sleep(SERVE_PAUSE).await;
     }
@@ -270,7 +272,7 @@ async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128
     let mut builder =
         Client::builder().endpoints([format!("http://{}", server.client_addr())]).timeout(REQUEST_TIMEOUT);
     if server.node().is_auth_enabled_locally() {
-        builder = builder.token(sign_in(server).await.map_err(here)?);
+        builder = builder.token(create_admin_token(server).await.map_err(local_failure)?);
     }
     let client = builder.build()?;
     let read_keys = check_reads(&client, &restored.made).await?;

@@ -84,13 +84,13 @@ impl Check {
             found.push((object.name.clone(), decryption_status(&repository, object, &identities).await?));
         }
         found.dedup();
-        let shut = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
+        let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
         let mut out = global.out();
         match out.format {
             Format::Json => {
                 let objects: Vec<Value> =
                     found.iter().map(|(name, state)| json!({ "name": name, "state": state.text() })).collect();
-                out.json(&json!({ "public_keys": identities.public(), "objects": objects, "shut": shut }))?;
+                out.json(&json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable }))?;
             }
             Format::Text => {
                 for public in identities.public() {
@@ -102,8 +102,11 @@ impl Check {
             }
         }
         out.finish()?;
-        if shut > 0 {
-            return Err(Failure::refused(format!("these keys can't decrypt {shut} of {} objects", found.len())));
+        if undecryptable > 0 {
+            return Err(Failure::refused(format!(
+                "these keys can't decrypt {undecryptable} of {} objects",
+                found.len()
+            )));
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ impl Location {
         self.store.open(&self.url)
     }
 
-    /// The cluster whose archive is meant: that of `--cluster`, else the running one, else the repository's only one.
+    /// Selects the cluster: the one in `--cluster`, else the running one, else the repository's only one.
     pub(super) async fn cluster(&self, repository: &Repository, wanted: &ClusterArg) -> Result<ClusterId, Failure> {
         archive::cluster(repository, &wanted.or(self.cluster.map(cluster_name))).await
     }

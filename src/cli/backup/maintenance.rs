@@ -28,7 +28,7 @@ use crate::cli::{Failure, secret_file};
 use crate::clock;
 use crate::config::Span;
 
-/// Who it was, in manifests and reports.
+/// The authors that manifests and reports record.
 const PRUNER: &str = "quorate backup prune";
 const COPIER: &str = "quorate backup copy";
 

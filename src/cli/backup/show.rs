@@ -63,7 +63,7 @@ impl List {
             }
         }
         out.finish()?;
-        // What is corrupt is told in its row; what the store did not tell may be anything.
+        // Corruption shows in the cluster's row. An unavailable store fails the command, because the result is unknown.
         match clusters.into_iter().find_map(|(_, read)| read.err().filter(is_unavailable)) {
             Some(failure) => Err(failure),
             None => Ok(()),
@@ -75,10 +75,10 @@ fn is_unavailable(failure: &Failure) -> bool {
     matches!(failure, Failure::Line(Exit::Unavailable, _))
 }
 
-/// What is known of a cluster's archive, or why nothing is.
+/// The summary of a cluster's archive, or the error from reading it.
 fn listed((cluster, read): &ClusterArchive) -> Vec<Field> {
     match read {
-        Ok(catalogue) => of(catalogue),
+        Ok(catalogue) => summary_fields(catalogue),
         Err(failure) => vec![
             ("cluster", json!(cluster_name(*cluster))),
             ("cluster_id", json!(cluster.get())),
@@ -92,7 +92,7 @@ fn written(catalogue: &Catalogue) -> Option<String> {
 }
 
 fn bytes<'a>(objects: impl Iterator<Item = &'a Object>) -> u64 {
-    // The numbers of manifests are anybody's.
+    // Sizes in manifests are untrusted, so the sum could overflow.
     objects.fold(0, |sum: u64, object| sum.saturating_add(object.bytes))
 }
 
@@ -119,8 +119,7 @@ fn row((cluster, read): &ClusterArchive) -> Vec<String> {
     ]
 }
 
-/// What is known of one cluster's archive.
-fn of(catalogue: &Catalogue) -> Vec<Field> {
+fn summary_fields(catalogue: &Catalogue) -> Vec<Field> {
     vec![
         ("cluster", json!(cluster_name(catalogue.cluster()))),
         ("cluster_id", json!(catalogue.cluster().get())),
@@ -145,7 +144,7 @@ impl Show {
         let mut out = global.out();
         match out.format {
             Format::Json => {
-                let mut fields = fields::object(of(&catalogue));
+                let mut fields = fields::object(summary_fields(&catalogue));
                 fields.insert("gaps".into(), json!(gaps));
                 fields.insert("proofs".into(), json!(reports));
                 fields.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
@@ -180,7 +179,7 @@ fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], reports: &
         Value::Array(lines) => lines.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
         other => other.to_string(),
     };
-    out.text(&fields::lines(&of(catalogue), plain))?;
+    out.text(&fields::lines(&summary_fields(catalogue), plain))?;
     for (first, last) in gaps {
         out.line(&format!("gap:          log entries {first} to {last} were not archived"))?;
     }

@@ -12,7 +12,7 @@ use crate::clock;
 use crate::config::{Span, wait};
 use crate::wire::{ArchivingFailureInfo, BackupInfo};
 
-/// After this time the node that is asked has heard from the one that archives that it took the request.
+/// After this time, the contacted node's status shows that the archiver has accepted the request.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often `--wait` checks whether the snapshot is archived.
@@ -69,7 +69,7 @@ impl Status {
                 ];
                 let rows = std::iter::once(heading(&columns)).chain(backups.backups.iter().map(row));
                 out.table(&rows.collect::<Vec<_>>())?;
-                for line in backups.backups.iter().flat_map(remarks) {
+                for line in backups.backups.iter().flat_map(problems) {
                     out.line(&line)?;
                 }
             }
@@ -82,20 +82,20 @@ impl Status {
     }
 }
 
-/// What is not as it should be with a target.
-fn remarks(backup: &BackupInfo) -> Vec<String> {
+/// One line for each problem of a target.
+fn problems(backup: &BackupInfo) -> Vec<String> {
     let name = &backup.name;
-    let mut remarks: Vec<String> = backup.idle.iter().map(|why| format!("{name}: {why}")).collect();
+    let mut problems: Vec<String> = backup.idle.iter().map(|why| format!("{name}: {why}")).collect();
     let fails =
         |trouble: &ArchivingFailureInfo| format!("{name}: archiving fails on node {}: {}", trouble.node, trouble.error);
-    remarks.extend(backup.troubles.iter().map(fails));
+    problems.extend(backup.troubles.iter().map(fails));
     if let Some(proofs) = &backup.proofs {
         let failed = proofs.failed.iter();
-        remarks.extend(failed.map(|failed| format!("{name}: the archive failed a check: {}", failed.finding)));
+        problems.extend(failed.map(|failed| format!("{name}: the archive failed a check: {}", failed.finding)));
         let drill = proofs.drill_error.iter();
-        remarks.extend(drill.map(|error| format!("{name}: a drill could not run: {error}")));
+        problems.extend(drill.map(|error| format!("{name}: a drill could not run: {error}")));
     }
-    remarks
+    problems
 }
 
 fn row(backup: &BackupInfo) -> Vec<String> {
@@ -104,9 +104,9 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         let age = clock::wall().get().saturating_sub(at) / 1_000;
         format!("{} ago", humantime::format_duration(Duration::from_secs(age)))
     };
-    // A check of that kind that failed later than the last that passed counts.
+    // Show a failed check of this kind if it is newer than the last one that passed.
     let proofs = backup.proofs.as_ref();
-    let proven = |kind: &str, at: Option<u64>| match (at, proofs.and_then(|proofs| proofs.failed.as_ref())) {
+    let last_check = |kind: &str, at: Option<u64>| match (at, proofs.and_then(|proofs| proofs.failed.as_ref())) {
         (at, Some(failed)) if at < Some(failed.time_unix_ms) && failed.finding.starts_with(kind) => "FAILED".to_owned(),
         (None, _) if proofs.is_some() => "never".to_owned(),
         (at, _) => known(at.map(ago)),
@@ -120,8 +120,8 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         known(backup.rpo_ms.map(span)),
         known(backup.archived_revision),
         known(full),
-        proven("verify", proofs.and_then(|proofs| proofs.verified_unix_ms)),
-        proven("drill", proofs.and_then(|proofs| proofs.drilled_unix_ms)),
+        last_check("verify", proofs.and_then(|proofs| proofs.verified_unix_ms)),
+        last_check("drill", proofs.and_then(|proofs| proofs.drilled_unix_ms)),
         known(backup.held_entries),
         backup.objects.to_string(),
         backup.bytes.to_string(),
@@ -138,12 +138,12 @@ impl Run {
         };
         let before = snapshot_status().await?.0.map(|full| full.time_unix_ms);
         let mut out = global.out();
-        let taken = client.run_backup(&self.name).await?.value;
+        let accepted = client.run_backup(&self.name).await?.value;
         if !self.wait {
             match out.format {
-                Format::Json => out.json(&taken)?,
+                Format::Json => out.json(&accepted)?,
                 Format::Text => {
-                    out.line(&format!("node {} is uploading a full snapshot to {}", taken.node, taken.name))?;
+                    out.line(&format!("node {} is uploading a full snapshot to {}", accepted.node, accepted.name))?;
                 }
             }
             return out.finish();
@@ -152,7 +152,7 @@ impl Run {
         loop {
             client.leave_leaderless_member().await;
             let (full, under_way) = snapshot_status().await?;
-            // Where nothing was written since, the same snapshot is sent again.
+            // Without new writes, the same snapshot is uploaded again, so its time does not change.
             let done = |at: u64| Some(at) > before || !under_way && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
                 match out.format {

@@ -13,11 +13,11 @@ use crate::cli::output::Format;
 use crate::client::BackupChangeOptions;
 use crate::wire::{BackupChangeReply, StoreInfo};
 
-/// Settings whose values are texts, whatever they look like.
-const TEXTS: [&str; 2] = ["options", "credentials_env"];
+/// Tables whose values are always strings, even if they look like numbers or booleans.
+const STRING_TABLES: [&str; 2] = ["options", "credentials_env"];
 
 /// Settings that are lists.
-const LISTS: [&str; 2] = ["data", "recipients"];
+const LIST_SETTINGS: [&str; 2] = ["data", "recipients"];
 
 /// Add a backup target, without a restart
 ///
@@ -82,7 +82,7 @@ pub(in crate::cli) struct Remove {
     force: bool,
 }
 
-/// How a change is made.
+/// The flags that `add` and `set` share.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct ChangeArgs {
     /// Test the object store, and change nothing
@@ -124,7 +124,7 @@ impl Remove {
     }
 }
 
-/// What `SETTING=VALUE`s amount to; `may_clear` allows a setting without a value.
+/// Builds a JSON object from `SETTING=VALUE` arguments. `may_clear` allows an empty value, which becomes `null`.
 fn object(settings: &[String], may_clear: bool) -> Result<Map<String, Value>, Failure> {
     let mut object = Map::new();
     for setting in settings {
@@ -151,13 +151,13 @@ fn object(settings: &[String], may_clear: bool) -> Result<Map<String, Value>, Fa
     Ok(object)
 }
 
-/// A value as the setting has it.
+/// Converts a value to the JSON type of the setting at `path`.
 fn value(path: &str, text: &str) -> Value {
     let text_of = |text: &str| Value::String(text.to_owned());
-    if LISTS.contains(&path) {
+    if LIST_SETTINGS.contains(&path) {
         return text.split(',').map(|item| text_of(item.trim())).collect();
     }
-    if path.split_once('.').is_some_and(|(table, _)| TEXTS.contains(&table)) {
+    if path.split_once('.').is_some_and(|(table, _)| STRING_TABLES.contains(&table)) {
         return text_of(text);
     }
     match (text, text.parse::<u64>()) {
@@ -168,8 +168,7 @@ fn value(path: &str, text: &str) -> Value {
     }
 }
 
-/// What was found of a store.
-fn found(store: &StoreInfo) -> String {
+fn describe_store(store: &StoreInfo) -> String {
     if store.made {
         "the object store is usable; it was empty, and is now a repository".to_owned()
     } else if store.clusters.is_empty() {
@@ -186,7 +185,7 @@ fn print(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
         Format::Text => {
             let name = &changed.name;
             if let Some(store) = &changed.store {
-                out.line(&found(store))?;
+                out.line(&describe_store(store))?;
             }
             for warning in &changed.warnings {
                 out.line(&format!("warning: {warning}"))?;
@@ -208,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_become_the_block_that_they_stand_for() {
+    fn setting_arguments_become_a_backup_block() {
         let settings = [
             "full=0 3 * * *",
             "flush_bytes=1048576",
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_setting_is_refused_with_what_one_is() {
+    fn a_malformed_setting_is_rejected_with_the_expected_form() {
         for bad in [&["full"][..], &["=x"], &["full="], &["keep=1", "keep.daily=3"]] {
             let bad: Vec<String> = bad.iter().map(|text| (*text).to_owned()).collect();
             let error = object(&bad, false).unwrap_err();

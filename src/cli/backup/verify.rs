@@ -18,7 +18,7 @@ use crate::cli::output::Format;
 use crate::clock;
 use crate::types::ClusterId;
 
-/// Who it was, in the report.
+/// The author that the report records.
 const AUTHOR: &str = "quorate backup verify";
 
 /// Check an archive for missing or corrupt data

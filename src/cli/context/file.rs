@@ -154,7 +154,7 @@ impl Contexts {
                 path.display()
             ))
         };
-        // A link, as managers of dotfiles make, stays a link.
+        // Keep a symbolic link, such as dotfile managers create, and replace its target.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let folder = target.parent().unwrap_or(&target);
         DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(unwritable)?;
@@ -190,7 +190,8 @@ impl Contexts {
     }
 }
 
-/// Whether there is no file. That includes a home directory that can't be entered, which `sudo -u` leaves a service's user with.
+/// Whether the file counts as absent. It does if the home directory is inaccessible, as it is for a service user after
+/// `sudo -u`.
 fn is_absent(path: &Path, error: &io::Error) -> bool {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => true,
@@ -206,7 +207,7 @@ mod tests {
     const FILE: &str = "current = \"a\"\n[contexts.a]\nendpoints = [\"http://a:1\"]\ntoken_file = \"token\"\n";
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn contexts_round_trip() {
         let context = Context {
             endpoints: vec!["http://a:1".into(), "https://[::1]:2".into()],
             cacert: Some("/a \"b\"\\ü\n\u{7f}\u{1}#".into()),
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_read_however_it_was_saved() {
+    fn common_encodings_and_line_endings_are_accepted() {
         let expected = Contexts::parse(FILE.as_bytes()).unwrap();
         let utf16 = format!("\u{feff}{FILE}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let forms: [Vec<u8>; 4] = [

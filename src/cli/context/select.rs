@@ -123,7 +123,7 @@ pub(in crate::cli) fn resolve(
     Ok(Connection { context: Some(name.to_owned()), ..connection })
 }
 
-/// Takes from the context what was not given. Options that go together are never mixed from both.
+/// Fills in the options that were not given from the context. Options that belong together come from a single source.
 fn complete(connection: &mut Connection, context: &Context, sources: &Sources, file: &Path) -> Result<(), String> {
     let path = |text: Option<&str>| -> Result<Option<PathBuf>, String> {
         let path = text.map(|text| paths::expand_home(text.into())).transpose();

@@ -12,26 +12,26 @@ use super::upgrade;
 use crate::node::advised_rtt;
 use crate::wire::{ClusterReply, MemberInfo, MemberRole, StatusReply, Timers, ViewSource};
 
-/// The least election timeout is this many round trips at least.
+/// The minimum election timeout should be at least this many round trips.
 pub(super) const ELECTION_PER_RTT: u64 = 10;
 
-/// By so much may what is measured be more than the timers were made for: it has the members' work in it.
+/// The factor by which a measured round trip may exceed what the timers allow, because it includes processing time.
 const RTT_TOLERANCE: f64 = 1.25;
 
-/// Clocks that differ by more are warned of: times that clients are shown, and leases under another leader, are wrong by as
-/// much. Nothing that is promised hangs on clocks.
+/// Larger clock differences cause a warning: timestamps shown to clients, and leases after a failover, are off by as
+/// much. No guarantee depends on the clocks agreeing.
 const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 
 /// The status that a member reported, and when.
 pub(super) struct MemberReport {
     pub(super) status: StatusReply,
-    /// The wall clock here, in the middle between question and answer, since the Unix epoch.
-    pub(super) here: Duration,
-    /// Half the time between question and answer: by so much the difference of the clocks may be wrong.
-    pub(super) uncertain: Duration,
+    /// This machine's time since the Unix epoch, halfway between the request and the response.
+    pub(super) local_time: Duration,
+    /// Half the request's duration, which bounds the error of the clock offset.
+    pub(super) clock_error: Duration,
 }
 
-/// The state of the group, as far as it could be found out.
+/// The state of the cluster, as far as its members reported it.
 #[derive(Debug, Serialize)]
 pub(super) struct Diagnosis {
     cluster_id: u64,
@@ -56,26 +56,25 @@ pub(super) struct MemberDiagnosis {
     answers: bool,
     pub(super) version: Option<String>,
     pub(super) fsync_ms: Option<f64>,
-    /// Its clock less the one here, and how wrong that may be.
+    /// The member's clock minus this machine's, and the margin of error.
     pub(super) clock_offset_ms: Option<f64>,
     pub(super) clock_error_ms: Option<f64>,
     /// How long a write takes if this member leads; `null` for learners and where too little is known.
     pub(super) commit_ms: Option<f64>,
 }
 
-/// The alarm of a node that serves everybody, and the warning that is made of it.
+/// The name of the alarm for disabled authentication, and the code of its warning.
 const OPEN_ACCESS: &str = "open_access";
 
-/// Something to look after.
+/// A problem that needs the operator's attention.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Warning {
-    /// For programs; stable.
+    /// A stable identifier for scripts.
     pub(super) code: &'static str,
-    /// For people.
+    /// The message for the operator.
     pub(super) text: String,
 }
 
-/// Puts it all together.
 pub(super) fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Diagnosis {
     let members = &cluster.members;
     let rtt_ms: Vec<Vec<_>> =
@@ -120,10 +119,10 @@ fn diagnose_member(
     let report = reports.get(&member.id);
     let offset = report.and_then(|report| {
         let theirs = report.status.time_unix_ms? as f64;
-        Some(theirs - report.here.as_secs_f64() * 1e3)
+        Some(theirs - report.local_time.as_secs_f64() * 1e3)
     });
-    // Their clock is told in whole milliseconds.
-    let error = report.map(|report| report.uncertain.as_secs_f64() * 1e3 + 1.0);
+    // Add 1 ms, because members report their time in whole milliseconds.
+    let error = report.map(|report| report.clock_error.as_secs_f64() * 1e3 + 1.0);
     let role = match member.role {
         MemberRole::Voter if cluster.leader == Some(member.id) => "leader",
         MemberRole::Voter => "voter",
@@ -278,7 +277,8 @@ fn warn_of_timers(
     }
 }
 
-/// Clocks that surely differ from each other by too much; the one here may be the wrong one.
+/// Warns if two members' clocks differ too much even after the measurement error. This machine's clock is not compared,
+/// because it may be the wrong one.
 fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis]) {
     let clock = |diagnosis: &MemberDiagnosis| Some((diagnosis.clock_offset_ms?, diagnosis.clock_error_ms?));
     let known = || diagnoses.iter().filter_map(|diagnosis| Some((diagnosis, clock(diagnosis)?)));

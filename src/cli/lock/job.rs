@@ -115,7 +115,7 @@ impl Job {
             exit_code: None,
             current: Process::current(),
             unrelated,
-            // After the command, so that a signal that the probe has received has also reached the command.
+            // Spawned after the command, so that any signal that reaches the probe has also reached the command.
             probe: GroupProbe::spawn(),
             timer: None,
             terminated: HashSet::new(),
@@ -124,7 +124,8 @@ impl Job {
     }
 
     fn arm_timer(&mut self, lease: Deadlines, now: Instant) {
-        // Twice, because a command that uses the terminal while it shuts down suspends the whole group again.
+        // The timer fires twice, because a command that uses the terminal while it shuts down suspends the whole group
+        // again.
         let first = lease.terminate_at.max(now);
         self.timer = WakeUpTimer::spawn([first - now, lease.kill_at.saturating_duration_since(first)]);
     }
@@ -197,7 +198,7 @@ impl Job {
     fn end_remaining(&mut self, must_kill: bool) -> bool {
         // A listing is not atomic: it misses a child whose parent exits meanwhile. The second listing finds that child.
         let others = Some(self.others()).filter(|found| !found.is_empty()).unwrap_or_else(|| self.others());
-        // What a process starts after it was sent SIGTERM is its cleanup, and may finish.
+        // Children that a process starts after its SIGTERM are doing its cleanup, and may finish.
         let mut spared = self.terminated.clone();
         for process in &others {
             if Pid::from_raw(process.parent).is_some_and(|parent| spared.contains(&parent)) {

@@ -13,7 +13,7 @@ use crate::wire::{Code, Compare, CompareOperator, CompareTarget, TxnRequest};
 /// The lease is renewed this many times per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// The command gets SIGTERM, and then SIGKILL, when this share of the TTL is left, as a divisor.
+/// The command gets SIGTERM, and then SIGKILL, when the TTL divided by these numbers is left.
 const TERMINATE_DIVISOR: u32 = 4;
 const KILL_DIVISOR: u32 = 12;
 

@@ -20,7 +20,7 @@ const FORWARDED: [Signal; 7] =
 /// Exits with 0 at the end of its input, unless one of [`FORWARDED`] arrived first.
 const PROBE_SCRIPT: &str = "trap 'exit 1' TERM INT HUP QUIT USR1 USR2 ALRM; read -r line; :; exit 0";
 
-/// A probe that exited longer before a signal arrived was ended on its own, as by `killall sh`.
+/// A probe that exited more than this long before a signal arrived was killed separately, for example by `killall sh`.
 const SAME_SIGNAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Sends SIGCONT to the process `$0` after each of the given pauses.

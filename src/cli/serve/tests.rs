@@ -11,20 +11,19 @@ use crate::config::{ServeConfig, Settings};
 use crate::node::AdvertisedLocation;
 use crate::test_support::pages;
 
-/// What stands for nothing in a cell.
-const NOTHING: &str = "–";
+const EMPTY_CELL: &str = "–";
 
 fn options() -> Vec<Arg> {
     Serve::augment_args(Command::new("serve")).get_arguments().cloned().collect()
 }
 
-/// The default and the meaning of an option, as its help tells them.
-fn told_by(option: &Arg) -> (String, String) {
+/// The default and the description of an option, parsed from its help.
+fn help_of(option: &Arg) -> (String, String) {
     let help = option.get_long_help().or_else(|| option.get_help());
-    told(&help.map(ToString::to_string).unwrap_or_default())
+    split_help(&help.map(ToString::to_string).unwrap_or_default())
 }
 
-fn told(text: &str) -> (String, String) {
+fn split_help(text: &str) -> (String, String) {
     let (first, more) = text.split_once("\n\n").unwrap_or((text, ""));
     let with_default = first.strip_suffix(']').and_then(|first| first.rsplit_once(" [default: "));
     let (first, default) = with_default.unwrap_or((first, "none"));
@@ -32,19 +31,19 @@ fn told(text: &str) -> (String, String) {
     (default.to_owned(), meaning)
 }
 
-/// The keys that stand in the file alone, with what the source says of each.
-fn keys_alone() -> Vec<(String, String)> {
+/// The keys that have no flag, each with its doc comment.
+fn file_only_keys() -> Vec<(String, String)> {
     let source = syn::parse_file(include_str!("../../config/settings.rs")).unwrap();
     let settings = source.items.iter().find_map(|item| match item {
         syn::Item::Macro(item) if item.mac.path.is_ident("settings") => item.mac.parse_body::<syn::ItemStruct>().ok(),
         _ => None,
     });
     let settings = settings.unwrap();
-    let alone = settings.fields.iter().filter(|field| field.attrs.iter().any(is_no_option));
-    alone.map(|field| (field.ident.as_ref().unwrap().to_string(), documentation(&field.attrs))).collect()
+    let file_only = settings.fields.iter().filter(|field| field.attrs.iter().any(is_arg_skip));
+    file_only.map(|field| (field.ident.as_ref().unwrap().to_string(), documentation(&field.attrs))).collect()
 }
 
-fn is_no_option(attribute: &syn::Attribute) -> bool {
+fn is_arg_skip(attribute: &syn::Attribute) -> bool {
     matches!(&attribute.meta, syn::Meta::List(list) if list.path.is_ident("arg") && list.tokens.to_string() == "skip")
 }
 
@@ -65,33 +64,34 @@ fn the_page_has_what_the_code_says_of_settings() {
     let file = Settings::augment_args(Command::new("file"));
     let of_option = |option: &Arg| {
         let id = option.get_id().as_str();
-        let variable = option.get_env().and_then(OsStr::to_str).unwrap_or(NOTHING);
+        let variable = option.get_env().and_then(OsStr::to_str).unwrap_or(EMPTY_CELL);
         let is_key = file.get_arguments().any(|key| key.get_id().as_str() == id);
-        let key = if is_key { code(id) } else { NOTHING.to_owned() };
-        let (default, meaning) = told_by(option);
+        let key = if is_key { code(id) } else { EMPTY_CELL.to_owned() };
+        let (default, meaning) = help_of(option);
         vec![format!("`--{}`", option.get_long().unwrap_or(id)), code(variable), key, default, meaning]
     };
     let of_key = |(key, text): (String, String)| {
-        let (default, meaning) = told(&text);
-        vec![NOTHING.to_owned(), NOTHING.to_owned(), code(&key), default, meaning]
+        let (default, meaning) = split_help(&text);
+        vec![EMPTY_CELL.to_owned(), EMPTY_CELL.to_owned(), code(&key), default, meaning]
     };
-    let rows: Vec<Vec<String>> = options().iter().map(of_option).chain(keys_alone().into_iter().map(of_key)).collect();
+    let rows: Vec<Vec<String>> =
+        options().iter().map(of_option).chain(file_only_keys().into_iter().map(of_key)).collect();
     pages::check("reference/configuration.md", &["flag", "environment", "key in the file", "default", "meaning"], rows);
 }
 
 #[test]
-fn the_defaults_that_are_told_are_those_that_are_taken() {
+fn the_documented_defaults_are_the_real_ones() {
     let resolved = |line: &str| {
         let text = format!("name = 'n1'\ndata_dir = '/data'\n{line}");
         let settings = Settings::from_toml(&text, Path::new("node.toml")).ok()?;
-        // What was named is remembered as such, also where it is the default.
+        // Ignore `said`: it records an explicit value even if that equals the default.
         Some(ServeConfig { said: AdvertisedLocation::default(), ..ServeConfig::resolve(settings).ok()? })
     };
     let mut compared = 0;
     for option in options() {
-        let (key, (default, _)) = (option.get_id().as_str(), told_by(&option));
+        let (key, (default, _)) = (option.get_id().as_str(), help_of(&option));
         let given = resolved(&format!("{key} = '{default}'")).or_else(|| resolved(&format!("{key} = {default}")));
-        // Some are told in words, which no setting takes but one for a folder.
+        // Defaults that are described in words don't parse, except for `sync_files`, which accepts any text as a path.
         if default != "none" && key != "sync_files" && given.is_some() {
             assert_eq!(given, resolved(""), "{key}");
             compared += 1;

@@ -3,7 +3,7 @@
 use super::*;
 
 const WATCHDOG: Duration = Duration::from_millis(40);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Manager {
     socket: UnixDatagram,
@@ -27,8 +27,8 @@ impl Manager {
     }
 
     fn expect(&self, message: &str) {
-        let deadline = clock::now() + PATIENCE;
-        while self.receive(PATIENCE).expect(message) != message {
+        let deadline = clock::now() + TIMEOUT;
+        while self.receive(TIMEOUT).expect(message) != message {
             assert!(clock::now() < deadline, "no {message}");
         }
     }

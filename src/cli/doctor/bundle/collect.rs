@@ -37,7 +37,7 @@ pub(super) struct Document {
     pub(super) about: &'static str,
 }
 
-/// From each member, since their views differ in a partition. The first two are fetched when a node is found.
+/// The documents fetched from every member, because their views differ in a partition. Discovery fetches the first two.
 pub(super) static MEMBER_DOCUMENTS: [Document; 7] = [
     Document { file: "status.json", target: "/v1/status", about: "the member's status" },
     Document { file: "cluster.json", target: "/v1/cluster", about: "its view of the cluster" },
@@ -48,7 +48,7 @@ pub(super) static MEMBER_DOCUMENTS: [Document; 7] = [
     Document { file: "syncs.json", target: "/v1/syncs", about: "the status of mirrors and feeds" },
 ];
 
-/// From one member, the leader if possible.
+/// The documents fetched from one member, preferably the leader.
 pub(super) static CLUSTER_DOCUMENTS: [Document; 2] = [
     Document { file: "series.json", target: "/v1/cluster/series", about: "the last hour of all members" },
     Document { file: "verify.json", target: "/v1/verify", about: "the status of replica verification" },
@@ -115,9 +115,15 @@ impl Budget {
         let text = text?;
         let status: StatusReply =
             serde_json::from_str(&text).map_err(|_| Failure::integrity("the response is not the status of a node"))?;
-        let here = Duration::from_millis(sent_wall.get()) + took / 2;
+        let local_time = Duration::from_millis(sent_wall.get()) + took / 2;
         let view = cluster.as_ref().ok().and_then(|text| serde_json::from_str(text).ok());
-        Ok(Node { client, report: MemberReport { status, here, uncertain: took / 2 }, status: text, cluster, view })
+        Ok(Node {
+            client,
+            report: MemberReport { status, local_time, clock_error: took / 2 },
+            status: text,
+            cluster,
+            view,
+        })
     }
 }
 
@@ -160,7 +166,7 @@ impl Collection {
 
 /// Fails only if the options are wrong.
 pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
-    // It checks the endpoints and the timeout.
+    // Building a client validates the endpoints and the timeout.
     global.client()?;
     let (budget, mut collection) = (Budget(Cell::new(TOTAL_BYTES_MAX)), Collection::default());
     let mut nodes = discover(global, &budget, &mut collection).await?;

@@ -44,7 +44,7 @@ pub(super) async fn run(global: &Global, path: &Path) -> Result<(), Failure> {
         ));
     }
     if !is_piped {
-        // Before the nodes are asked, which may take long.
+        // Check that the file can be written before querying the nodes, which may take long.
         temporary_file(path)?;
     }
     let created = clock::wall();

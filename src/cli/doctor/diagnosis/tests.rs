@@ -4,11 +4,11 @@ use serde_json::json;
 
 use super::*;
 
-/// A group: name, zone, whether it votes, time of an fsync and clock offset in milliseconds.
+/// A member: its name, zone, whether it votes, and its fsync time and clock offset in milliseconds.
 type Row = (&'static str, &'static str, bool, f64, i64);
 
 /// Ids are 1, 2, …, in the order of the rows; `rtt` gives the time between two of them.
-fn group(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTreeMap<u64, MemberReport>) {
+fn cluster_of(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTreeMap<u64, MemberReport>) {
     let member = |(at, row): (usize, &Row)| {
         json!({"id": at + 1, "name": row.0, "role": if row.2 { "voter" } else { "learner" }, "zone": row.1,
             "peer_addr": format!("{}:7481", row.0), "client_url": format!("http://{}:7480", row.0), "reachable": true,
@@ -27,8 +27,8 @@ fn group(rows: &[Row], rtt: impl Fn(usize, usize) -> f64) -> (ClusterReply, BTre
             "timers": {"heartbeat_ms": 240, "election_min_ms": 800, "election_max_ms": 1600, "rtt_ms": 80},
             "peers": peers.collect::<Vec<_>>(), "fsync_ms": row.3, "time_unix_ms": 1_000_000 + row.4});
         let status = serde_json::from_value(status).unwrap();
-        let (here, uncertain) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
-        (at as u64 + 1, MemberReport { status, here, uncertain })
+        let (local_time, clock_error) = (Duration::from_millis(1_000_000), Duration::from_millis(2));
+        (at as u64 + 1, MemberReport { status, local_time, clock_error })
     };
     (serde_json::from_value(cluster).unwrap(), rows.iter().enumerate().map(status).collect())
 }
@@ -41,12 +41,12 @@ fn text(diagnosis: &Diagnosis, code: &str) -> String {
     diagnosis.warnings.iter().find(|warning| warning.code == code).unwrap().text.clone()
 }
 
-/// 2+2+1 voters: a ms inside a zone, 30 ms between a and b, 70 to c.
+/// 2+2+1 voters. Round trips take 1 ms inside a zone, 30 ms between a and b, and 70 ms to c.
 fn three_zones() -> (ClusterReply, BTreeMap<u64, MemberReport>) {
     let rows =
         [("a1", "a", true, 1.0, 0), ("a2", "a", true, 1.0, 0), ("b1", "b", true, 2.0, 0), ("b2", "b", true, 3.0, 0)];
     let rows = [&rows[..], &[("c1", "c", true, 50.0, 0)]].concat();
-    group(&rows, |one, other| match (one.min(other), one.max(other)) {
+    cluster_of(&rows, |one, other| match (one.min(other), one.max(other)) {
         (0, 1) | (2, 3) => 1.0,
         (_, 4) => 70.0,
         _ => 30.0,
@@ -54,11 +54,12 @@ fn three_zones() -> (ClusterReply, BTreeMap<u64, MemberReport>) {
 }
 
 #[test]
-fn a_write_takes_the_way_to_a_majority_and_its_disks() {
-    let (cluster, accounts) = three_zones();
-    let diagnosis = diagnose(&cluster, &accounts);
+fn the_commit_estimate_adds_the_round_trip_and_fsync_of_a_majority() {
+    let (cluster, reports) = three_zones();
+    let diagnosis = diagnose(&cluster, &reports);
     let commit: Vec<_> = diagnosis.members.iter().map(|member| member.commit_ms.unwrap()).collect();
-    // In a: a2 and then b1; in b: the neighbour and then one of a; in c: two of the four, all as far away.
+    // A leader in a waits for its neighbour and b1, one in b for its neighbour and a node in a, and the one in c for
+    // two of the four equally distant others.
     assert_eq!(commit, [32.0, 32.0, 31.0, 31.0, 71.0]);
     assert_eq!(diagnosis.rtt_ms[0], [None, Some(1.0), Some(30.0), Some(30.0), Some(70.0)]);
     assert_eq!(codes(&diagnosis), Vec::<&str>::new());
@@ -69,19 +70,19 @@ fn a_write_takes_the_way_to_a_majority_and_its_disks() {
 fn the_leaders_own_disk_counts_and_learners_do_not() {
     let rows =
         [("n1", "", true, 9.0, 0), ("n2", "", true, 1.0, 0), ("n3", "", true, 1.0, 0), ("l1", "", false, 0.1, 0)];
-    let (cluster, accounts) = group(&rows, |_, _| 0.5);
-    let commit: Vec<_> = diagnose(&cluster, &accounts).members.iter().map(|member| member.commit_ms).collect();
+    let (cluster, reports) = cluster_of(&rows, |_, _| 0.5);
+    let commit: Vec<_> = diagnose(&cluster, &reports).members.iter().map(|member| member.commit_ms).collect();
     assert_eq!(commit, [Some(9.0), Some(1.5), Some(1.5), None]);
-    let (cluster, accounts) = group(&rows[..1], |_, _| 0.0);
-    let alone = diagnose(&cluster, &accounts);
+    let (cluster, reports) = cluster_of(&rows[..1], |_, _| 0.0);
+    let alone = diagnose(&cluster, &reports);
     assert_eq!((alone.members[0].commit_ms, codes(&alone).len()), (Some(9.0), 0));
 }
 
 #[test]
-fn what_rests_on_a_member_that_is_silent_is_not_known() {
-    let (cluster, mut accounts) = three_zones();
-    accounts.remove(&3);
-    let diagnosis = diagnose(&cluster, &accounts);
+fn values_that_depend_on_an_unreachable_member_are_unknown() {
+    let (cluster, mut reports) = three_zones();
+    reports.remove(&3);
+    let diagnosis = diagnose(&cluster, &reports);
     let commit: Vec<_> = diagnosis.members.iter().map(|member| member.commit_ms).collect();
     assert_eq!(commit, [Some(33.0), Some(33.0), None, Some(31.0), Some(71.0)]);
     assert_eq!(diagnosis.rtt_ms[2], [None; 5]);
@@ -90,75 +91,75 @@ fn what_rests_on_a_member_that_is_silent_is_not_known() {
         "b1 does not answer at http://b1:7480 from here; values that depend on it are unknown"
     );
     for id in [2, 4] {
-        accounts.remove(&id);
+        reports.remove(&id);
     }
-    assert_eq!(diagnose(&cluster, &accounts).members[0].commit_ms, None);
+    assert_eq!(diagnose(&cluster, &reports).members[0].commit_ms, None);
 }
 
 #[test]
-fn voters_that_stand_badly_are_told() {
-    let judge = |zones: &[&'static str]| {
+fn risky_voter_counts_and_zone_placements_cause_warnings() {
+    let check = |zones: &[&'static str]| {
         let rows: Vec<Row> = zones.iter().map(|zone| ("n", *zone, true, 1.0, 0)).collect();
-        let (cluster, accounts) = group(&rows, |_, _| 1.0);
-        codes(&diagnose(&cluster, &accounts))
+        let (cluster, reports) = cluster_of(&rows, |_, _| 1.0);
+        codes(&diagnose(&cluster, &reports))
     };
-    assert_eq!(judge(&["a", "b", "c"]), Vec::<&str>::new());
-    assert_eq!(judge(&["", "", ""]), Vec::<&str>::new());
-    assert_eq!(judge(&["a"]), Vec::<&str>::new());
-    assert_eq!(judge(&["a", "a", "b"]), ["majority_in_one_zone"]);
-    assert_eq!(judge(&["a", "a", "b", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
-    assert_eq!(judge(&["a", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
-    assert_eq!(judge(&["a", "a", "a", "b", "c"]), ["majority_in_one_zone"]);
+    assert_eq!(check(&["a", "b", "c"]), Vec::<&str>::new());
+    assert_eq!(check(&["", "", ""]), Vec::<&str>::new());
+    assert_eq!(check(&["a"]), Vec::<&str>::new());
+    assert_eq!(check(&["a", "a", "b"]), ["majority_in_one_zone"]);
+    assert_eq!(check(&["a", "a", "b", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
+    assert_eq!(check(&["a", "b"]), ["even_voters", "zone_loses_quorum", "zone_loses_quorum"]);
+    assert_eq!(check(&["a", "a", "a", "b", "c"]), ["majority_in_one_zone"]);
 }
 
 #[test]
-fn timers_below_ten_round_trips_are_told_with_what_to_set() {
+fn timers_below_ten_round_trips_cause_a_warning_with_the_rtt_to_set() {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
-    let judge = |farthest: f64| {
-        let (cluster, accounts) = group(&rows, |one, other| if one + other == 3 { farthest } else { 1.0 });
-        diagnose(&cluster, &accounts)
+    let check = |farthest: f64| {
+        let (cluster, reports) = cluster_of(&rows, |one, other| if one + other == 3 { farthest } else { 1.0 });
+        diagnose(&cluster, &reports)
     };
-    assert_eq!(codes(&judge(99.0)), Vec::<&str>::new());
-    let told = text(&judge(101.5), "timers_too_short");
+    assert_eq!(codes(&check(99.0)), Vec::<&str>::new());
+    let warning = text(&check(101.5), "timers_too_short");
     assert!(
-        told.contains("800 ms is below 10 round trips of 101.5 ms from n") && told.ends_with("--rtt 110ms"),
-        "{told}"
+        warning.contains("800 ms is below 10 round trips of 101.5 ms from n") && warning.ends_with("--rtt 110ms"),
+        "{warning}"
     );
-    let (cluster, mut accounts) = group(&rows, |_, _| 1.0);
-    accounts.get_mut(&2).unwrap().status.timers.election_min_ms = 500;
-    let differ = diagnose(&cluster, &accounts);
+    let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);
+    reports.get_mut(&2).unwrap().status.timers.election_min_ms = 500;
+    let differ = diagnose(&cluster, &reports);
     assert_eq!((codes(&differ), differ.timers), (vec!["timers_differ"], None));
 }
 
 #[test]
-fn clocks_and_versions_that_differ_are_told() {
+fn differing_clocks_and_versions_cause_warnings() {
     let rows = |offset| [("n1", "a", true, 1.0, -3), ("n2", "b", true, 1.0, offset), ("n3", "c", true, 1.0, 0)];
-    let (cluster, accounts) = group(&rows(500), |_, _| 1.0);
-    let diagnosis = diagnose(&cluster, &accounts);
+    let (cluster, reports) = cluster_of(&rows(500), |_, _| 1.0);
+    let diagnosis = diagnose(&cluster, &reports);
     // 503 ms apart, but either may be wrong by 3.
     assert_eq!(codes(&diagnosis), Vec::<&str>::new());
     assert_eq!((diagnosis.members[1].clock_offset_ms, diagnosis.members[1].clock_error_ms), (Some(500.0), Some(3.0)));
-    let (cluster, mut accounts) = group(&rows(510), |_, _| 1.0);
-    accounts.get_mut(&3).unwrap().status.version = "0.2.0".into();
-    let diagnosis = diagnose(&cluster, &accounts);
+    let (cluster, mut reports) = cluster_of(&rows(510), |_, _| 1.0);
+    reports.get_mut(&3).unwrap().status.version = "0.2.0".into();
+    let diagnosis = diagnose(&cluster, &reports);
     assert_eq!(codes(&diagnosis), ["clocks_differ", "versions_differ"]);
     assert_eq!(text(&diagnosis, "clocks_differ"), "the clocks of n2 and n1 are 513 ms apart; check NTP");
 }
 
 #[test]
-fn a_cluster_is_told_as_open_if_one_member_is() {
+fn an_open_access_alarm_on_one_member_causes_a_warning() {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
-    let (cluster, mut accounts) = group(&rows, |_, _| 1.0);
+    let (cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);
     let alarm = r#"{"name": "open_access", "subject": "clients", "node": "n2", "node_id": 2, "since_unix_ms": 0,
         "detail": "", "action": ""}"#;
-    accounts.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
-    assert!(text(&diagnose(&cluster, &accounts), "open_access").contains("can do everything"));
+    reports.get_mut(&2).unwrap().status.alarms.push(serde_json::from_str(alarm).unwrap());
+    assert!(text(&diagnose(&cluster, &reports), "open_access").contains("can do everything"));
 }
 
 /// The warning for three members with these versions and newest format levels. The third may be out of reach from here.
 fn upgrade_warning(programs: [(&str, Option<u8>); 3], third_answers: bool) -> Option<String> {
     let rows = [("n1", "a", true, 1.0, 0), ("n2", "b", true, 1.0, 0), ("n3", "c", true, 1.0, 0)];
-    let (mut cluster, mut reports) = group(&rows, |_, _| 1.0);
+    let (mut cluster, mut reports) = cluster_of(&rows, |_, _| 1.0);
     for (member, (version, newest)) in cluster.members.iter_mut().zip(programs) {
         member.version = Some(version.to_owned());
         let status = &mut reports.get_mut(&member.id).unwrap().status;

@@ -87,7 +87,8 @@ fn advertised_peer(
             "--advertise-peer-addr is {address}, but --initial-cluster has {name}={listed}; make them the same"
         )),
         (Some(address), _) => Ok((advertisable(address)?, true)),
-        // Nothing says that a port mapping lies between, so the ports were more likely mixed up.
+        // Without `--advertise-peer-addr` there is no sign of a port mapping, so different ports are probably a
+        // mistake.
         (None, Some(listed)) if listed.port() != listener.port() => invalid(format!(
             "--peer-addr listens on port {}, but --initial-cluster has {name}={listed}; make the ports the same, or add \
              --advertise-peer-addr {listed} if a port mapping is in between",

@@ -24,36 +24,32 @@ use crate::backup::settings::TargetSettings;
 use crate::backup::target::{self, Options};
 use crate::backup::verify::Level;
 
-/// Full snapshots go there at this time where none is named.
+/// The default schedule for full snapshots.
 const FULL_DEFAULT: &str = "0 3 * * *";
 
-/// An archive is verified at this time where none is named, so deep, and what is not kept is removed at this one.
+/// The default verification schedule and level, and the default pruning schedule.
 const VERIFY_DEFAULT: &str = "0 5 * * *";
 const VERIFY_LEVEL_DEFAULT: u8 = 2;
 const PRUNE_DEFAULT: &str = "0 4 * * *";
 
-/// The bounds of the time after which what was written goes there, and where none is named.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const FLUSH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 const FLUSH_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
-/// The bounds of the size of an object of the log, and where none is named.
 const FLUSH_BYTES_MIN: Size = Size(64 * 1024);
 const FLUSH_BYTES_MAX: Size = Size::mib(64);
 const FLUSH_BYTES_DEFAULT: Size = Size::mib(4);
 
-/// Objects of the log become one within this time where none is named, and at most.
 const MERGE_INTERVAL_DEFAULT: Duration = Duration::from_secs(300);
 const MERGE_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// The least that can be allowed of the line.
 const BANDWIDTH_MIN: Rate = Rate(Size(64 * 1024));
 
-/// Where content can be read, a point of it is restored at this time where none is named, to try it; and what means that it is not.
+/// The default drill schedule, which applies if the node can decrypt the archive, and the value that disables drills.
 const DRILL_DEFAULT: &str = "0 4 * * 0";
 const DRILL_NEVER: &str = "never";
 
-/// Which way data goes. Stands there to be read.
+/// The direction of a backup. It has one value, and only makes the block self-explanatory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
@@ -61,13 +57,13 @@ pub enum Direction {
     Out,
 }
 
-/// What goes there.
+/// A kind of data to archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Data {
-    /// The log, all the time.
+    /// The log, continuously.
     Log,
-    /// Full snapshots, by a schedule.
+    /// Full snapshots, on a schedule.
     Full,
 }
 
@@ -77,7 +73,7 @@ pub enum Data {
 pub struct StoreOptions(Options);
 
 impl StoreOptions {
-    /// Each with its value, which may be secret.
+    /// The options with their values, which may be secret.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(option, value)| (option.as_str(), value.as_str()))
     }
@@ -95,55 +91,55 @@ impl fmt::Debug for StoreOptions {
     }
 }
 
-/// One block, as it was given.
+/// One `[[backup]]` block, before validation.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSettings {
     /// Its name, the same on every node.
     pub name: Name,
-    /// Which store.
+    /// The URL of the store.
     pub url: String,
-    /// Which way.
+    /// Always `out`.
     pub direction: Option<Direction>,
-    /// What goes there.
+    /// The kinds of data to archive.
     pub data: Option<Vec<Data>>,
-    /// When full snapshots go there.
+    /// The cron schedule for full snapshots.
     pub full: Option<String>,
-    /// After which time what was written goes there.
+    /// The longest time that new entries wait before they are uploaded.
     pub flush_interval: Option<Span>,
-    /// How much of it goes there earlier.
+    /// Entries are uploaded earlier once this many bytes are waiting.
     pub flush_bytes: Option<Size>,
-    /// Within which time objects of the log become one.
+    /// Consecutive log objects that span less than this time are merged.
     pub merge_interval: Option<Span>,
-    /// Public keys of those who may read.
+    /// The public keys that objects are encrypted to.
     pub recipients: Option<Vec<String>>,
-    /// Settings of the store.
+    /// The store's options.
     pub options: Option<StoreOptions>,
-    /// A file with more of them.
+    /// A file with further store options.
     #[serde(default, deserialize_with = "paths::from_file")]
     pub credentials_file: Option<PathBuf>,
-    /// Settings that stand in variables of the environment, by the name of the variable.
+    /// Maps store options to the environment variables that hold their values.
     pub credentials_env: Option<BTreeMap<String, String>>,
-    /// What it may take of the line.
+    /// The bandwidth limit.
     pub bandwidth: Option<Rate>,
     /// Whether it counts for `durability=offsite`.
     pub durable: Option<bool>,
-    /// When it is verified.
+    /// The cron schedule for verification.
     pub verify: Option<String>,
-    /// How deep, 1 to 4.
+    /// The verification level, 1 to 4.
     pub verify_level: Option<u8>,
-    /// Private keys for that.
+    /// A file with private keys, for verification and drills.
     #[serde(default, deserialize_with = "paths::from_file")]
     pub identity_file: Option<PathBuf>,
-    /// When a point of it is restored, started and read from.
+    /// The cron schedule for restore drills, or `never`.
     pub drill: Option<String>,
-    /// What is kept.
+    /// The retention policy.
     pub keep: Option<KeepSettings>,
-    /// When the rest is removed.
+    /// The cron schedule for pruning.
     pub prune: Option<String>,
 }
 
-/// Reads the blocks. One alone may be a `[backup]`: nothing else can be meant by it.
+/// Reads the `[[backup]]` blocks. Also accepts a single `[backup]` table, which is unambiguous.
 pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<BackupSettings>>, D::Error> {
     struct Blocks;
 
@@ -166,21 +162,21 @@ pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<Ba
     file.deserialize_any(Blocks).map(Some)
 }
 
-/// What is kept of an archive, as it was given.
+/// The `[backup.keep]` table, before defaults are applied.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeepSettings {
-    /// Any point of this time can be restored.
+    /// The point-in-time recovery window.
     pub window: Option<Span>,
-    /// Snapshots of so many hours.
+    /// The number of hourly snapshots.
     pub hourly: Option<u32>,
-    /// Of so many days.
+    /// The number of daily snapshots.
     pub daily: Option<u32>,
-    /// Of so many weeks.
+    /// The number of weekly snapshots.
     pub weekly: Option<u32>,
-    /// Of so many months.
+    /// The number of monthly snapshots.
     pub monthly: Option<u32>,
-    /// Nothing younger is removed.
+    /// The store's object lock period. Younger objects are never deleted.
     pub object_lock: Option<Span>,
 }
 
@@ -229,7 +225,7 @@ fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<MaintenanceSet
     })
 }
 
-/// When a point of the archive is restored to try it, if it is on this node.
+/// The schedule for restore drills; `None` if this node runs none.
 fn drill(block: &BackupSettings, encrypted: bool) -> Result<Option<Schedule>, String> {
     let readable = !encrypted || block.identity_file.is_some();
     match block.drill.as_deref() {
@@ -246,7 +242,7 @@ fn drill(block: &BackupSettings, encrypted: bool) -> Result<Option<Schedule>, St
     }
 }
 
-/// When credentials that are referred to are looked up.
+/// When references to credentials are resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lookup {
     /// Now, so that a missing one is reported at start-up.
@@ -255,7 +251,8 @@ pub(super) enum Lookup {
     Later,
 }
 
-/// What the credentials of a block are, looked up or as references.
+/// A block's store options and credential references. With [`Lookup::Now`], the options include the resolved
+/// credentials.
 fn resolve_credentials(block: &BackupSettings, lookup: Lookup) -> Result<(Options, Credentials), String> {
     let variables = block.credentials_env.clone().unwrap_or_default();
     for (option, variable) in &variables {

@@ -12,7 +12,7 @@ use crate::backup::settings::TargetSettings;
 use crate::node::DeclarationParser;
 use crate::types::redact_urls;
 
-/// Options of stores that hold no secret, and name neither a host nor a file, without the name of the cloud in front.
+/// Store options that hold no secret and name no host or file. All three lists omit the cloud prefix.
 const OPTIONS_OPEN: [&str; 15] = [
     "allow_http",
     "checksum_algorithm",
@@ -31,7 +31,7 @@ const OPTIONS_OPEN: [&str; 15] = [
     "virtual_hosted_style_request",
 ];
 
-/// More of them, which become a part of the name of a host, or of an address there.
+/// Options that are not secret, but become part of a host name or URL, so their characters are restricted.
 const OPTIONS_IN_ADDRESS: [&str; 8] = [
     "account_name",
     "authority_id",
@@ -43,8 +43,9 @@ const OPTIONS_IN_ADDRESS: [&str; 8] = [
     "tenant_id",
 ];
 
-/// Options that say to which host a node goes with its credentials, as whom, or which of its files it reads.
-const OPTIONS_BY_NODE: [&str; 12] = [
+/// Options that need `backup_declare_allow`. They choose where a node sends its credentials, which role it assumes, or
+/// which file it reads.
+const OPTIONS_RESTRICTED: [&str; 12] = [
     "application_credentials",
     "base_url",
     "endpoint",
@@ -59,14 +60,14 @@ const OPTIONS_BY_NODE: [&str; 12] = [
     "web_identity_token_file",
 ];
 
-/// Reads what is declared to a cluster, for [`ArchiveConfig`](crate::node::ArchiveConfig); refers to nothing of the node.
+/// The declaration parser for [`ArchiveConfig`](crate::node::ArchiveConfig), with an empty allow list.
 pub const DECLARE: DeclarationParser = DeclarationParser { read: parse_declaration, allow: Vec::new() };
 
-/// What a declaration means, as a block of the file would. Credentials are not looked up: they may differ from node to node,
-/// and be there later. `allow` is what [`allowed`] gave.
+/// Parses and validates a declaration like a `[[backup]]` block. Credentials are not resolved, because they may differ
+/// between nodes or appear later. `allow` is the result of [`allowed`].
 ///
 /// # Errors
-/// What is wrong with it, and what is allowed.
+/// A message with the invalid setting and the allowed values.
 fn parse_declaration(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
     let block: BackupSettings = serde_json::from_str(json)
         .map_err(|error| format!("the declaration: {}", without_values(&error.to_string())))?;
@@ -89,10 +90,10 @@ fn parse_declaration(json: &str, allow: &[String]) -> Result<TargetSettings, Str
     Ok(settings)
 }
 
-/// Reads what the configuration of a node lets declarations refer to; gives it in the form in which it is compared.
+/// Validates the entries of `backup_declare_allow`, and normalizes them for comparison.
 ///
 /// # Errors
-/// Which entry is wrong, and what one must be.
+/// A message with the invalid entry and the expected forms.
 pub(super) fn allowed(entries: &[String]) -> Result<Vec<String>, String> {
     entries.iter().map(|entry| allowed_entry(entry)).collect()
 }
@@ -108,11 +109,11 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
     let known = match (table, option) {
         ("credentials_file" | "identity_file", "") => true,
         ("credentials_env", option) => !option.is_empty(),
-        ("options", option) => OPTIONS_BY_NODE.contains(&without_cloud_prefix(option).as_str()),
+        ("options", option) => OPTIONS_RESTRICTED.contains(&without_cloud_prefix(option).as_str()),
         _ => false,
     };
     if known && !value.is_empty() {
-        // As a declaration's own paths are read.
+        // Expand `~` as in a declaration's paths, so that the two compare equal.
         let value = if option.is_empty() {
             paths::expand_home(value.into()).map_err(|error| error.to_string())?
         } else {
@@ -123,20 +124,19 @@ fn allowed_entry(entry: &str) -> Result<String, String> {
     Err(format!(
         "\"{setting}\" is not a valid entry; it must be credentials_file=PATH, identity_file=PATH, \
          credentials_env.OPTION=VARIABLE, or options.OPTION=VALUE with one of: {}",
-        OPTIONS_BY_NODE.join(", ")
+        OPTIONS_RESTRICTED.join(", ")
     ))
 }
 
-/// The name of an option, without the name of the cloud in front.
 fn without_cloud_prefix(option: &str) -> String {
     let lower = option.to_ascii_lowercase();
     ["aws_", "azure_", "google_"].iter().find_map(|cloud| lower.strip_prefix(cloud)).unwrap_or(&lower).to_owned()
 }
 
-/// The bucket becomes a part of the name of a host.
+/// Restricts the characters of the bucket name, because it becomes part of a host name.
 fn check_bucket(url: &str) -> Result<(), String> {
     let bucket = url.split_once("://").map_or("", |(_, rest)| rest).split('/').next().unwrap_or_default();
-    // What is wrong with credentials in front of it is told by whoever reads the URL.
+    // Skip credentials before the bucket. The URL parser rejects them with its own error.
     let bucket = bucket.rsplit('@').next().unwrap_or_default();
     let plain = bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
     if plain {
@@ -147,10 +147,10 @@ fn check_bucket(url: &str) -> Result<(), String> {
 
 fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), String> {
     let name = without_cloud_prefix(option);
-    let by_node = OPTIONS_BY_NODE.contains(&name.as_str());
+    let is_restricted = OPTIONS_RESTRICTED.contains(&name.as_str());
     let mut open = [&OPTIONS_OPEN[..], &OPTIONS_IN_ADDRESS].concat();
     open.sort_unstable();
-    if !by_node && !open.contains(&name.as_str()) {
+    if !is_restricted && !open.contains(&name.as_str()) {
         return Err(format!(
             "the option {option} may hold a secret, and a declaration is stored on the disks of all members; give the nodes \
              credentials in their environment (AWS_…) or by an instance role, or use a reference: credentials_file (a path \
@@ -161,7 +161,7 @@ fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), Strin
     if value.contains("://") && value.contains(['@', '?']) {
         return Err(format!("the URL in the option {option} contains credentials or a query; remove them"));
     }
-    if by_node {
+    if is_restricted {
         return check_allowed(&format!("options.{name}"), value, allow);
     }
     let is_name = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -171,7 +171,7 @@ fn check_option(option: &str, value: &str, allow: &[String]) -> Result<(), Strin
     Ok(())
 }
 
-/// Refuses what the node's own configuration does not name.
+/// Fails unless `backup_declare_allow` has exactly this setting and value.
 fn check_allowed(setting: &str, value: &str, allow: &[String]) -> Result<(), String> {
     let wanted = format!("{setting}={value}");
     if allow.contains(&wanted) {
@@ -192,18 +192,18 @@ mod tests {
     use super::*;
     use crate::wire::BackupDeclaration;
 
-    /// As a node reads it that allows nothing by its configuration.
+    /// Parses a declaration with an empty allow list.
     fn declared(json: &str) -> Result<TargetSettings, String> {
         super::parse_declaration(json, &[])
     }
 
-    /// A declaration with one field more than it must have.
+    /// A minimal declaration with one more field.
     fn with(url: &str, field: &str, value: &str) -> String {
         format!(r#"{{"name": "main", "url": "{url}", "{field}": {value}}}"#)
     }
 
     #[test]
-    fn what_a_node_has_goes_nowhere_that_its_own_configuration_does_not_name() {
+    fn files_variables_and_hosts_need_an_exact_entry_in_the_allow_list() {
         let allow = [
             "options.endpoint=https://minio.example:9000",
             "credentials_file=/etc/quorate/minio.env",
@@ -245,7 +245,7 @@ mod tests {
             let error = super::parse_declaration(&json, &allow).unwrap_err();
             assert!(error.contains("backup_declare_allow") && error.contains("minio.example"), "{json}: {error}");
         }
-        // Not even where it is allowed does a secret go into an option that is sent as it is.
+        // Even the allow list can't put a secret into an option that is sent in plaintext.
         for entry in ["credentials_env.token=AWS_SECRET_ACCESS_KEY", "credentials_env.x=QUORATE_BACKUP_X"] {
             allowed(&[entry.to_owned()]).expect_err(entry);
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_a_part_of_an_address_can_not_make_it_another_host() {
+    fn buckets_and_options_cannot_inject_another_host() {
         for (url, field, value) in [
             ("s3://b/x", "options", r#"{"region": "x@evil.example/"}"#),
             ("s3://b/x", "options", r#"{"aws_default_region": "evil.example#"}"#),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interface_tells_of_every_setting_that_a_block_has() {
+    fn the_api_type_has_every_setting_of_a_backup_block() {
         let fields = |error: serde_json::Error| {
             let text = error.to_string();
             let known = text.split('`').skip(3).step_by(2).map(str::to_owned).collect::<BTreeSet<_>>();
@@ -302,8 +302,8 @@ mod tests {
             known
         };
         let unknown = r#"{"no such setting": 1}"#;
-        let told = serde_json::from_str::<BackupDeclaration>(unknown).unwrap_err();
-        assert_eq!(fields(told), fields(serde_json::from_str::<BackupSettings>(unknown).unwrap_err()));
+        let api_error = serde_json::from_str::<BackupDeclaration>(unknown).unwrap_err();
+        assert_eq!(fields(api_error), fields(serde_json::from_str::<BackupSettings>(unknown).unwrap_err()));
         let declaration = BackupDeclaration {
             name: "main".into(),
             url: "s3://b/x".into(),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_secret_is_refused_with_the_way_to_refer_to_it_and_not_shown() {
+    fn secret_options_are_rejected_with_advice_and_never_shown() {
         let with = |option: &str, value: &str| {
             declared(&format!(r#"{{"name": "main", "url": "s3://bucket/x", "options": {{"{option}": "{value}"}}}}"#))
         };
@@ -343,8 +343,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_declaration_is_refused_with_the_field() {
-        for (json, says) in [
+    fn an_invalid_declaration_is_rejected_with_the_reason() {
+        for (json, expected) in [
             ("[]", "declaration"),
             (r#"{"name": "main"}"#, "url"),
             (r#"{"name": "a b", "url": "s3://b/x"}"#, "characters"),
@@ -354,7 +354,7 @@ mod tests {
             (r#"{"name": "main", "url": "s3://b/x", "credentials_env": {"token": "HOME"}}"#, "QUORATE_BACKUP_"),
         ] {
             let error = declared(json).unwrap_err();
-            assert!(error.contains(says), "{json}: {error}");
+            assert!(error.contains(expected), "{json}: {error}");
         }
     }
 }

@@ -226,7 +226,7 @@ mod tests {
         let (reported, known) = (keys(&settings), known_keys(""));
         let missing: Vec<_> = known.symmetric_difference(&reported).collect();
         assert!(missing.is_empty(), "list {missing:?} in src/config/effective.rs, and mask what is secret");
-        // It has only one value.
+        // `direction` has only one possible value, so it is not reported.
         let direction = BTreeSet::from(["direction".to_owned()]);
         assert_eq!(keys(&settings["backup"][0]), &known_keys("[[backup]]\n") - &direction);
     }

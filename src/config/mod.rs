@@ -65,22 +65,22 @@ pub const RTT_MAX: Duration = crate::raft::RTT_MAX;
 /// The most nodes `dev` runs in one process.
 pub const DEV_NODES_MAX: u16 = 9;
 
-/// The most threads that can be asked for.
+/// The upper bound of `runtime_threads`.
 const RUNTIME_THREADS_MAX: usize = 256;
 
-/// The most threads that are taken unasked.
+/// The most runtime threads that are used by default.
 const RUNTIME_THREADS_DEFAULT_MAX: usize = 8;
 
-/// The least log that is worth a snapshot, in bytes.
+/// The least log growth that is worth a snapshot.
 const SNAPSHOT_LOG_BYTES_MIN: Size = Size(64 * 1024);
 
-/// What snapshots may take of a link where no limit is named: half of one of a gigabit.
+/// The default rate limit for sending snapshots: about half of a gigabit link.
 const CATCHUP_LIMIT_DEFAULT: Rate = Rate(Size::mib(50));
 
-/// The least limit: a part of the smallest size each second.
+/// The lowest limit: one snapshot chunk of the minimum size per second.
 const CATCHUP_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
 
-/// Log files to a log that makes a snapshot due.
+/// How many log files make up `snapshot_log_bytes`.
 const SNAPSHOT_LOG_PARTS: u64 = 4;
 
 /// The largest log file, in bytes: the newest one is in memory too.
@@ -92,22 +92,20 @@ const WRITE_BUFFER_BYTES_MIN: Size = Size(16 * 1024 * 1024);
 /// The smallest cache that works, in bytes.
 const CACHE_BYTES_MIN: Size = Size::mib(1);
 
-/// What the audit log takes where nothing is said.
 const AUDIT_BYTES_DEFAULT: Size = Size::mib(256);
 
-/// The least that it can be given.
 const AUDIT_BYTES_MIN: Size = Size::mib(1);
 
-/// The most requests a second that a client can be held to.
+/// The upper bound of `client_rate_max`, in requests per second.
 const RATE_MAX: u32 = 1_000_000;
 
-/// The most client connections that can be asked for.
+/// The upper bound of both connection limits.
 const CONNECTIONS_MAX: usize = 1_000_000;
 
-/// The least memory for requests under way, in bytes: the largest must fit.
+/// The least memory for in-flight requests. The largest request must fit.
 const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 
-/// The round trips that are added to the time that writes may take where none is named.
+/// How many round trips are added to the defaults of the write latency target and the slow request threshold.
 const WRITE_ROUND_TRIPS: u32 = 4;
 
 /// A node's limits for memory, disk and connections.
@@ -117,15 +115,15 @@ pub struct Tuning {
     pub value_bytes_max: usize,
     /// The most client connections at a time.
     pub connections_max: usize,
-    /// The most of them from one address.
+    /// The most client connections from one IP address.
     pub connections_per_ip_max: usize,
-    /// Memory for bodies of requests under way, and as much again for answers, in bytes.
+    /// Memory for in-flight request bodies, in bytes. It also sets the separate limit for responses.
     pub in_flight_bytes_max: usize,
-    /// The time that writes may take before fewer are taken at a time.
+    /// The target write latency. Above it, backpressure admits fewer concurrent writes.
     pub write_time_target: Duration,
     /// A snapshot is due once the log grew by this many bytes, or by the last snapshot's size if that is more.
     pub snapshot_log_bytes: u64,
-    /// What all snapshots that are sent to members may take together, in bytes a second.
+    /// The total rate limit for snapshots sent to members, in bytes per second.
     pub catchup_bytes_per_second: u64,
     /// Memory for recent log entries, in bytes.
     pub log_cache_bytes: u64,
@@ -140,15 +138,15 @@ pub struct Tuning {
 }
 
 impl Tuning {
-    /// Size of a log file in bytes, at most 64 MiB: a quarter of what makes a snapshot due. The log is removed in whole
-    /// files, so one larger than that would keep it longer than [`Self::snapshot_log_bytes`] promises.
+    /// The size of a log file in bytes: a quarter of [`Self::snapshot_log_bytes`], and at most 64 MiB. The log is
+    /// purged in whole files, so larger ones would keep more log than that setting promises.
     #[must_use]
     pub fn log_chunk_bytes(&self) -> u64 {
         (self.snapshot_log_bytes / SNAPSHOT_LOG_PARTS).min(LOG_CHUNK_BYTES_MAX)
     }
 }
 
-/// A setting as it was given, or else its default, within its bounds. The last argument is the function that checks them.
+/// A setting's value or its default, checked against its bounds by the function in the last argument.
 macro_rules! checked {
     ($settings:ident . $field:ident, $default:expr, $least:expr, $most:expr, $check:ident) => {
         $check(stringify!($field), $settings.$field.unwrap_or($default), $least, $most)
@@ -160,11 +158,11 @@ macro_rules! checked {
 pub struct ServeConfig {
     /// Its name, unique in the cluster.
     pub name: Name,
-    /// Its directory.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where it serves clients.
+    /// The listen address for clients.
     pub client_addr: HostPort,
-    /// Where it serves members.
+    /// The listen address for other members.
     pub peer_addr: HostPort,
     /// The address of the probe listener, if there is one.
     pub probe_listen: Option<HostPort>,
@@ -188,7 +186,7 @@ pub struct ServeConfig {
     pub rejoins: bool,
     /// The leader removes a member that has been silent for this long; `None`: never.
     pub remove_silent_after: Option<Duration>,
-    /// Voters that this leaves at least.
+    /// The minimum number of voters that automatic removal leaves.
     pub remove_silent_floor: usize,
     /// The greatest round-trip time between members; timers follow from it.
     pub rtt: Duration,
@@ -210,17 +208,17 @@ pub struct ServeConfig {
     pub client_rate_max: Option<u32>,
     /// The audit log.
     pub audit: Audit,
-    /// How it logs.
+    /// The format of the log on standard error.
     pub log_format: LogFormat,
     /// Requests that take this long are logged; zero disables that.
     pub slow_request_threshold: Duration,
-    /// Memory and disk.
+    /// The limits for memory, disk and connections.
     pub tuning: Tuning,
-    /// Off-site copies.
+    /// The backup targets, and the rule for off-site writes.
     pub archive: ArchiveConfig,
     /// Replica verification.
     pub verify: VerifyConfig,
-    /// Which older versions are kept.
+    /// How much history automatic compaction keeps.
     pub history: History,
     /// Syncs that it declares to the cluster.
     pub syncs: Vec<SyncSettings>,
@@ -361,7 +359,7 @@ fn check_listeners(client: &HostPort, peer: &HostPort, probes: Option<&HostPort>
     Ok(())
 }
 
-/// The files that TLS takes, all or none.
+/// The TLS files. The certificate, key and CA must be given together.
 fn tls_files(settings: &Settings) -> Result<Option<TlsFiles>, ConfigError> {
     let Settings { tls_cert, tls_key, tls_ca, tls_client_ca, tls_optional, .. } = settings.clone();
     match (tls_cert, tls_key, tls_ca) {
@@ -388,7 +386,7 @@ fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
 /// Below this, a restart could get a member removed.
 const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 
-/// Above this nobody waits.
+/// A longer delay would have no practical use.
 const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 fn remove_silent_after(settings: &Settings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {
@@ -458,7 +456,7 @@ fn size(key: &str, value: Size, least: Size, most: Size) -> Result<Size, ConfigE
     invalid(format!("--{} is {value}; it must be {allowed}", key.replace('_', "-")))
 }
 
-/// One thread where a second would only fight for the same core with the log's and the checkpointer's.
+/// Half the cores: more threads would compete with those of the log and the checkpointer.
 fn default_threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / 2).clamp(1, RUNTIME_THREADS_DEFAULT_MAX)

@@ -42,7 +42,7 @@ pub fn expand_home(path: PathBuf) -> Result<PathBuf, InvalidValue> {
     )))
 }
 
-/// Reads a path that may be left out of the file.
+/// Deserializes an optional path in the configuration file, removing quotes and expanding `~`.
 pub(super) fn from_file<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     text.map(|text| expand_home(unquote_unless_exists(&text).into())).transpose().map_err(D::Error::custom)
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_keeps_its_name() {
+    fn an_existing_path_is_not_unquoted() {
         let folder = tempfile::tempdir().unwrap();
         let quoted = format!("{}/data\r", folder.path().display());
         assert_eq!(unquote_unless_exists(&quoted), quoted.trim_end());

@@ -25,7 +25,7 @@ use crate::types::units::Quantity;
 /// The largest configuration file that is read, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Declares the settings, so that what is done with each of them follows from its field.
+/// Declares the settings struct, and derives the descriptions and the merging from its fields.
 macro_rules! settings {
     ($(#[$about:meta])* pub struct $name:ident {
         $($(#[doc = $doc:tt])+ #[arg $arg:tt] $(#[$field_about:meta])* pub $field:ident: $kind:ty,)+
@@ -39,7 +39,7 @@ macro_rules! settings {
             /// Each key of the file, with the lines of its description.
             pub(super) const DESCRIPTIONS: &[(&str, &[&str])] = &[$((stringify!($field), &[$($doc),+]),)+];
 
-            /// These settings, and where one is missing that of `fallback`.
+            /// These settings, with missing ones taken from `fallback`.
             #[must_use]
             pub fn or(self, fallback: Self) -> Self {
                 Self { $($field: self.$field.or(fallback.$field),)+ }
@@ -444,7 +444,7 @@ impl Settings {
         Ok((settings, warnings.iter().map(|warning| format!("{}: {warning}", path.display())).collect()))
     }
 
-    /// Reads settings out of the text of a file; `path` only stands in errors.
+    /// Parses settings from TOML text. `path` is used only in errors.
     ///
     /// # Errors
     /// [`ConfigError::Syntax`] with the line.

@@ -11,12 +11,12 @@ use serde_json::{Map, Value};
 use crate::types::Name;
 use crate::wire::{SyncDeclaration, spelling};
 
-/// A sync, as it was given.
+/// One `[[sync]]` block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
-    /// What it is called.
+    /// The name of the sync.
     pub name: Name,
-    /// What it does.
+    /// Its source or sink, data and options.
     pub declaration: SyncDeclaration,
 }
 
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_what_the_api_takes_with_a_name() {
+    fn a_block_is_an_api_declaration_with_a_name() {
         let file = "[[sync]]\nname = \"orders\"\nsink = \"kafka://a/orders\"\ndata = [{ from = \"orders/\" }]\n\
                     [[sync]]\nname = \"shop\"\nsource = [\"http://a:1\"]\ndata = [{ from = \"a/\", into = \"b/\" }]\nperiod_ms = 5000\n";
         let syncs = read(file).unwrap().sync.unwrap();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_makes_no_sense_is_refused_with_its_name() {
+    fn an_invalid_block_is_rejected_with_its_name() {
         for (block, why) in [
             ("sink = \"https://a\"\ndata = []", "missing field `name`"),
             ("name = \"a b\"\nsink = \"https://a\"\ndata = []", "a name has"),

@@ -10,7 +10,7 @@ fn parse(text: &str) -> Result<Settings, ConfigError> {
     Settings::from_toml(text, Path::new(PATH))
 }
 
-/// A configuration that is fine, with these lines added.
+/// Resolves a minimal valid configuration with these lines added.
 fn resolve(more: &str) -> Result<ServeConfig, ConfigError> {
     ServeConfig::resolve(parse(&format!("name = 'n1'\ndata_dir = '/data'\n{more}"))?)
 }
@@ -55,7 +55,7 @@ fn a_name_and_a_directory_are_enough() {
 }
 
 #[test]
-fn every_setting_can_stand_in_the_file() {
+fn every_setting_can_be_set_in_the_file() {
     let config = resolve(
         "client_addr = '0.0.0.0:80'\npeer_addr = '0.0.0.0:81'\nadvertise_client_url = 'http://h1:80'\n\
          advertise_peer_addr = 'h1:81'\nzone = 'dc1'\ninitial_cluster = 'n1=h1:81,n2=h2:81'\nrtt = '80ms'\n\
@@ -86,7 +86,7 @@ fn every_setting_can_stand_in_the_file() {
 }
 
 #[test]
-fn distance_between_members_leaves_writes_more_time() {
+fn the_default_write_time_target_grows_with_the_rtt() {
     let target = |text: &str| resolve(text).unwrap().tuning.write_time_target;
     assert_eq!(target(""), Duration::from_millis(540));
     assert_eq!(target("rtt = '300ms'"), Duration::from_millis(1_700));
@@ -149,7 +149,7 @@ fn ambiguous_values_in_the_file_get_a_warning() {
 }
 
 #[test]
-fn a_file_is_read_as_windows_saves_it() {
+fn a_file_with_a_bom_or_in_utf16_is_read() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.toml");
     let text = "name = 'n1'\r\ndata_dir = 'grüße'\r\n";
@@ -165,7 +165,7 @@ fn a_file_is_read_as_windows_saves_it() {
 }
 
 #[test]
-fn addresses_and_members_are_taken_as_a_list_too() {
+fn addresses_and_members_can_be_toml_lists() {
     let both = |text: &str, list: &str| assert_eq!(resolve(text).unwrap(), resolve(list).unwrap());
     both("initial_cluster = 'n1=h1:7481,n2=h2:7481'", "initial_cluster = ['n1=h1:7481', 'n2=h2:7481']");
     both("join = 'h1:7481,h2:7481'", "join = ['h1:7481', 'h2:7481']");
@@ -175,7 +175,7 @@ fn addresses_and_members_are_taken_as_a_list_too() {
 }
 
 #[test]
-fn a_directory_is_never_made_under_the_name_of_a_tilde() {
+fn a_tilde_in_a_path_expands_to_the_home_directory() {
     let config = ServeConfig::resolve(parse("name = 'n1'\ndata_dir = ' ~/quorate '").unwrap()).unwrap();
     let home = std::env::home_dir().unwrap();
     assert_eq!(config.data_dir, home.join("quorate"));
@@ -194,7 +194,7 @@ fn missing_settings_say_where_to_give_them() {
 }
 
 #[test]
-fn contradictions_are_refused_with_a_way_out() {
+fn invalid_settings_are_rejected_with_a_remedy() {
     let cases = [
         ("client_addr = 'h:1'\npeer_addr = 'h:1'", "share a port"),
         ("client_addr = '0.0.0.0:7481'", "share a port"),
@@ -228,7 +228,7 @@ fn contradictions_are_refused_with_a_way_out() {
 }
 
 #[test]
-fn history_is_an_age_a_size_or_a_number_and_never_nothing() {
+fn history_is_a_nonzero_age_size_or_count() {
     assert_eq!(resolve("").unwrap().history, History::Share);
     for (value, kept) in [
         ("'all'", History::All),
@@ -253,11 +253,11 @@ fn history_is_an_age_a_size_or_a_number_and_never_nothing() {
 }
 
 #[test]
-fn a_node_is_never_half_secured() {
+fn incomplete_tls_or_jwt_settings_are_rejected() {
     let tls = ["tls_cert = '/c'", "tls_key = '/k'", "tls_ca = '/a'", "tls_client_ca = '/u'", "tls_optional = true"];
     let jwt = ["jwt_keys = '/k'", "jwt_issuer = 'i'", "jwt_audience = 'a'", "jwt_claim = 'name'"];
     for lines in [&tls[..], &jwt[..]] {
-        // Every choice of them, a bit for each; the first three are needed.
+        // Try every subset, with one bit per line. The first three lines are required.
         for bits in 1..(1_u32 << lines.len()) {
             let chosen: Vec<_> = (0..lines.len()).filter(|at| bits & (1 << at) != 0).map(|at| lines[at]).collect();
             let expected = if bits & 0b111 == 0b111 { "accepted" } else { "give all three" };
@@ -270,7 +270,7 @@ fn a_node_is_never_half_secured() {
 }
 
 #[test]
-fn the_list_of_first_members_says_where_this_node_is_called() {
+fn initial_cluster_supplies_the_advertised_peer_address() {
     let config = resolve("peer_addr = '0.0.0.0:7481'\ninitial_cluster = 'n1=h1:7481'").unwrap();
     assert_eq!(config.advertise_peer_addr.to_string(), "h1:7481");
     let config = resolve("initial_cluster = 'n1=h1:9999'\nadvertise_peer_addr = 'h1:9999'").unwrap();
@@ -278,7 +278,7 @@ fn the_list_of_first_members_says_where_this_node_is_called() {
 }
 
 #[test]
-fn the_list_of_first_members_binds_only_who_is_to_form_the_cluster() {
+fn initial_cluster_constrains_only_a_bootstrapping_node() {
     let shared = "initial_cluster = 'n1=h1:7481,n2=h2:7481'";
     let elsewhere = format!("{shared}\nadvertise_peer_addr = 'h9:7481'");
     let later = "name = 'n4'\ninitial_cluster = 'n1=h1:7481,n2=h2:7481'\nlearner = true";
@@ -288,18 +288,18 @@ fn the_list_of_first_members_binds_only_who_is_to_form_the_cluster() {
         ServeConfig::resolve(Settings { data_dir: Some(dir.path().to_owned()), ..settings })
     };
     assert!(resolve_in(&elsewhere).is_err() && resolve_in(later).is_err());
-    // An order to join is one, whatever a file says that all nodes share.
+    // `join` takes precedence over an `initial_cluster` in a file that all nodes share.
     let joins = "join = 'h1:7481'";
     assert_eq!(resolve_in(&format!("{elsewhere}\n{joins}")).unwrap().advertise_peer_addr.to_string(), "h9:7481");
     assert!(resolve_in(&format!("{later}\n{joins}")).unwrap().learner);
-    // A member knows who it is.
+    // A node with an identity no longer bootstraps.
     std::fs::write(dir.path().join("identity"), "").unwrap();
     assert_eq!(resolve_in(&elsewhere).unwrap().advertise_peer_addr.to_string(), "h9:7481");
     assert!(resolve_in(later).is_ok());
 }
 
 #[test]
-fn what_was_said_of_a_nodes_place_is_told_from_what_is_taken_for_granted() {
+fn explicit_advertised_addresses_are_distinguished_from_defaults() {
     assert_eq!(resolve("").unwrap().said, AdvertisedLocation::default());
     let said =
         resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'").unwrap().said;
@@ -321,25 +321,25 @@ fn dev_nodes_take_neighbouring_ports() {
     }
 }
 
-/// What a place for backups is refused with.
+/// The error for a `[[backup]]` block with these lines added.
 fn backup_refusal(more: &str) -> String {
     refusal(&format!("[[backup]]\nname = 'main'\nurl = 's3://bucket/prefix'\n{more}"))
 }
 
 #[test]
-fn a_place_for_backups_needs_a_name_and_a_url() {
+fn a_backup_target_needs_only_a_name_and_a_url() {
     let config = resolve("[[backup]]\nname = 'main'\nurl = 'file:///srv/backup'").unwrap();
-    let place = &config.archive.places[0];
-    assert_eq!((place.name.as_str(), place.log, place.durable), ("main", true, true));
-    assert_eq!((place.flush_interval, place.flush_bytes), (Duration::from_secs(1), 4 << 20));
-    assert_eq!((place.merge_interval, place.bandwidth), (Duration::from_secs(300), None));
-    assert_eq!(place.full.to_string(), "0 3 * * *");
+    let target = &config.archive.places[0];
+    assert_eq!((target.name.as_str(), target.log, target.durable), ("main", true, true));
+    assert_eq!((target.flush_interval, target.flush_bytes), (Duration::from_secs(1), 4 << 20));
+    assert_eq!((target.merge_interval, target.bandwidth), (Duration::from_secs(300), None));
+    assert_eq!(target.full.to_string(), "0 3 * * *");
     assert_eq!(config.archive.offsite.min_copies, 1);
     assert_eq!(resolve("").unwrap().archive, crate::node::ArchiveConfig::default());
 }
 
 #[test]
-fn every_setting_of_a_place_for_backups_is_taken() {
+fn every_setting_of_a_backup_target_is_applied() {
     let config = resolve(
         "offsite_min_copies = 2\noffsite_prefixes = ['money/']\n\
          [[backup]]\nname = 'a'\nurl = 's3://bucket/a'\ndirection = 'out'\ndata = ['log', 'full']\nfull = '*/5 * * * *'\n\
@@ -348,8 +348,8 @@ fn every_setting_of_a_place_for_backups_is_taken() {
          [[backup]]\nname = 'b'\nurl = 's3://bucket/b'\n[[backup]]\nname = 'c'\nurl = 'gs://bucket/c'\ndata = ['full']",
     )
     .unwrap();
-    let names: Vec<_> = config.archive.places.iter().map(|place| (place.name.as_str(), place.durable)).collect();
-    assert_eq!(names, [("a", true), ("b", true), ("c", false)], "without the log nothing is off-site at once");
+    let names: Vec<_> = config.archive.places.iter().map(|target| (target.name.as_str(), target.durable)).collect();
+    assert_eq!(names, [("a", true), ("b", true), ("c", false)], "a target without the log is not durable");
     let first = &config.archive.places[0];
     assert_eq!((first.merge_interval, first.bandwidth), (Duration::ZERO, Some(5 << 20)));
     assert_eq!(first.options["aws_region"], "eu-central-1");
@@ -357,13 +357,13 @@ fn every_setting_of_a_place_for_backups_is_taken() {
 }
 
 #[test]
-fn what_is_done_for_a_place_for_backups_is_taken() {
+fn maintenance_settings_of_a_backup_target_are_applied() {
     let care = |more: &str| {
         let text = format!("[[backup]]\nname = 'a'\nurl = 's3://bucket/a'\n{more}");
         resolve(&text).unwrap().archive.places[0].care.clone()
     };
-    let unasked = care("");
-    assert_eq!((unasked.verify.to_string().as_str(), unasked.level.number(), unasked.keep), ("0 5 * * *", 2, None));
+    let defaults = care("");
+    assert_eq!((defaults.verify.to_string().as_str(), defaults.level.number(), defaults.keep), ("0 5 * * *", 2, None));
     let all = care("verify_level = 4\nprune = '0 1 * * *'\n[backup.keep]\nwindow = '30d'\nmonthly = 0");
     assert_eq!((all.level.number(), all.prune.to_string().as_str()), (4, "0 1 * * *"));
     let keep = all.keep.unwrap();
@@ -374,7 +374,7 @@ fn what_is_done_for_a_place_for_backups_is_taken() {
 }
 
 #[test]
-fn nodes_drill_what_they_can_read_unless_they_shall_not() {
+fn drills_are_on_by_default_if_the_node_can_decrypt_the_archive() {
     let drill = |more: &str| {
         let text = format!("[[backup]]\nname = 'a'\nurl = 's3://bucket/a'\n{more}");
         resolve(&text).unwrap().archive.places[0].drill.as_ref().map(ToString::to_string)
@@ -387,13 +387,13 @@ fn nodes_drill_what_they_can_read_unless_they_shall_not() {
     assert_eq!(drill(&format!("{sealed}\nidentity_file = '/key'")).as_deref(), Some("0 4 * * 0"));
     let refused = backup_refusal(&format!("{sealed}\ndrill = '0 4 * * 0'"));
     assert!(refused.contains("private key") && refused.contains("quorate backup drill"), "{refused}");
-    assert!(backup_refusal("drill = 'weekly'").contains("or \"never\""), "it tells what is allowed");
+    assert!(backup_refusal("drill = 'weekly'").contains("or \"never\""), "the error names the allowed values");
     let missing = backup_refusal("credentials_env = { token = 'QUORATE_BACKUP_NO_SUCH' }");
     assert!(missing.contains("environment variable QUORATE_BACKUP_NO_SUCH, which"), "{missing}");
 }
 
 #[test]
-fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
+fn an_invalid_backup_target_is_rejected_with_the_allowed_values() {
     let cases = [
         ("full = 'daily'", "full: 'daily' is not a valid schedule"),
         ("full = '0 3 30 2 *'", "never runs"),
@@ -441,10 +441,10 @@ fn what_is_wrong_with_a_place_for_backups_is_told_with_what_is_allowed() {
 }
 
 #[test]
-fn one_place_for_backups_may_be_a_single_table() {
+fn a_single_backup_target_may_be_a_plain_table() {
     let config = resolve("[backup]\nname = 'main'\nurl = 'file:///srv/backup'\n[backup.keep]\nwindow = '7d'").unwrap();
-    let [place] = &config.archive.places[..] else { panic!("one place") };
-    assert_eq!((place.name.as_str(), place.care.keep.is_some()), ("main", true));
+    let [target] = &config.archive.places[..] else { panic!("expected one target") };
+    assert_eq!((target.name.as_str(), target.care.keep.is_some()), ("main", true));
     let wrong = refusal("[backup]\nname = 'main'\nurl = 'file:///srv/backup'\ncolour = 'red'");
     assert!(wrong.contains("unknown field `colour`"), "{wrong}");
     assert!(refusal("backup = 'file:///srv/backup'").contains("a [[backup]] block for each target"));
@@ -465,9 +465,9 @@ fn an_option_that_the_store_does_not_have_is_refused_at_the_start() {
 }
 
 #[test]
-fn a_prefix_whose_writes_wait_for_backups_covers_what_is_meant_by_it() {
+fn an_offsite_prefix_with_a_wildcard_or_leading_slash_covers_each_reading() {
     let block = "[[backup]]\nname = 'main'\nurl = 's3://b/p'";
-    for (text, meant) in [
+    for (text, expected) in [
         ("money/", &["money/"][..]),
         ("money/*", &["money/"]),
         ("/money/", &["/money/", "money/"]),
@@ -475,7 +475,7 @@ fn a_prefix_whose_writes_wait_for_backups_covers_what_is_meant_by_it() {
         ("users/*/money", &["users/"]),
     ] {
         let config = resolve(&format!("offsite_prefixes = ['{text}']\n{block}")).unwrap();
-        assert_eq!(config.archive.offsite.prefixes, meant, "{text}");
+        assert_eq!(config.archive.offsite.prefixes, expected, "{text}");
     }
 }
 

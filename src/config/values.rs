@@ -19,7 +19,7 @@ pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 /// The most members a cluster can be bootstrapped with. A group of more than seven voters only gets slower.
 pub const INITIAL_MEMBERS_MAX: usize = 15;
 
-/// The most members that can be named to be asked: one that answers is enough.
+/// The most addresses in `--join`. One member that answers is enough.
 const ADDRESSES_MAX: usize = 64;
 
 /// Reads a [`FromStr`] type from a string in the file; a comma-separated one also from a list of strings.
@@ -39,7 +39,8 @@ macro_rules! from_file_as_string {
                         text.parse().map_err(E::custom)
                     }
 
-                    // Plain numbers are only good where the type reads them: sizes in bytes, not durations.
+                    // The type's own parser decides whether a plain number is valid: it is for a size, but not for a
+                    // duration.
                     fn visit_u64<E: de::Error>(self, number: u64) -> Result<$name, E> {
                         self.visit_str(&number.to_string())
                     }
@@ -147,7 +148,7 @@ pub fn wait(text: &str) -> Result<Span, InvalidValue> {
 pub struct Size(pub u64);
 
 impl Size {
-    /// So many MiB.
+    /// A size of `count` MiB.
     #[must_use]
     pub const fn mib(count: u64) -> Self {
         Self(count * 1024 * 1024)
@@ -177,7 +178,7 @@ impl fmt::Display for Size {
 
 from_file_as_string!(Size, "a size in bytes, or a string like \"256MiB\"");
 
-/// Bytes a second, written as a size, with or without `/s` behind it.
+/// Bytes per second, written as a size with an optional `/s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rate(pub Size);
 
@@ -208,12 +209,12 @@ pub struct InitialCluster(Vec<InitialMember>);
 pub struct InitialMember {
     /// Its name.
     pub name: Name,
-    /// Where the others dial it.
+    /// Its advertised peer address.
     pub peer_addr: HostPort,
 }
 
 impl InitialCluster {
-    /// Takes the members as a list to form a cluster with.
+    /// Validates a list of initial members.
     ///
     /// # Errors
     /// [`InvalidValue`] if there are none or too many, or two have the same name or address.
@@ -420,16 +421,16 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_months() {
+    fn a_timeout_in_months_is_rejected() {
         assert_eq!(wait("10m"), Ok(Span(Duration::from_secs(600))));
         assert!(wait("10M").unwrap_err().to_string().contains("minutes are 'm'"));
         assert!(wait("soon").unwrap_err().to_string().contains("is not a duration"));
-        // What is kept may well be kept for months.
+        // Retention periods may be given in months.
         assert!("10M".parse::<Span>().is_ok());
     }
 
     #[test]
-    fn quotes_and_spaces_around_a_value_are_none_of_it() {
+    fn quotes_and_spaces_around_a_value_are_stripped() {
         for text in ["n1", " n1 ", "n1\r", "n1\n", "\"n1\"", "'n1' \r", "“n1”", "\u{feff}n1", "\" n1 \""] {
             assert_eq!(bare(text), "n1", "{text:?}");
         }
@@ -441,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_rules_are_rights_on_keys_that_begin_alike() {
+    fn audit_rules_are_an_access_type_and_a_key_prefix() {
         let rules = |text: &str| text.parse::<AuditRules>().map(|rules| rules.0.len());
         assert_eq!((rules("read:secrets/, write:"), rules("read:a:b")), (Ok(2), Ok(1)));
         for bad in ["", "read", "reads:a", "read:a,", "a/"] {
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_sizes_a_second() {
+    fn rates_are_sizes_per_second() {
         for text in ["50MiB", "50MiB/s", "52428800", "52428800/s"] {
             assert_eq!(text.parse(), Ok(Rate(Size::mib(50))), "{text}");
         }
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_formed_with_distinct_members() {
+    fn initial_members_must_be_distinct_and_well_formed() {
         let refusal = |text: &str| text.parse::<InitialCluster>().unwrap_err().to_string();
         assert!("n1=h1:7481,n2=h2:7481".parse::<InitialCluster>().is_ok());
         assert_eq!(refusal("n1=h1:7481,n1=h2:7481"), "the name 'n1' is listed twice");

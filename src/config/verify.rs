@@ -12,7 +12,7 @@ use crate::node::VerifyConfig;
 const INTERVAL_MIN: Span = Span(Duration::from_millis(100));
 const INTERVAL_MAX: Span = Span(Duration::from_secs(30 * 24 * 3_600));
 
-/// The least limit of a scrub. At this rate, its largest step takes about four minutes.
+/// The lowest scrub rate limit. At this rate, a scrub's largest step takes about four minutes.
 const SCRUB_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
 
 /// A duration, or `off`.

@@ -20,27 +20,27 @@ use crate::state::{
 use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
-/// Steps that were read and wait to be applied; each is at most as large as an entry of the log.
+/// How many steps may be queued for the applying thread. Each is at most as large as a log entry.
 const STEPS_WAITING: usize = 8;
 
 /// The write buffer of a [`ScratchReplay`], in bytes.
 const SCRATCH_OVERLAY_BYTES: usize = 128 * 1024 * 1024;
 
-/// What is read behind the snapshot, in order.
+/// One input of a replay, read from the log after the snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The next entry.
     Entry(LogEntry),
-    /// What the state of the cluster amounted to behind an entry.
+    /// The state that the archive records after an entry.
     Mark(LogPosition, StateMark),
-    /// Up to this entry all lies before the time that is wanted, whatever it is stamped with.
+    /// All entries up to this one count as before the requested time, whatever their timestamps.
     Before(LogIndex),
 }
 
 /// The point that a replay reached, and how much it applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplaySummary {
-    /// The last entry that was applied, if only in part; of the snapshot if there was none.
+    /// The last entry that was applied, possibly in part. The snapshot's last entry if none was.
     pub position: LogPosition,
     /// The revision of the store.
     pub revision: Revision,
@@ -54,11 +54,11 @@ pub struct ReplaySummary {
     pub left_out: u64,
     /// When the last command was proposed; `None` if no command followed the snapshot.
     pub last_command_at: Option<WallTime>,
-    /// How often the state was compared with that of the cluster, the snapshot's included.
+    /// How many states were compared with archived hashes, including the snapshot's.
     pub compared: u64,
 }
 
-/// Why there is no such state.
+/// Why the state could not be rebuilt.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
     /// The snapshot can't be loaded.
@@ -70,12 +70,12 @@ pub enum RebuildError {
         #[source]
         source: Box<LoadError<SnapshotError>>,
     },
-    /// The snapshot is of another cluster.
+    /// The snapshot belongs to another cluster.
     #[error("the snapshot {} is of cluster {found}, not {expected}", .path.display())]
     OtherCluster {
         /// The file.
         path: PathBuf,
-        /// The cluster that is wanted.
+        /// The expected cluster.
         expected: ClusterId,
         /// The cluster in the file.
         found: ClusterId,
@@ -97,21 +97,21 @@ pub enum RebuildError {
     Unrelated {
         /// The last entry applied.
         last: LogPosition,
-        /// What came.
+        /// The entry that was read next.
         found: LogPosition,
     },
-    /// The state is not that of the cluster.
+    /// The replayed state differs from the archived one.
     #[error(
         "after entry {position} the state hash is {found:032x} at revision {found_revision}, but was \
          {expected:032x} at revision {expected_revision} on the archiving member: its replica, or the snapshot that the \
          replay started from, was corrupt; 'quorate restore' can still restore the log up to an index or a time"
     )]
     Mismatch {
-        /// The URL of the backup target.
+        /// The entry after which the states differ.
         position: LogPosition,
-        /// The hash here.
+        /// The replayed hash.
         found: u128,
-        /// The revision here.
+        /// The replayed revision.
         found_revision: Revision,
         /// The hash that the cluster had.
         expected: u128,
@@ -128,7 +128,7 @@ pub enum RebuildError {
         /// The index that was reached.
         index: u64,
     },
-    /// The state can't be kept while it is built.
+    /// The storage engine failed.
     #[error("can't build the state: {0}")]
     Storage(#[from] storage::Error),
 }
@@ -165,8 +165,8 @@ impl RebuildError {
     }
 }
 
-/// Loads a snapshot file of this cluster into an empty engine; what it has then only [`replay`] brings to disk for sure
-/// (see [`state::fill`]). A file that is begun takes its records over, and is given back.
+/// Loads a snapshot file of this cluster into an empty engine. The data is durable only after [`replay`] (see
+/// [`state::fill`]). If `copy` is given, the records are also written to that draft snapshot, which is returned.
 ///
 /// # Errors
 /// [`RebuildError`].
@@ -209,11 +209,11 @@ pub(crate) fn load_from(
     Ok((StateMachine::open(engine, config)?, reader.into_draft()))
 }
 
-/// Applies entries up to a point. `seen` hears of each entry, with the bytes of its commands. Blocks, on three threads: one
-/// reads, this one applies, one brings to disk what the engine has, and moves what was applied to it.
+/// Applies entries up to `target`, and calls `seen` with the size of each entry's commands. Blocks, and uses three
+/// threads: one reads, the calling one applies, and one flushes the engine and runs checkpoints.
 ///
 /// # Errors
-/// [`RebuildError`]; the machine is of no use then. A hash that does not match is an error unless a later one does.
+/// [`RebuildError`]; the state machine is then unusable. A hash mismatch is an error unless a later hash matches.
 pub fn replay(
     machine: &mut StateMachine,
     steps: impl Iterator<Item = Result<Step, StageError>> + Send,
@@ -237,13 +237,13 @@ pub(crate) fn replay_unchecked(
         scope.spawn(move || {
             for step in steps {
                 let step = step.map_err(|error| RebuildError::Entries(Box::new(error))).and_then(decoded);
-                // Whoever applies has come to the point, or to an error.
+                // The applying thread has reached the restore point, or has failed.
                 if ready.send(step).is_err() {
                     break;
                 }
             }
         });
-        let moving = {
+        let checkpointing = {
             let closing = CheckpointerGuard(checkpointer.clone());
             scope.spawn(move || {
                 closing.0.flush()?;
@@ -261,8 +261,8 @@ pub(crate) fn replay_unchecked(
         });
         drop(waiting);
         drop(closing);
-        // A failure of the disk explains whatever else has failed.
-        moving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        // Return a disk error first, because it explains any other failure.
+        checkpointing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         match applied {
             Ok(()) | Err(ReplayStop::TargetReached) => replay.finish(machine),
             Err(ReplayStop::Failed(error)) => Err(error),
@@ -319,10 +319,10 @@ fn decoded(step: Step) -> Result<DecodedStep, RebuildError> {
     Ok(DecodedStep::Entry(entry.position, commands, bytes))
 }
 
-/// Applies one step after the other.
+/// The progress of a replay towards its restore point.
 struct Replay {
     target: RestorePoint,
-    /// Up to this entry times don't matter.
+    /// Timestamps up to this entry are ignored.
     before: LogIndex,
     reached: ReplaySummary,
     mismatches: HashMismatches,
@@ -369,7 +369,7 @@ impl Replay {
         }
     }
 
-    /// Whether the point lies before this entry.
+    /// Whether the restore point is before the entry `next`.
     fn is_over(&self, machine: &StateMachine, next: LogPosition) -> bool {
         match self.target {
             RestorePoint::Latest | RestorePoint::Time(_) => false,
@@ -385,7 +385,7 @@ impl Replay {
         commands: &[Command],
     ) -> Result<Flow, RebuildError> {
         if !machine.wait_for_capacity() {
-            // Why, the thread that makes room tells.
+            // The checkpointer has stopped. Its thread returns the error.
             return Ok(Flow::Stop);
         }
         let wanted = match self.target {
@@ -410,7 +410,7 @@ impl Replay {
         Ok(if self.reached.left_out > 0 { Flow::Stop } else { Flow::Continue })
     }
 
-    /// Applies commands of one entry, up to the revision if that is what is wanted; tells how many.
+    /// Applies one entry's commands, stopping at the target revision if there is one. Returns how many were applied.
     fn apply_commands(
         &mut self,
         machine: &mut StateMachine,
@@ -464,17 +464,17 @@ impl Replay {
         })
     }
 
-    /// Looks whether the point was reached.
+    /// Checks that the restore point was reached, and publishes the state.
     fn finish(mut self, machine: &mut StateMachine) -> Result<(ReplaySummary, HashMismatches), RebuildError> {
         let applied = machine.applied();
         let (position, revision) = (applied.position.unwrap_or_default(), applied.revision);
-        let is_there = match self.target {
+        let is_reached = match self.target {
             RestorePoint::Latest | RestorePoint::Time(_) => true,
             RestorePoint::Index(index) => position.index == index,
             RestorePoint::Revision(wanted) => revision == wanted || self.is_skipped,
         };
-        if !is_there {
-            // The plan has then relied on a wrong revision.
+        if !is_reached {
+            // A mismatch explains the shortfall: the plan relied on a wrong revision.
             self.mismatches.check()?;
             return Err(RebuildError::Short { target: self.target, revision, index: position.index.get() });
         }
@@ -501,11 +501,11 @@ impl ScratchReplay {
         Ok(Self { machine, replay: Replay::new(RestorePoint::Latest) })
     }
 
-    /// Applies the next entry; tells by `false` that it was applied already. Runs a checkpoint where there is no room, so it
-    /// may block on the disk for long.
+    /// Applies the next entry, or returns `false` if it was already applied. Runs a checkpoint if the write buffer is
+    /// full, so it may block on the disk for a long time.
     ///
     /// # Errors
-    /// [`RebuildError`]; it is of no use then.
+    /// [`RebuildError`]; the replay is then unusable.
     pub fn apply(&mut self, entry: &LogEntry) -> Result<bool, RebuildError> {
         let (last, position) = (self.machine.applied().position.unwrap_or_default(), entry.position);
         if position == last || position.index < last.index {
@@ -519,7 +519,8 @@ impl ScratchReplay {
         Ok(true)
     }
 
-    /// Compares the state with what the cluster has told of it behind the last entry that was applied; gives that entry.
+    /// Compares the state with `mark`, which the archive records after the last applied entry. Returns that entry's
+    /// position.
     ///
     /// # Errors
     /// [`RebuildError::Mismatch`].

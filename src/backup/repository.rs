@@ -30,43 +30,43 @@ use super::bucket::REQUEST_TIMEOUT;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{WallTime, redact_urls};
 
-/// Large objects are sent in parts of this size, in bytes, or of more ([`part_bytes`]): above the least that stores take, and
-/// small enough to be held a few times.
+/// The minimum part size of a multipart upload, in bytes (see [`part_bytes`]). It is above the stores' minimum, and
+/// small enough to keep a few parts in memory.
 pub const PART_BYTES: usize = 8 * 1024 * 1024;
 
-/// The most parts of an object, as S3 and Google have it.
+/// The limit of S3 and Google on parts per object.
 pub(super) const PARTS_MAX: u64 = if cfg!(test) { 4 } else { 10_000 };
 
-/// Larger objects are read in ranges of this size, in bytes. A request may take minutes at most (`target`), which a large
-/// snapshot on a slow line does not keep to.
+/// Larger objects are read in ranges of this many bytes. One request for a large snapshot on a slow link would exceed
+/// [`REQUEST_TIMEOUT`].
 const RANGE_BYTES: u64 = if cfg!(test) { 64 * 1024 } else { 16 * 1024 * 1024 };
 
-/// So many ranges of an object are read at a time.
+/// How many ranges of an object are read concurrently.
 const RANGES_AHEAD: usize = 2;
 
-/// A file is read in pieces of this size, in bytes. object_store's own are of 8 KiB, and each goes to another thread and back:
-/// three quarters of the time that fetching from a folder took.
+/// The chunk size for reading a local file, in bytes. object_store's own 8 KiB chunks each need a switch to another
+/// thread and back, which took three quarters of the download time.
 const FILE_PIECE_BYTES: usize = 1024 * 1024;
 
-/// How long a store may take for an answer, or for the next piece of one, beside the time that bytes sent take: longer than
-/// what `target` allows for repeating a request that the store could not serve.
+/// The timeout for a response or for its next chunk, not counting upload time. It is longer than the time for which the
+/// store client retries transient errors (`bucket`).
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long it may take to put the parts of a large object together, which some stores, and disks, take minutes for, beside
-/// the time for its bytes at `JOINING_RATE_MIN`.
+/// The base timeout for completing a multipart upload, which takes minutes on some stores and disks. The time for the
+/// object's size at `JOINING_RATE_MIN` is added.
 pub const JOINING_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A store that puts parts together more slowly than this, in bytes a second, does not do.
+/// The slowest supported rate at which a store assembles parts, in bytes per second.
 const JOINING_RATE_MIN: u64 = 4 * 1024 * 1024;
 
-/// A line on which bytes are sent more slowly than this, in bytes a second, does not do.
+/// The slowest supported upload rate, in bytes per second.
 const SENDING_RATE_MIN: u64 = 64 * 1024;
 
-/// An object that can't be created because of another request for its name is tried again so often, first after this time.
+/// The number of retries, and the first delay, for a create that conflicts with a concurrent request for the same name.
 const CONFLICTS_MAX: usize = 5;
 const CONFLICT_DELAY: Duration = Duration::from_millis(100);
 
-/// Why the store did not do what was asked.
+/// Why a request to the store failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// There is no such object.
@@ -87,7 +87,7 @@ pub enum StoreError {
         /// The store's error.
         why: String,
     },
-    /// The credentials don't allow it.
+    /// The credentials lack a permission.
     #[error("the credentials don't allow it ({why}); writing needs put, get and list, pruning also delete")]
     Forbidden {
         /// The store's error.
@@ -99,7 +99,7 @@ pub enum StoreError {
         /// The store's error.
         why: String,
     },
-    /// The bucket lies in another region.
+    /// The bucket is in another region.
     #[error("the bucket is in another region ({why}); set the option aws_region, or AWS_REGION")]
     Region {
         /// The store's error.
@@ -113,26 +113,26 @@ pub enum StoreError {
         /// The store's error.
         why: String,
     },
-    /// There is no room left.
+    /// The store is full.
     #[error("the store is full ({why}); free up space, or shorten the retention ([backup.keep])")]
     NoRoom {
         /// The store's error.
         why: String,
     },
-    /// An object is longer than what is read of its kind.
+    /// An object exceeds the size limit for its kind.
     #[error("{name} has {bytes} bytes, more than the limit of {bytes_max} for this kind of object")]
     TooLarge {
         /// The object's name.
         name: String,
         /// Its length.
         bytes: u64,
-        /// The bound.
+        /// The size limit.
         bytes_max: u64,
     },
     /// Everything else: the network, the disk, the store.
     #[error("{why}")]
     Failed {
-        /// What is known.
+        /// A description of the failure.
         why: String,
     },
 }
@@ -153,22 +153,22 @@ impl StoreError {
         let message = describe(error);
         // A request URL may hold a signature, such as a SAS token of Azure.
         let why = shortened(&redact_urls(&message));
-        let says = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
+        let mentions = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
         match error {
-            _ if says(&NO_BUCKET) => Self::NoBucket { why },
-            _ if says(&OTHER_REGION) => Self::Region { why },
-            _ if says(&CLOCK_DIFFERS) => Self::Clock { why },
-            _ if says(&BAD_CREDENTIALS) => Self::Unauthenticated { why },
-            _ if says(&NO_ROOM) => Self::NoRoom { why },
+            _ if mentions(&NO_BUCKET) => Self::NoBucket { why },
+            _ if mentions(&OTHER_REGION) => Self::Region { why },
+            _ if mentions(&CLOCK_DIFFERS) => Self::Clock { why },
+            _ if mentions(&BAD_CREDENTIALS) => Self::Unauthenticated { why },
+            _ if mentions(&NO_ROOM) => Self::NoRoom { why },
             _ if is_conflict(&message) => Self::Failed { why },
-            _ if says(&NO_LINKS) => Self::Failed {
+            _ if mentions(&NO_LINKS) => Self::Failed {
                 why: format!(
                     "the file system of the folder does not support hard links (exFAT and FAT do not); use one that \
                      does ({why})"
                 ),
             },
-            // Of a listing that is not allowed the client says only what the store did.
-            _ if says(&FORBIDDEN) => Self::Forbidden { why },
+            // For a denied listing, the client returns only a generic error with the store's text.
+            _ if mentions(&FORBIDDEN) => Self::Forbidden { why },
             Error::NotFound { .. } => Self::Missing { name: name.to_owned() },
             Error::AlreadyExists { .. } | Error::Precondition { .. } => Self::Exists { name: name.to_owned() },
             Error::PermissionDenied { .. } => Self::Forbidden { why },
@@ -178,33 +178,34 @@ impl StoreError {
     }
 }
 
-/// The size of the parts of an object that has so many bytes at most. All but the last are equal, which some stores ask for.
+/// The part size for an object of at most `object_bytes`. All parts but the last have this size, as some stores
+/// require.
 #[must_use]
 pub fn part_bytes(object_bytes: u64) -> usize {
     let least = object_bytes.div_ceil(PARTS_MAX).next_multiple_of(1024 * 1024);
     usize::try_from(least).unwrap_or(usize::MAX).max(PART_BYTES)
 }
 
-/// How long a store may take for an answer while so many bytes are sent to it.
-fn sending(bytes: usize) -> Duration {
+/// The timeout for a request that uploads this many bytes.
+fn upload_timeout(bytes: usize) -> Duration {
     ANSWER_TIMEOUT + Duration::from_secs(bytes as u64 / SENDING_RATE_MIN)
 }
 
-/// Waits for what a store is asked for, but not for ever.
-async fn answered<T>(
+/// Waits for a request for at most `limit`.
+async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<object_store::Result<T>, StoreError> {
     tokio::time::timeout(limit, request).await.map_err(|_| StoreError::silent(limit))
 }
 
-/// As [`answered`], for the pieces of an answer: time counts anew with each.
-fn each_in_time<T: Send + 'static>(
+/// Applies [`ANSWER_TIMEOUT`] to each item of a streamed response.
+fn with_item_timeout<T: Send + 'static>(
     name: &str,
     pieces: BoxStream<'static, object_store::Result<T>>,
 ) -> BoxStream<'static, Result<T, StoreError>> {
     let next = |(mut pieces, name): (BoxStream<'static, object_store::Result<T>>, String)| async move {
-        let piece = match answered(ANSWER_TIMEOUT, async { pieces.next().await.transpose() }).await {
+        let piece = match with_timeout(ANSWER_TIMEOUT, async { pieces.next().await.transpose() }).await {
             Ok(piece) => piece.map_err(|error| StoreError::of(&name, &error)),
             Err(silent) => Err(silent),
         };
@@ -213,7 +214,7 @@ fn each_in_time<T: Send + 'static>(
     stream::try_unfold((pieces, name.to_owned()), next).boxed()
 }
 
-/// The content of an answer, each piece of it in time.
+/// The body of a response, with a timeout for each chunk.
 fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, StoreError>> {
     let (begin, bytes) = (found.range.start, found.range.end - found.range.start);
     let pieces = match found.payload {
@@ -228,7 +229,7 @@ fn content(name: &str, found: GetResult) -> BoxStream<'static, Result<Bytes, Sto
         }
         GetResultPayload::Stream(pieces) => pieces,
     };
-    each_in_time(name, pieces)
+    with_item_timeout(name, pieces)
 }
 
 /// The error and its distinct causes, on one line.
@@ -246,18 +247,19 @@ fn describe(error: &object_store::Error) -> String {
     out.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What stores say of a bucket that is not there, some with the status of an object that is not.
+/// Error texts for a missing bucket. Some come with the same status as a missing object.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
 
-/// What S3 says of a bucket elsewhere; a redirect without an address is one as well.
+/// S3's error texts for a bucket in another region, including a redirect without a location.
 const OTHER_REGION: [&str; 4] =
     ["AuthorizationHeaderMalformed", "PermanentRedirect", "incorrectly configured region", "IllegalLocationConstraint"];
 
-/// What S3, Azure and Google say of a request from another time, the latter two beside what they say of wrong credentials.
+/// The error texts of S3, Azure and Google for clock skew. The latter two also contain their text for wrong
+/// credentials.
 const CLOCK_DIFFERS: [&str; 3] = ["RequestTimeTooSkewed", "Request date header", "in a reasonable timeframe"];
 
-/// What stores say of credentials that are unknown, wrong or expired, some with the status of a missing right; and the
-/// address where credentials of an instance are looked for if there are no others.
+/// Error texts for unknown, wrong or expired credentials, some with the status of a missing permission. Also the
+/// metadata addresses that clients fall back to if they have no other credentials.
 const BAD_CREDENTIALS: [&str; 9] = [
     "InvalidAccessKeyId",
     "SignatureDoesNotMatch",
@@ -270,7 +272,7 @@ const BAD_CREDENTIALS: [&str; 9] = [
     "metadata.google.internal",
 ];
 
-/// What stores say of a right that is missing, Azure in its answer to a batch of deletes; and of what is locked.
+/// Error texts for a missing permission or a locked object, including those in Azure's batch delete responses.
 const FORBIDDEN: [&str; 7] = [
     "(code: 403)",
     "immutable due to a policy",
@@ -281,29 +283,29 @@ const FORBIDDEN: [&str; 7] = [
     "status code: 403",
 ];
 
-/// What systems and stores say when nothing more fits.
+/// Error texts for a full disk or an exceeded quota.
 const NO_ROOM: [&str; 4] = ["No space left on device", "Disk quota exceeded", "QuotaExceeded", "InsufficientStorage"];
 
-/// Whether S3 says that two requests for one name were in each other's way and neither was done, with the status of an object
-/// that exists.
+/// Whether S3 reports that two concurrent requests for one name conflicted and neither was applied. The status is the
+/// same as for an existing object.
 fn is_conflict(message: &str) -> bool {
     ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| message.contains(code))
 }
 
-/// What S3's stores say of an upload to a bucket with a default object lock.
+/// S3's error text for an upload without a checksum to a bucket with a default object lock.
 const CHECKSUM_MISSING: &str = "x-amz-checksum- HTTP header is required";
 
-/// What is said of a file that can't get its name by a link, which alone never replaces another.
+/// Error texts for a file system without hard links. Create-only writes need them, because a rename would overwrite.
 const NO_LINKS: [&str; 3] = [
     "Unable to rename file: Operation not permitted",
     "Unable to rename file: Operation not supported",
     "Unable to rename file: Function not implemented",
 ];
 
-/// The longest text of a store that is shown, in characters.
+/// Store errors are truncated to this many characters.
 const WHY_CHARS_MAX: usize = 400;
 
-/// What a store says, without its page of XML around it.
+/// Extracts the code and message from a store's XML error, and truncates the result.
 fn shortened(message: &str) -> String {
     let tag = |name: &str| {
         let (_, rest) = message.split_once(&format!("<{name}>"))?;
@@ -337,11 +339,11 @@ pub struct ObjectInfo {
 pub struct Repository {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// What people are told; without secrets.
+    /// The URL for messages, without secrets.
     url: Arc<str>,
-    /// Large objects that are being taken back.
+    /// The tasks that abort dropped multipart uploads.
     aborts: TaskTracker,
-    /// What reading may take of the line.
+    /// The download rate limit.
     reading: Arc<ByteRateLimiter>,
 }
 
@@ -352,34 +354,33 @@ impl fmt::Debug for Repository {
 }
 
 impl Repository {
-    /// Objects of a store below a prefix; `url` is what people are told.
+    /// The objects under `prefix` in `store`. `url` is shown in messages.
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, url: &str) -> Self {
         let reading = Arc::new(ByteRateLimiter::new(None));
         Self { store, prefix, url: url.into(), aborts: TaskTracker::new(), reading }
     }
 
-    /// Lets reading take no more than so many bytes a second, over any time but for what is read in one request.
+    /// Limits the download rate. A single request may exceed it as a burst.
     #[must_use]
     pub fn limited(self, bytes_per_second: Option<u64>) -> Self {
         Self { reading: Arc::new(ByteRateLimiter::new(bytes_per_second)), ..self }
     }
 
-    /// Keeps track in `given_up` of large objects that are being taken back from the store because they were given up, so
-    /// that whoever ends the runtime can wait for that.
+    /// Tracks the aborts of dropped multipart uploads in `aborts`, so that the owner of the runtime can wait for them
+    /// before shutdown.
     #[must_use]
     pub fn tracked(self, aborts: TaskTracker) -> Self {
         Self { aborts, ..self }
     }
 
-    /// What people are told of where it is; without secrets.
+    /// The URL for messages, without secrets.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Stores a small object under a name that must be new. Done again after an error, by the same bytes, it succeeds if
-    /// it had succeeded.
+    /// Stores a small object under a new name. Succeeds if the object exists with the same content, so a retry is safe.
     ///
     /// # Errors
     /// [`StoreError`]; [`StoreError::Exists`] if there is another object of that name.
@@ -390,23 +391,23 @@ impl Repository {
         let error = loop {
             let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
             let put = self.store.put_opts(&path, PutPayload::from_bytes(content.clone()), options);
-            // A store that hangs would not tell what became of it either.
-            let Err(error) = answered(sending(content.len()), put).await? else { return Ok(()) };
+            // After a timeout, skip the check below: a hanging store would not answer it either.
+            let Err(error) = with_timeout(upload_timeout(content.len()), put).await? else { return Ok(()) };
             match waits.next().filter(|_| is_conflict(&describe(&error))) {
                 Some(wait) => tokio::time::sleep(wait).await,
                 None => break StoreError::of(name, &error),
             }
         };
-        // A request that was repeated meets what it has stored itself.
-        let settled =
+        // A retried request may find the object that its first attempt stored.
+        let is_ambiguous =
             matches!(error, StoreError::Exists { .. } | StoreError::Failed { .. } | StoreError::NoRoom { .. });
-        if settled && self.get(name, content.len()).await.is_ok_and(|found| found == content) {
+        if is_ambiguous && self.get(name, content.len()).await.is_ok_and(|found| found == content) {
             return Ok(());
         }
         Err(error)
     }
 
-    /// Begins to store a large object, in parts. Its name must be one that nobody else uses: nothing checks that.
+    /// Starts a multipart upload. The name must be unique, which is not checked.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -414,7 +415,7 @@ impl Repository {
         let path = self.path(name);
         let retries = Arc::new(PartRetries::default());
         let options = PutMultipartOptions::default().with_retry_policy(retries.clone());
-        let upload = answered(ANSWER_TIMEOUT, self.store.put_multipart_opts(&path, options)).await?;
+        let upload = with_timeout(ANSWER_TIMEOUT, self.store.put_multipart_opts(&path, options)).await?;
         let upload = upload.map_err(|error| StoreError::of(name, &error))?;
         Ok(Upload { upload: Some(upload), retries, sent: 0, name: name.to_owned(), aborts: self.aborts.clone() })
     }
@@ -445,9 +446,9 @@ impl Repository {
     /// [`StoreError`].
     pub async fn stream(&self, name: &str) -> Result<(u64, BoxStream<'static, Result<Bytes, StoreError>>), StoreError> {
         let path = self.path(name);
-        // Before the request: its time is bounded, too.
+        // Wait for the rate limit first, so that the wait does not count towards the request's timeout.
         self.reading.turn(0).await;
-        let found = answered(ANSWER_TIMEOUT, self.store.get_opts(&path, GetOptions::default())).await?;
+        let found = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&path, GetOptions::default())).await?;
         let found = found.map_err(|error| StoreError::of(name, &error))?;
         let bytes = found.meta.size;
         if bytes <= RANGE_BYTES {
@@ -456,7 +457,7 @@ impl Repository {
             download.read_from(found);
             return Ok((bytes, download.into_stream()));
         }
-        // One request has a bounded time, whatever it asks for.
+        // Read in ranges, because the request timeout does not depend on the size.
         drop(found);
         let begins = (0..bytes.div_ceil(RANGE_BYTES)).map(|at| at * RANGE_BYTES);
         let (store, reading, name) = (Arc::clone(&self.store), Arc::clone(&self.reading), name.to_owned());
@@ -476,17 +477,17 @@ impl Repository {
         Ok((bytes, stream::iter(ranges).buffered(RANGES_AHEAD).boxed()))
     }
 
-    /// What a listing would tell of an object.
+    /// The size and upload time of an object.
     ///
     /// # Errors
     /// [`StoreError`].
     pub async fn head(&self, name: &str) -> Result<ObjectInfo, StoreError> {
         let path = self.path(name);
-        let meta = answered(ANSWER_TIMEOUT, self.store.head(&path)).await?;
+        let meta = with_timeout(ANSWER_TIMEOUT, self.store.head(&path)).await?;
         meta.map(|meta| self.listed(&meta)).map_err(|error| StoreError::of(name, &error))
     }
 
-    /// The objects of a folder, sorted by name; only those behind the name `after`, if there is one.
+    /// The objects in a folder, sorted by name. With `after`, only those whose names sort after it.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -496,7 +497,7 @@ impl Repository {
             Some(after) => self.store.list_with_offset(Some(&path), &self.path(after)),
             None => self.store.list(Some(&path)),
         };
-        let listed = each_in_time(folder, stream).map_ok(|meta| self.listed(&meta));
+        let listed = with_item_timeout(folder, stream).map_ok(|meta| self.listed(&meta));
         let mut listed: Vec<ObjectInfo> = listed.try_collect().await?;
         listed.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
@@ -515,7 +516,7 @@ impl Repository {
     /// # Errors
     /// [`StoreError`].
     pub async fn top(&self) -> Result<(Vec<String>, Vec<String>), StoreError> {
-        self.right_below(&self.prefix).await
+        self.list_children(&self.prefix).await
     }
 
     /// The folders right below this one.
@@ -523,11 +524,11 @@ impl Repository {
     /// # Errors
     /// [`StoreError`].
     pub async fn folders_in(&self, folder: &str) -> Result<Vec<String>, StoreError> {
-        self.right_below(&self.path(folder)).await.map(|(folders, _)| folders)
+        self.list_children(&self.path(folder)).await.map(|(folders, _)| folders)
     }
 
-    async fn right_below(&self, path: &Path) -> Result<(Vec<String>, Vec<String>), StoreError> {
-        let listed = answered(ANSWER_TIMEOUT, self.store.list_with_delimiter(Some(path))).await?;
+    async fn list_children(&self, path: &Path) -> Result<(Vec<String>, Vec<String>), StoreError> {
+        let listed = with_timeout(ANSWER_TIMEOUT, self.store.list_with_delimiter(Some(path))).await?;
         let listed = listed.map_err(|error| StoreError::of("the repository", &error))?;
         let name = |path: &Path| path.filename().map(ToOwned::to_owned);
         let objects = listed.objects.iter().filter_map(|meta| name(&meta.location)).collect();
@@ -543,13 +544,16 @@ impl Repository {
         }
     }
 
-    /// Removes an object; one that is not there is no error.
+    /// Deletes an object. A missing object is not an error.
     ///
     /// # Errors
     /// [`StoreError`].
     pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name);
-        match answered(ANSWER_TIMEOUT, self.store.delete(&path)).await?.map_err(|error| StoreError::of(name, &error)) {
+        match with_timeout(ANSWER_TIMEOUT, self.store.delete(&path))
+            .await?
+            .map_err(|error| StoreError::of(name, &error))
+        {
             Err(StoreError::Missing { .. }) | Ok(()) => Ok(()),
             Err(error) => Err(error),
         }
@@ -560,48 +564,48 @@ impl Repository {
     }
 }
 
-/// An object that is being stored in parts. Dropped before [`Self::complete`], nothing appears under its name, and the room
-/// in the store is freed as soon as there is time for that; [`Self::abort`] waits for it.
+/// A multipart upload in progress. If it is dropped before [`Self::complete`], no object appears, and a background task
+/// frees its parts in the store. [`Self::abort`] waits for that instead.
 pub struct Upload {
-    /// Nothing once it is complete, or given up.
+    /// `None` once the upload is complete or aborted.
     upload: Option<Box<dyn MultipartUpload>>,
     retries: Arc<PartRetries>,
-    /// Bytes of parts.
+    /// The bytes sent so far.
     sent: u64,
     name: String,
     aborts: TaskTracker,
 }
 
 impl Upload {
-    /// Stores the next part: [`part_bytes`], the last one less.
+    /// Uploads the next part. It has the size from [`part_bytes`]; only the last may be smaller.
     ///
     /// # Errors
     /// [`StoreError`].
     pub async fn part(&mut self, content: Bytes) -> Result<(), StoreError> {
-        let upload = self.upload.as_mut().expect("an upload that has ended takes no parts: its owner is gone");
+        let upload = self.upload.as_mut().expect("ending an upload consumes it");
         // The client sends a hanging part again after its own timeout, which saves the parts before it.
         let retried_after = if self.sent > 0 { REQUEST_TIMEOUT + ANSWER_TIMEOUT } else { Duration::ZERO };
-        let limit = sending(content.len()).max(retried_after);
+        let limit = upload_timeout(content.len()).max(retried_after);
         self.sent += content.len() as u64;
         let part = upload.put_part(PutPayload::from_bytes(content));
         self.retries.wait(limit, part).await?.map_err(|error| StoreError::of(&self.name, &error))
     }
 
-    /// Makes the object appear.
+    /// Completes the upload, which makes the object visible.
     ///
     /// # Errors
     /// [`StoreError`]; it may have appeared all the same, if the answer was lost.
     pub async fn complete(mut self) -> Result<(), StoreError> {
-        let upload = self.upload.as_mut().expect("an upload ends once: its owner is gone");
+        let upload = self.upload.as_mut().expect("ending an upload consumes it");
         let limit = JOINING_TIMEOUT + Duration::from_secs(self.sent / JOINING_RATE_MIN);
-        let done = answered(limit, upload.complete()).await?.map_err(|error| StoreError::of(&self.name, &error));
+        let done = with_timeout(limit, upload.complete()).await?.map_err(|error| StoreError::of(&self.name, &error));
         if done.is_ok() {
             self.upload = None;
         }
         done.map(drop)
     }
 
-    /// Gives the object up.
+    /// Aborts the upload.
     pub async fn abort(mut self) {
         if let Some(upload) = self.upload.take() {
             abort_upload(upload, std::mem::take(&mut self.name)).await;
@@ -611,7 +615,7 @@ impl Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        // Without a runtime nobody is left who could ask the store for anything.
+        // Without a runtime, the abort request can't be sent.
         if let (Some(upload), Ok(runtime)) = (self.upload.take(), Handle::try_current()) {
             self.aborts.spawn_on(abort_upload(upload, std::mem::take(&mut self.name)), &runtime);
         }
@@ -619,7 +623,7 @@ impl Drop for Upload {
 }
 
 async fn abort_upload(mut upload: Box<dyn MultipartUpload>, object: String) {
-    match answered(ANSWER_TIMEOUT, upload.abort()).await {
+    match with_timeout(ANSWER_TIMEOUT, upload.abort()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(object, %error, "can't remove an aborted upload"),
         Err(error) => tracing::debug!(object, %error, "can't remove an aborted upload"),
@@ -649,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stores_say_is_told_apart_by_what_to_do_about_it() {
+    fn store_errors_are_classified_by_their_remedy() {
         let of = |text: &str| StoreError::of("x", &error(text));
         assert!(matches!(of("<Code>NoSuchBucket</Code>"), StoreError::NoBucket { .. }));
         assert!(matches!(
@@ -666,8 +670,8 @@ mod tests {
         let exfat = std::io::Error::from_raw_os_error(1);
         let exfat = of(&format!("Unable to rename file: {exfat}"));
         assert!(exfat.is_transient() && exfat.to_string().contains("not support hard links"), "{exfat}");
-        let away = of("503 Service Unavailable");
-        assert!(matches!(&away, StoreError::Failed { .. }) && away.is_transient());
+        let unavailable = of("503 Service Unavailable");
+        assert!(matches!(&unavailable, StoreError::Failed { .. }) && unavailable.is_transient());
         let page =
             "500: <?xml?><Error><Code>InternalError</Code><Message>We had a problem.</Message><HostId>x</HostId>";
         assert_eq!(of(page).to_string(), "InternalError: We had a problem.");
@@ -677,7 +681,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_is_created_once_and_a_lost_answer_is_no_second_time() {
+    async fn create_is_idempotent_and_never_overwrites() {
         let (repository, faults) = Faults::repository();
         faults.set(Fault::LoseResponses(1));
         repository.create("a/b", "one".into()).await.unwrap();
@@ -690,7 +694,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_are_those_below_the_prefix() {
+    async fn names_are_relative_to_the_prefix() {
         let (repository, _) = Faults::repository();
         for name in ["b/2", "b/1", "a/x", "top"] {
             repository.create(name, "x".into()).await.unwrap();
@@ -743,7 +747,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_hangs_is_an_error_in_time_whatever_it_was_asked_for() {
+    async fn every_request_to_a_hanging_store_times_out() {
         let (repository, faults) = Faults::repository();
         let large = Bytes::from(vec![7; usize::try_from(RANGE_BYTES).unwrap() * 3]);
         repository.create("a/large", large.clone()).await.unwrap();
@@ -770,7 +774,7 @@ mod tests {
         let begun = clock::now();
         silent(upload.complete().await);
         assert!(begun.elapsed() >= JOINING_TIMEOUT && begun.elapsed() < JOINING_TIMEOUT * 2, "{:?}", begun.elapsed());
-        // In the middle of an object.
+        // The store hangs in the middle of a download.
         faults.clear();
         let (_, mut pieces) = repository.stream("a/large").await.unwrap();
         pieces.try_next().await.unwrap().unwrap();
@@ -780,7 +784,7 @@ mod tests {
             Ok(())
         };
         silent(rest.await);
-        // What is sent has the time that it takes on a slow line.
+        // An upload's timeout allows for a slow link.
         faults.set(Fault::Hang("part"));
         silent(repository.upload("a/d").await.map(drop));
         faults.clear();
@@ -796,7 +800,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_upload_that_is_dropped_is_taken_back_and_one_that_is_complete_is_not() {
+    async fn a_dropped_upload_is_aborted_and_a_completed_one_is_not() {
         let (repository, faults) = Faults::repository();
         let aborts = TaskTracker::new();
         let repository = repository.tracked(aborts.clone());

@@ -216,7 +216,7 @@ pub(super) struct Promote {
 
 impl SyncCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (name, order, done) = match self {
+        let (name, action, done) = match self {
             Self::List(List {}) => return list(global).await,
             Self::Add(add) => return add.run(global).await,
             Self::Rejoin(rejoin) => return rejoin.run(global).await,
@@ -232,7 +232,7 @@ impl SyncCommand {
             Self::Switch(switch) => return switch.run(global).await,
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
-        let sync = global.client()?.control_sync(&name, order).await?.value;
+        let sync = global.client()?.control_sync(&name, action).await?.value;
         print(global, &sync, &format!("{name} {done}"))
     }
 }
@@ -338,15 +338,15 @@ impl Rejoin {
         Export::all_of(self.save.clone(), prefixes.collect()).run(global).await?;
         client.control_sync(&self.name, SyncAction::Resume).await?;
         let saved = self.save.display();
-        let whole = |failure: Failure| {
+        let with_hint = |failure: Failure| {
             failure.with(&format!(
                 "all previous local keys are saved in {saved}; 'quorate sync list' shows the mirror's progress"
             ))
         };
         // The nodes compare: only they have the credentials for the other cluster.
         note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
-        let sync = wait_until_following(global, &self.name).await.map_err(whole)?;
-        let kept = keep_differing(&client, &self.save).await.map_err(|error| whole(error.into()))?;
+        let sync = wait_until_following(global, &self.name).await.map_err(with_hint)?;
+        let kept = keep_differing(&client, &self.save).await.map_err(|error| with_hint(error.into()))?;
         print(
             global,
             &sync,

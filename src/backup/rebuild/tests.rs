@@ -19,7 +19,7 @@ use crate::state::Txn;
 use crate::storage::{FaultPoint, MemoryEngine};
 use crate::types::LogIndex;
 
-/// Brings what a point needs into a folder.
+/// Downloads the objects for `target` into a temporary directory.
 async fn stage(
     repository: &Repository,
     catalogue: &Catalogue,
@@ -33,7 +33,7 @@ async fn stage(
 }
 
 fn build(staged: &StagedFiles, target: RestorePoint) -> Result<(StateMachine, ReplaySummary), RebuildError> {
-    // So little memory that the engine is used, too.
+    // A tiny write buffer forces checkpoints to the engine.
     let config = StateConfig { overlay_bytes_soft: 2_000, overlay_bytes_hard: 8_000, cache_bytes: 0 };
     let (mut machine, _) = load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None)?;
     let reached = replay(&mut machine, staged.steps(), target, |_| ())?;
@@ -45,9 +45,9 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// Pieces of a log that ends at `last`: cut where `cuts` says so, some with the state behind them, some once more as part
-/// of a larger one.
-fn pieces(first: u64, last: u64, cuts: &[(bool, bool, bool)]) -> Vec<(u64, u64, bool)> {
+/// Splits the entries `first` to `last` into segments as `cuts` directs. Some record their final state, and some are
+/// repeated in an overlapping segment.
+fn segments(first: u64, last: u64, cuts: &[(bool, bool, bool)]) -> Vec<(u64, u64, bool)> {
     let (mut out, mut begin) = (Vec::new(), first);
     for index in first..=last {
         let (cut, marked, again) = cuts[usize::try_from(index).unwrap() % cuts.len()];
@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_restored_at_any_point_is_what_the_cluster_had(
+    fn a_restore_to_any_point_gives_the_state_that_the_cluster_had(
         entries in entries(40),
         cuts in prop::collection::vec(any::<(bool, bool, bool)>(), 1..12),
         fulls in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
@@ -81,7 +81,7 @@ proptest! {
         let recipients = Recipients::parse(if encrypted { std::slice::from_ref(&public) } else { &[] }).unwrap();
         runtime().block_on(async {
             let repository = repository();
-            let catalogue = history.archive(&repository, &pieces(begin, history.last(), &cuts), &recipients).await;
+            let catalogue = history.archive(&repository, &segments(begin, history.last(), &cuts), &recipients).await;
             let pick = |at: usize, of: std::ops::RangeInclusive<u64>| {
                 of.start() + picks[at].index(usize::try_from(of.end() - of.start() + 1).unwrap()) as u64
             };
@@ -98,8 +98,8 @@ proptest! {
                 targets.extend([3, 4, 5].map(|at| RestorePoint::Time(WallTime::new(times[picks[at].index(times.len())]))));
             }
             for target in targets {
-                // A time before the first snapshot can't be restored, or one behind the last command, which a clock that
-                // went back has set earlier than others; whether it is one, the plan tells.
+                // The plan rejects a time before the first snapshot, or after the last command, whose timestamp may be
+                // early because a clock went back.
                 let planned = plan::plan(&catalogue, target);
                 let is_outside = matches!(planned, Err(PlanError::Outside { .. } | PlanError::Beyond { .. }));
                 if matches!(target, RestorePoint::Time(_)) && is_outside {
@@ -108,7 +108,7 @@ proptest! {
                 let (_folder, staged) = stage(&repository, &catalogue, target, &keys).await.unwrap();
                 let (_, reached) = build(&staged, target).unwrap();
                 let expected = history.state_at(target);
-                // A snapshot may hold what a leader's clock, which went back, put behind the time.
+                // If a clock went back, the snapshot may hold commands stamped after the time.
                 let snapshot = planned.as_ref().unwrap().full.last.index;
                 let holds_later =
                     |time| history.commands.iter().any(|(at, point)| *at > time && point.index <= snapshot);
@@ -130,18 +130,18 @@ proptest! {
     }
 }
 
-/// Twenty entries of three puts each, with a leader's clock that goes on by 10 ms a put.
+/// Twenty entries of three puts each, 10 ms apart.
 fn regular() -> Vec<Does> {
     let one = |name: u8, value: u8| (10, Txn { success: vec![put(name, value)], ..Txn::default() });
     (0..20).map(|entry| Does::Commands(vec![one(1, entry), one(2, entry), one(3, entry)])).collect()
 }
 
-/// An archive of them: a snapshot behind entry 2, pieces of five entries, the state at their ends.
+/// An archive of `regular`: a snapshot at entry 2, and segments of five entries with their final states.
 async fn archived(folder: &std::path::Path, recipients: &Recipients) -> (Repository, History, Catalogue) {
     let history = History::new(folder, &regular(), &[2]);
     let repository = repository();
-    let pieces = [(1, 5, true), (6, 10, true), (11, 15, true), (16, 20, true)];
-    let catalogue = history.archive(&repository, &pieces, recipients).await;
+    let segments = [(1, 5, true), (6, 10, true), (11, 15, true), (16, 20, true)];
+    let catalogue = history.archive(&repository, &segments, recipients).await;
     (repository, history, catalogue)
 }
 
@@ -157,14 +157,14 @@ async fn a_revision_in_the_middle_of_an_entry_takes_the_commands_up_to_it() {
     assert_eq!((reached.entries, reached.commands, reached.compared), (5, 14, 2));
     assert_eq!(Some((reached.revision, reached.hash)), history.state_at(target));
     assert_eq!(reached.last_command_at, Some(WallTime::new(1_000_200)));
-    // And so does a time.
+    // A time inside the entry gives the same result.
     let target = RestorePoint::Time(WallTime::new(1_000_205));
     let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
     assert_eq!(build(&staged, target).unwrap().1, reached);
 }
 
 #[tokio::test]
-async fn a_clock_that_was_wrong_for_a_while_moves_no_point_outside_of_that() {
+async fn a_temporarily_wrong_clock_does_not_affect_points_outside_that_period() {
     // One put every ten seconds. Those of the entries 10 to 12 were stamped by a clock that was ten minutes off.
     for off in [600_000, -600_000] {
         let entries = (1..=40).map(|entry: u8| {
@@ -178,14 +178,14 @@ async fn a_clock_that_was_wrong_for_a_while_moves_no_point_outside_of_that() {
             &[(1, 40, true)],
             &[(1, 5, true), (6, 11, true), (12, 20, true), (21, 30, true), (31, 40, true)],
         ];
-        for pieces in cuts {
+        for segments in cuts {
             let repository = repository();
-            let catalogue = history.archive(&repository, pieces, &Recipients::default()).await;
+            let catalogue = history.archive(&repository, segments, &Recipients::default()).await;
             for entry in [5, 25] {
                 let target = RestorePoint::Time(WallTime::new(1_000_000 + 10_000 * entry));
                 let (_folder, staged) = stage(&repository, &catalogue, target, &Identities::default()).await.unwrap();
                 let (_, reached) = build(&staged, target).unwrap();
-                assert_eq!(reached.position.index.get(), entry, "{off} ms off, in pieces {pieces:?}");
+                assert_eq!(reached.position.index.get(), entry, "{off} ms off, in pieces {segments:?}");
                 assert_eq!((reached.revision, reached.hash), (history.mark(entry).revision, history.mark(entry).hash));
             }
         }
@@ -193,7 +193,7 @@ async fn a_clock_that_was_wrong_for_a_while_moves_no_point_outside_of_that() {
 }
 
 #[tokio::test]
-async fn a_restore_that_was_cut_short_fetches_only_what_is_not_there_or_not_whole() {
+async fn a_resumed_restore_downloads_only_missing_or_corrupt_files() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
@@ -216,7 +216,7 @@ async fn a_restore_that_was_cut_short_fetches_only_what_is_not_there_or_not_whol
     for (at, file) in files.iter().enumerate().take(4) {
         let whole = std::fs::read(file).unwrap();
         match at {
-            // Never came, only half of it came, and something else was there.
+            // A missing, a truncated, an unfinished and a corrupt file.
             0 => std::fs::remove_file(file).unwrap(),
             1 => std::fs::write(file, &whole[..whole.len() / 2]).unwrap(),
             2 => std::fs::rename(file, file.with_extension("log.part")).unwrap(),
@@ -235,7 +235,7 @@ async fn a_restore_that_was_cut_short_fetches_only_what_is_not_there_or_not_whol
     assert_eq!((reached.revision, reached.hash), history.state_at(RestorePoint::Latest).unwrap());
 }
 
-/// What a restore to the end fails with.
+/// The error of a restore to the latest point.
 async fn failure(repository: &Repository, catalogue: &Catalogue, keys: &Identities) -> String {
     match stage(repository, catalogue, RestorePoint::Latest, keys).await {
         Ok((_folder, staged)) => {
@@ -245,16 +245,16 @@ async fn failure(repository: &Repository, catalogue: &Catalogue, keys: &Identiti
     }
 }
 
-/// What is done to the bytes of an object; one without any is removed.
-type Damage = fn(&mut Vec<u8>);
+/// Corrupts an object's bytes. An object that ends up empty is deleted.
+type Corruption = fn(&mut Vec<u8>);
 
 #[tokio::test]
-async fn what_is_wrong_with_an_archive_is_told_by_name() {
+async fn errors_name_the_faulty_object_or_the_key_problem() {
     let folder = tempfile::tempdir().unwrap();
     let (key, public) = Identities::generate();
     let recipients = Recipients::parse(&[public]).unwrap();
     for kind in [Kind::Full, Kind::Log] {
-        let damages: [(&str, Damage); 3] = [
+        let damages: [(&str, Corruption); 3] = [
             ("corrupt", |bytes| {
                 let middle = bytes.len() / 2;
                 bytes[middle] ^= 1;
@@ -262,7 +262,7 @@ async fn what_is_wrong_with_an_archive_is_told_by_name() {
             ("bytes, not", |bytes| bytes.truncate(bytes.len() - 1)),
             ("is missing", Vec::clear),
         ];
-        for (says, damage) in damages {
+        for (expected, damage) in damages {
             let (repository, _, catalogue) = archived(folder.path(), &recipients).await;
             let name = catalogue.objects().filter(|object| object.kind == kind).last().unwrap().name.clone();
             let mut bytes = repository.get(&name, 1 << 20).await.unwrap().to_vec();
@@ -272,7 +272,7 @@ async fn what_is_wrong_with_an_archive_is_told_by_name() {
                 repository.create(&name, Bytes::from(bytes)).await.unwrap();
             }
             let error = failure(&repository, &catalogue, &key).await;
-            assert!(error.contains(&name) && error.contains(says), "{says}: {error}");
+            assert!(error.contains(&name) && error.contains(expected), "{expected}: {error}");
         }
     }
     let (repository, _, catalogue) = archived(folder.path(), &recipients).await;
@@ -283,10 +283,10 @@ async fn what_is_wrong_with_an_archive_is_told_by_name() {
 }
 
 #[tokio::test]
-async fn an_archive_that_does_not_give_the_state_of_the_cluster_is_found_out() {
+async fn a_forged_log_fails_the_state_hash_check() {
     let folder = tempfile::tempdir().unwrap();
     let history = History::new(folder.path(), &regular(), &[2]);
-    // As if the bytes had been changed by somebody who can make checksums: the same entries, but for one value.
+    // A forgery with valid checksums: one entry differs.
     let mut other = regular();
     other[8] = Does::Commands(vec![(10, Txn { success: vec![put(1, 99)], ..Txn::default() })]);
     let forged = History { entries: History::new(folder.path(), &other, &[]).entries, ..history };
@@ -297,7 +297,7 @@ async fn an_archive_that_does_not_give_the_state_of_the_cluster_is_found_out() {
 }
 
 #[tokio::test]
-async fn a_revision_that_only_reading_shows_to_be_missing_is_told() {
+async fn a_revision_beyond_the_log_is_reported_by_the_replay() {
     let folder = tempfile::tempdir().unwrap();
     let history = History::new(folder.path(), &regular(), &[2]);
     let repository = repository();
@@ -321,7 +321,7 @@ async fn objects_of_another_cluster_are_refused() {
     assert!(error.contains("it belongs to cluster 171, not 172"), "{error}");
 }
 
-/// As a much newer program would write it: the frame that begins at a byte gets a version far ahead.
+/// Gives the frame at offset `at` a far newer format version.
 fn newer(file: &std::path::Path, at: usize, magic: [u8; 4]) {
     let mut bytes = std::fs::read(file).unwrap();
     let length = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;
@@ -333,7 +333,7 @@ fn newer(file: &std::path::Path, at: usize, magic: [u8; 4]) {
 }
 
 #[tokio::test]
-async fn objects_of_a_newer_program_are_told_as_such_and_not_as_damage() {
+async fn a_newer_format_is_not_reported_as_corruption() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     for of_log in [true, false] {
@@ -352,7 +352,7 @@ async fn objects_of_a_newer_program_are_told_as_such_and_not_as_damage() {
 }
 
 #[test]
-fn a_disk_that_can_not_be_read_is_no_damage() {
+fn a_local_read_error_is_not_corruption() {
     let io = || std::io::Error::other("broken");
     let file = || PathBuf::from("x");
     let read = StageError::Io { action: "read", path: file(), source: io() };
@@ -364,7 +364,7 @@ fn a_disk_that_can_not_be_read_is_no_damage() {
 }
 
 #[tokio::test]
-async fn numbers_that_no_disk_has_room_for_are_told_and_not_added_up() {
+async fn a_huge_size_in_a_manifest_fails_the_space_check_without_overflow() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let mut plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
@@ -375,7 +375,7 @@ async fn numbers_that_no_disk_has_room_for_are_told_and_not_added_up() {
 }
 
 #[tokio::test]
-async fn what_was_loaded_is_on_disk_behind_a_replay_of_nothing() {
+async fn an_empty_replay_flushes_the_loaded_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, _, catalogue) = archived(folder.path(), &Recipients::default()).await;
     let (_folder, staged) = stage(&repository, &catalogue, RestorePoint::Latest, &Identities::default()).await.unwrap();
@@ -395,7 +395,7 @@ async fn what_was_loaded_is_on_disk_behind_a_replay_of_nothing() {
     assert!(matches!(refused, RebuildError::Storage(_)), "{refused}");
 }
 
-/// Blanks, in steps as they are read.
+/// Steps for `count` blank entries.
 fn blanks(from: u64, count: u64) -> impl Iterator<Item = Result<Step, StageError>> + Send {
     (from..from + count).map(|index| {
         let position = LogPosition { index: LogIndex::new(index), ..LogPosition::default() };
@@ -403,7 +403,7 @@ fn blanks(from: u64, count: u64) -> impl Iterator<Item = Result<Step, StageError
     })
 }
 
-/// What ends by a panic ends: gives what it said.
+/// Runs a closure that must panic and not hang. Returns the panic message.
 fn panics(does: impl FnOnce() + Send + 'static) -> String {
     let (ended, end) = mpsc::channel();
     thread::spawn(move || {
@@ -415,14 +415,14 @@ fn panics(does: impl FnOnce() + Send + 'static) -> String {
 
 #[test]
 fn a_panic_while_entries_are_applied_ends_the_replay() {
-    let said = panics(|| {
+    let message = panics(|| {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         drop(replay(&mut machine, blanks(1, 1_000), RestorePoint::Latest, |_| panic!("on purpose")));
     });
-    assert_eq!(said, "on purpose");
+    assert_eq!(message, "on purpose");
 }
 
-/// An engine with a bug.
+/// An engine that panics on commit.
 struct Panics(MemoryEngine);
 
 impl Engine for Panics {
@@ -448,8 +448,8 @@ impl Engine for Panics {
 }
 
 #[test]
-fn a_panic_while_what_was_applied_is_moved_to_the_engine_ends_the_replay() {
-    let said = panics(|| {
+fn a_panic_in_a_checkpoint_ends_the_replay() {
+    let message = panics(|| {
         let folder = tempfile::tempdir().unwrap();
         let one = |at: u8| (1, Txn { success: vec![put(at, 39)], ..Txn::default() });
         let entries: Vec<Does> = (0..200).map(|at| Does::Commands(vec![one(at)])).collect();
@@ -460,7 +460,7 @@ fn a_panic_while_what_was_applied_is_moved_to_the_engine_ends_the_replay() {
         let steps = history.entries[1..].iter().map(|entry| Ok(Step::Entry(entry.clone())));
         drop(replay(&mut machine, steps, RestorePoint::Latest, |_| ()));
     });
-    assert_eq!(said, "on purpose");
+    assert_eq!(message, "on purpose");
 }
 
 /// Replays the log of a standby: three revisions in one command, the promotion, and a client's write.

@@ -14,7 +14,7 @@ use object_store::path::Path;
 use object_store::retry::{RetryContext, RetryFailure, RetryPolicy};
 use object_store::{GetOptions, GetResult, GetResultPayload, ObjectStore};
 
-use super::{ANSWER_TIMEOUT, StoreError, answered, content};
+use super::{ANSWER_TIMEOUT, StoreError, content, with_timeout};
 use crate::clock;
 
 /// A transfer fails once it has made no progress for this long.
@@ -32,7 +32,7 @@ pub(super) struct Download {
     store: Arc<dyn ObjectStore>,
     path: Path,
     name: String,
-    /// What has not arrived yet.
+    /// The byte range that has not arrived yet.
     rest: Range<u64>,
     response: Option<Pieces>,
     /// Errors of a local disk do not go away by waiting.
@@ -82,7 +82,7 @@ impl Download {
             response
         } else {
             let options = GetOptions { range: Some(self.rest.clone().into()), ..GetOptions::default() };
-            let response = answered(ANSWER_TIMEOUT, self.store.get_opts(&self.path, options)).await?;
+            let response = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&self.path, options)).await?;
             self.read_from(response.map_err(|error| StoreError::of(&self.name, &error))?)
         };
         while let Some(piece) = response.try_next().await? {
@@ -96,7 +96,7 @@ impl Download {
     }
 }
 
-/// Has a failed part of an upload sent again.
+/// The retry policy for the parts of a multipart upload.
 #[derive(Debug, Default)]
 pub(super) struct PartRetries {
     has_retried: AtomicBool,
@@ -110,7 +110,7 @@ impl PartRetries {
         mut part: object_store::UploadPart,
     ) -> Result<object_store::Result<()>, StoreError> {
         loop {
-            let result = answered(limit, &mut part).await;
+            let result = with_timeout(limit, &mut part).await;
             if !self.has_retried.swap(false, Ordering::Relaxed) || result.is_ok() {
                 return result;
             }

@@ -4,8 +4,8 @@
 //! restore drills. Only the archiving node verifies, prunes and removes.
 //!
 //! The time of the last run comes from the reports in the repository. A run is therefore not repeated after a failover,
-//! and a missed run is made up once. No data object is removed unless [`MaintenanceSettings::keep`] sets a retention policy. A removal
-//! that fails for lack of permission is retried daily, and reported once it matters.
+//! and a missed run is made up once. No data object is removed unless [`MaintenanceSettings::keep`] sets a retention
+//! policy. A removal that fails for lack of permission is retried daily, and reported once it matters.
 
 use std::collections::BTreeMap;
 use std::fs;

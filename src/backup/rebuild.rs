@@ -491,7 +491,8 @@ pub struct ScratchReplay {
 }
 
 impl ScratchReplay {
-    /// Loads a snapshot file of this cluster into a new engine in `folder`, which must be empty or missing; blocks on the disk.
+    /// Loads a snapshot file of this cluster into a new engine in `folder`, which must be empty or missing; blocks on
+    /// the disk.
     ///
     /// # Errors
     /// [`RebuildError`].

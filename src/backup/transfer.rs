@@ -147,7 +147,8 @@ pub(super) fn object(
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
 
-/// Stores a snapshot file, whose header is `meta`. `throttle` is called before each part is sent, with its length in bytes.
+/// Stores a snapshot file, whose header is `meta`. `throttle` is called before each part is sent, with its length in
+/// bytes.
 ///
 /// # Errors
 /// [`StoreDataError`]; no partial object appears in the store.

@@ -1,7 +1,7 @@
 //! `auth recover`: a new administrator token for an operator who has the data directory of a running member.
 //!
-//! The command creates the token, and gives the node only its SHA-256, in a file. It uses no network. `node::auth::admin_recovery` describes
-//! the node's side.
+//! The command creates the token, and gives the node only its SHA-256, in a file. It uses no network.
+//! `node::auth::admin_recovery` describes the node's side.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ const RESULT_GRACE: Duration = Duration::from_secs(2);
 
 /// Create an administrator token after all were lost, through a member's data directory
 ///
-/// Run it on the machine of any running member, as the node's user or as root. The cluster needs a quorum and keeps serving. No
-/// endpoint or token is used. The member records the request in its audit log.
+/// Run it on the machine of any running member, as the node's user or as root. The cluster needs a quorum and keeps
+/// serving. No endpoint or token is used. The member records the request in its audit log.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth recover --data-dir /var/lib/quorate)")]
 pub(super) struct RecoverAdmin {

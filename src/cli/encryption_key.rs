@@ -1,7 +1,7 @@
 //! The encryption key of the commands that work on a data directory or a snapshot file.
 //!
-//! It comes from the same flag, variable or configuration file as for `serve`, in the same order of precedence. A command that only
-//! reads, or is declined, creates no keyring.
+//! It comes from the same flag, variable or configuration file as for `serve`, in the same order of precedence. A
+//! command that only reads, or is declined, creates no keyring.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,8 @@ const GIVE_KEY: &str = "give the key with --encryption-key-from or --config";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EncryptionArg {
-    /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE. 'restore' and 'recover' encrypt a new data directory with it
+    /// Key for encryption at rest, as for 'serve': FILE, env:NAME or command:LINE. 'restore' and 'recover' encrypt a
+    /// new data directory with it
     #[arg(long, env = "QUORATE_ENCRYPTION_KEY_FROM", hide_env_values = true, value_name = "SOURCE")]
     encryption_key_from: Option<KeyFrom>,
     /// Configuration file of the node; only its encryption_key_from is used

@@ -215,7 +215,8 @@ fn command_of(mut command: &clap::Command, words: impl Iterator<Item = OsString>
     path
 }
 
-/// Hides credentials in URLs, and private keys given in place of a file name. The argument parser and libraries quote their input.
+/// Hides credentials in URLs, and private keys given in place of a file name. The argument parser and libraries quote
+/// their input.
 fn without_secrets(text: &str) -> String {
     let in_pem = |character: char| {
         character.is_ascii_alphanumeric() || character.is_whitespace() || "+/=-\\".contains(character)

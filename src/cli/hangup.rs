@@ -19,7 +19,8 @@ pub(super) fn survive() -> Result<(), Failure> {
     super::client_command(async { listen().map(drop) })
 }
 
-/// Waits for `until`, and requests a reload on each SIGHUP meanwhile. Listens from the call on; must be called inside a runtime.
+/// Waits for `until`, and requests a reload on each SIGHUP meanwhile. Listens from the call on; must be called inside a
+/// runtime.
 pub(super) fn reload_until(
     until: impl Future<Output = ()>,
     notifier: &Notifier,

@@ -195,8 +195,8 @@ impl Del {
 
 /// List keys and values in order, all at one revision
 ///
-/// Text output has one record per line: the key, a tab and the value. Binary data is escaped. With --delimiter, a subtree
-/// is one line with its prefix.
+/// Text output has one record per line: the key, a tab and the value. Binary data is escaped. With --delimiter, a
+/// subtree is one line with its prefix.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quorate list config/\n  quorate list --keys-only --limit 10\n  \
                         quorate list config/ --delimiter /\n  quorate list --contains password --keys-only\n  \

@@ -1,6 +1,7 @@
 //! `man`: manual pages, generated from the definition of the command line.
 //!
-//! The pages depend on nothing but the program, so packages are reproducible. Only `quorate.1` lists the global options.
+//! The pages depend on nothing but the program, so packages are reproducible. Only `quorate.1` lists the global
+//! options.
 
 use std::io;
 use std::path::PathBuf;

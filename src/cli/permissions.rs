@@ -1,6 +1,7 @@
 //! File modes: only the process's user can read files and directories that hold data.
 //!
-//! A directory that the operator created keeps its mode. A default ACL on it overrides the umask, which is how to share an archive.
+//! A directory that the operator created keeps its mode. A default ACL on it overrides the umask, which is how to share
+//! an archive.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

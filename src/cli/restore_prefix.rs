@@ -1,7 +1,7 @@
 //! `restore --prefix … --into …`: restores one prefix from an archive into a running cluster.
 //!
-//! A prefix that fits in one transaction is restored atomically. A larger one is split into key ranges (`batches`), which
-//! are written in order, each atomically (`writer`). The keys get new revisions.
+//! A prefix that fits in one transaction is restored atomically. A larger one is split into key ranges (`batches`),
+//! which are written in order, each atomically (`writer`). The keys get new revisions.
 //!
 //! Existing keys are an error unless `--replace` is given; replaced values stay in history. If several transactions are
 //! needed, keys that equal the archive's are accepted, so the same command resumes an interrupted restore.

@@ -1,6 +1,7 @@
 //! A check for options that name a file with a secret.
 //!
-//! If there is no such file, the value may be the secret itself. The error therefore names the option, and never its value.
+//! If there is no such file, the value may be the secret itself. The error therefore names the option, and never its
+//! value.
 
 use std::path::Path;
 

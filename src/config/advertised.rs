@@ -64,8 +64,8 @@ fn client_url(given: Option<BaseUrl>, scheme: &str, listener: &HostPort) -> Resu
     }
 }
 
-/// The advertised peer address: from its own setting, from `--initial-cluster`, or else the listen address. Also returns
-/// whether it was given explicitly.
+/// The advertised peer address: from its own setting, from `--initial-cluster`, or else the listen address. Also
+/// returns whether it was given explicitly.
 fn advertised_peer(
     settings: &Settings,
     name: &Name,

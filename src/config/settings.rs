@@ -1,8 +1,8 @@
 //! The settings of a node. One field defines a flag, its `QUORATE_*` variable and its key in the configuration file.
 //!
-//! The doc comments of the fields are the help texts, and the table in `docs/reference/configuration.md`; `-h` shows their first
-//! paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that names the file
-//! and line. [`super::ServeConfig::resolve`] adds the defaults.
+//! The doc comments of the fields are the help texts, and the table in `docs/reference/configuration.md`; `-h` shows
+//! their first paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that
+//! names the file and line. [`super::ServeConfig::resolve`] adds the defaults.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -133,8 +133,8 @@ pub struct Settings {
     /// Use the same value on every node. Above 10ms, appends and write batches are pipelined
     #[arg(long, env = "QUORATE_RTT", hide_env_values = true, value_name = "DURATION")]
     pub rtt: Option<Span>,
-    /// Serve linearizable reads at the leader without a round trip. Assumes that the members' clocks run at rates within
-    /// 10 % of each other [default: false]
+    /// Serve linearizable reads at the leader without a round trip. Assumes that the members' clocks run at rates
+    /// within 10 % of each other [default: false]
     #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub read_leases: Option<bool>,
     /// Automatic compaction: keep history by age (7d), size (10GiB) or number of revisions (100000), or keep all
@@ -240,7 +240,8 @@ pub struct Settings {
     #[arg(help_heading = "Replica verification")]
     pub verify_interval: Option<Interval>,
 
-    /// Pause between two scrubs, which reread this node's state, snapshots and log from the disk, or 'off' [default: 6h]
+    /// Pause between two scrubs, which reread this node's state, snapshots and log from the disk, or 'off' [default:
+    /// 6h]
     ///
     /// The first scrub starts 5 to 10 minutes after the node, or sooner with a shorter pause
     #[arg(long, env = "QUORATE_SCRUB_INTERVAL", hide_env_values = true, value_name = "DURATION|off")]

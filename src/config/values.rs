@@ -200,7 +200,8 @@ impl fmt::Display for Rate {
 
 from_file_as_string!(Rate, "bytes per second, or a string like \"50MiB/s\"");
 
-/// The members a cluster is bootstrapped with: the same list, in any order, on each of them. Names and addresses are unique.
+/// The members a cluster is bootstrapped with: the same list, in any order, on each of them. Names and addresses are
+/// unique.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialCluster(Vec<InitialMember>);
 

@@ -116,8 +116,8 @@ impl<S: LogSource> Archiver<S> {
         }
     }
 
-    /// Probes the store, waits until this node is chosen, and archives while it stays chosen. `was_archiving` is whether the
-    /// last failure happened while archiving.
+    /// Probes the store, waits until this node is chosen, and archives while it stays chosen. `was_archiving` is
+    /// whether the last failure happened while archiving.
     async fn standby_and_archive(
         &self,
         active: &mut latest_value::Receiver<bool>,

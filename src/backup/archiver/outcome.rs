@@ -226,8 +226,8 @@ impl<S: LogSource> Worker<'_, S> {
         Ok(())
     }
 
-    /// Whether another node's snapshot makes this one unnecessary. `is_first` says that it was uploaded only because the
-    /// archive was empty.
+    /// Whether another node's snapshot makes this one unnecessary. `is_first` says that it was uploaded only because
+    /// the archive was empty.
     fn is_redundant(&self, snapshot: &Object, is_first: bool) -> bool {
         let Some(newest) = self.newest_full().filter(|newest| newest.name != snapshot.name) else { return false };
         let purged = self.context.source.log_begins_behind();

@@ -282,7 +282,8 @@ async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128
 
 /// Compares the state that the node has loaded with the one that was built, which replay has compared with the archive.
 ///
-/// Called right after the start, before the node expires leases, counts quotas or raises the format level: each changes the hash.
+/// Called right after the start, before the node expires leases, counts quotas or raises the format level: each changes
+/// the hash.
 fn check_hash(status: &NodeStatus, made: &Recovered, hash: u128) -> Result<(), Failure> {
     // The first leader appends one blank entry.
     let is_unchanged = status.applied_index <= Some(made.position.index.next());

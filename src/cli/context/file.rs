@@ -1,7 +1,7 @@
 //! The file of contexts, `quorate/contexts.toml` in the XDG configuration directory.
 //!
-//! It names files with secrets, and never holds a secret. A change locks the directory and replaces the file, so readers
-//! never see half of it and concurrent changes are not lost.
+//! It names files with secrets, and never holds a secret. A change locks the directory and replaces the file, so
+//! readers never see half of it and concurrent changes are not lost.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -25,7 +25,8 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const HEADER: &str =
     "# Written by 'quorate context'. You can edit this file, but the command does not keep comments.\n";
 
-/// The path of the file; `None` without a configuration directory. Only variables count, so an empty environment has none.
+/// The path of the file; `None` without a configuration directory. Only variables count, so an empty environment has
+/// none.
 pub(super) fn locate(variables: &Variables) -> Option<PathBuf> {
     // The XDG specification says to ignore a relative path.
     let directory =

@@ -20,12 +20,12 @@ use crate::types::Name;
 
 /// Manage contexts: the endpoints and credentials of clusters, saved under names
 ///
-/// A command uses the context of --context or QUORATE_CONTEXT, or else the current one. Other options and their variables
-/// override the context's settings. If --endpoint or QUORATE_ENDPOINT is given, the current context is not used at all, so
-/// its credentials never go to other endpoints.
+/// A command uses the context of --context or QUORATE_CONTEXT, or else the current one. Other options and their
+/// variables override the context's settings. If --endpoint or QUORATE_ENDPOINT is given, the current context is not
+/// used at all, so its credentials never go to other endpoints.
 ///
-/// Contexts are saved in quorate/contexts.toml in $XDG_CONFIG_HOME, by default ~/.config. The file has the paths of tokens,
-/// passwords and keys, never their content.
+/// Contexts are saved in quorate/contexts.toml in $XDG_CONFIG_HOME, by default ~/.config. The file has the paths of
+/// tokens, passwords and keys, never their content.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  \
     quorate context set prod --endpoint https://10.0.0.1:7480 --cacert ca.crt --token-file token\n  \
@@ -41,9 +41,10 @@ pub(super) enum ContextCommand {
 
 /// Create or change a context
 ///
-/// Saves the global options --endpoint, --timeout, --cacert, --cert, --cert-key, --token-file, --login and --password-file
-/// from this command line. Environment variables are not saved. A new context needs --endpoint. An existing one keeps the
-/// settings that are not given; --token-file and --login replace each other. Paths are saved as absolute paths.
+/// Saves the global options --endpoint, --timeout, --cacert, --cert, --cert-key, --token-file, --login and
+/// --password-file from this command line. Environment variables are not saved. A new context needs --endpoint. An
+/// existing one keeps the settings that are not given; --token-file and --login replace each other. Paths are saved as
+/// absolute paths.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
     quorate context set prod --endpoint https://10.0.0.1:7480,https://10.0.0.2:7480 --cacert ca.crt\n  \

@@ -1,7 +1,7 @@
 //! Decides whether a context applies to a command, and merges it with the options that were given.
 //!
-//! A flag overrides a variable, and a variable overrides the context. A context's credentials and TLS files are used only
-//! with its own endpoints.
+//! A flag overrides a variable, and a variable overrides the context. A context's credentials and TLS files are used
+//! only with its own endpoints.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -56,7 +56,8 @@ pub(super) fn exit_code_of(signal: i32) -> i32 {
     128 + signal
 }
 
-/// Runs a command within `deadlines`. Processes that outlive an interrupted command get SIGTERM, and SIGKILL after `grace`.
+/// Runs a command within `deadlines`. Processes that outlive an interrupted command get SIGTERM, and SIGKILL after
+/// `grace`.
 pub(super) async fn run(
     command: Command,
     grace: Duration,

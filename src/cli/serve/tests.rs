@@ -1,5 +1,5 @@
-//! Generates the table of settings in `docs/reference/configuration.md`, and checks that the documented defaults are the real
-//! ones.
+//! Generates the table of settings in `docs/reference/configuration.md`, and checks that the documented defaults are
+//! the real ones.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -17,8 +17,8 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Switch over without losing a write: this cluster accepts writes, and the other one mirrors it
 ///
-/// Both directions are checked first. The command succeeds only when the switchover is complete. A switchover that cannot finish is
-/// rolled back, and the source accepts writes again.
+/// Both directions are checked first. The command succeeds only when the switchover is complete. A switchover that
+/// cannot finish is rolled back, and the source accepts writes again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate sync switch shop")]
 pub(in crate::cli) struct Switch {

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::lifecycle::bootstrap::LocalIdentity;
+use super::request::QUARANTINED;
 use super::tasks::Tasks;
-use super::verify::QUARANTINED;
 use crate::clock::Instant;
 use crate::raft::{Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;

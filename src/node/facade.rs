@@ -20,7 +20,7 @@ use super::cluster::probes::PeerLatency;
 use super::datadir::advertised::AdvertisedLocation;
 use super::kv::compaction::{History, MirrorRetention};
 use super::kv::leases::LeaseTime;
-use super::lifecycle::start::NodeConfig;
+use super::lifecycle::config::NodeConfig;
 use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
 use super::request::{ReadError, ReadOptions, ReadView, WriteError};
 use super::status::{ClusterStatus, SnapshotFile};
@@ -327,7 +327,7 @@ impl Node {
     /// Publishes this node's advertised addresses and zone in the background. Call it once, after [`Self::start`].
     pub fn advertise(&self, config: &NodeConfig, here: AdvertisedLocation) {
         if let Some(membership) = self.0.membership.get() {
-            membership.advertise(&self.0.context, config, here);
+            membership.advertise(&self.0.context, here, config.addresses_of_others());
         }
     }
 

@@ -54,7 +54,8 @@ pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
-pub use datadir::directory::{Directory, DirectoryError, Identity};
+pub use datadir::directory::{Directory, Identity};
+pub use datadir::error::DirectoryError;
 pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::{check_directory, is_directory_in_use};
 pub use datadir::unlocking::unlock;
@@ -62,6 +63,7 @@ pub(crate) use datadir::unlocking::{check_encryptable, unlock_held};
 pub use kv::compaction::{History, MirrorRetention};
 pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
+pub use lifecycle::config::{NodeConfig, Origin};
 pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
@@ -69,7 +71,7 @@ pub use lifecycle::recover::{
 pub(crate) use lifecycle::restore::unchecked_state_at;
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{ClusterBuilder, OverlappedRestore};
-pub use lifecycle::start::{NodeConfig, Origin, StartError};
+pub use lifecycle::start_error::StartError;
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,
     NewMember, Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,

@@ -10,6 +10,10 @@ use crate::state::{Level, Rejection, StateView};
 use crate::storage;
 use crate::types::Revision;
 
+/// Why a quarantined member serves no requests.
+pub(super) const QUARANTINED: &str =
+    "its replica is corrupt or differs from the others, and is quarantined until it is repaired; try another node";
+
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {

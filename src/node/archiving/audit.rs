@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::thread::ArchiverContext;
+use super::context::ArchiverContext;
 use crate::audit::AuditLog;
 use crate::backup::layout::Layout;
 use crate::backup::marker::{self, MarkerError};

@@ -21,8 +21,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::context::ArchiverContext;
 use super::target::{self, BackupTarget};
-use super::thread::ArchiverContext;
 use crate::backup::layout::cluster_name;
 use crate::backup::report::{self, ReportKind};
 use crate::backup::repository::{Repository, StoreError};

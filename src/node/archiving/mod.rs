@@ -11,6 +11,7 @@
 
 mod alarms;
 mod audit;
+mod context;
 mod declared;
 mod drills;
 mod messages;
@@ -21,6 +22,7 @@ mod source;
 mod status_exchange;
 mod target;
 mod thread;
+mod window_requests;
 mod windows;
 
 use std::collections::BTreeMap;
@@ -33,6 +35,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::context::ArchiverContext;
 use self::declared::IdleTarget;
 pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
 pub use self::drills::DrillSettings;
@@ -44,8 +47,7 @@ pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
 use self::source::RaftSource;
 use self::target::BackupTarget;
-use self::thread::ArchiverContext;
-pub(crate) use self::windows::{ArchivePoint, ArchiveWindows};
+pub(crate) use self::window_requests::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
 use super::request::WriteError;
 use super::tasks::Tasks;

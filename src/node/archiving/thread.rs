@@ -6,7 +6,6 @@
 //!
 //! The threads end when the node stops. Unfinished uploads are then aborted, if the store responds in time.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,16 +15,15 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::context::ArchiverContext;
 use super::source::RaftSource;
 use super::target::{self, BackupTarget};
 use super::{audit, drills, windows};
-use crate::audit::AuditLog;
 use crate::backup::archiver::{Archiver, PAUSE_MAX};
 use crate::backup::maintenance::Maintainer;
 use crate::backup::repository::Repository;
 use crate::backup::target::{Options, StoreProvider};
 use crate::raft::lower_thread_priority;
-use crate::types::ClusterId;
 use crate::{host, latest_value};
 
 /// How long an unresponsive store may delay shutdown.
@@ -36,20 +34,6 @@ const SETUP_PAUSE: Duration = Duration::from_secs(2);
 
 /// The current list of backup targets.
 pub(super) type TargetList = latest_value::Receiver<Arc<Vec<Arc<BackupTarget>>>>;
-
-/// The node's identity and resources, shared by its archiver threads.
-#[derive(Clone)]
-pub(super) struct ArchiverContext {
-    pub(super) cluster: ClusterId,
-    /// The name of this node.
-    pub(super) name: String,
-    /// A temporary directory for verifications.
-    pub(super) scratch: PathBuf,
-    /// Opens the object stores.
-    pub(super) stores: StoreProvider,
-    /// Its audit log, if it has one.
-    pub(super) audit: Option<AuditLog>,
-}
 
 /// Archives to each target while it is in the list, until `stopping` is cancelled. Returns once the threads have ended.
 pub(super) async fn run(

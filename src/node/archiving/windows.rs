@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::Archiving;
 use super::target::BackupTarget;
+use super::window_requests::{ArchivePoint, ArchiveWindows};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
 use crate::backup::manifest::Object;
@@ -50,39 +49,6 @@ const SHOWN_OPTIONS: [&str; 16] = [
     "use_fabric_endpoint",
     "virtual_hosted_style_request",
 ];
-
-/// A point in an archive, as far as the manifests describe it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ArchivePoint {
-    pub(crate) index: u64,
-    pub(crate) revision: Option<u64>,
-    pub(crate) time_unix_ms: Option<u64>,
-}
-
-/// What can be restored from an archive, and what a restore command needs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ArchiveWindows {
-    /// Without secrets.
-    pub(crate) url: String,
-    /// The name of the cluster's folder.
-    pub(crate) cluster: String,
-    /// Whether any object is encrypted.
-    pub(crate) encrypted: bool,
-    pub(crate) store_options: BTreeMap<String, String>,
-    /// The first and the last point of each window, oldest first.
-    pub(crate) windows: Vec<(ArchivePoint, ArchivePoint)>,
-    /// The full snapshots with their stored sizes, oldest first.
-    pub(crate) fulls: Vec<(ArchivePoint, u64)>,
-    /// Whether older windows or snapshots were left out.
-    pub(crate) truncated: bool,
-}
-
-/// The requests that wait for a target's archiver thread.
-#[derive(Default)]
-pub(super) struct WindowRequests {
-    waiting: Mutex<Vec<oneshot::Sender<Result<ArchiveWindows, String>>>>,
-    arrived: Notify,
-}
 
 fn shown_options(options: &Options) -> BTreeMap<String, String> {
     let is_shown = |name: &str| {

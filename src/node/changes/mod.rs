@@ -11,6 +11,7 @@
 mod cache;
 mod cursor;
 mod encoded;
+mod format;
 mod index;
 mod range_tree;
 mod retention;
@@ -29,7 +30,8 @@ use tokio_util::task::TaskTracker;
 
 use self::cache::Cache;
 use self::cursor::Cursor;
-pub(crate) use self::encoded::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot};
+pub(crate) use self::encoded::{EncodedChanges, EncodedPart, FormatSlot};
+pub(crate) use self::format::ChangeFormat;
 use self::index::WatcherIndex;
 use self::segment::{Previous, Segment};
 pub use self::selection::{ChangeBatch, KeyChange};

@@ -9,7 +9,7 @@ use super::index::Registration;
 use super::selection::{Audience, SelectionKey};
 use super::{ChangeBatch, Changes, WatchError};
 use crate::node::ReadError;
-use crate::node::verify::QUARANTINED;
+use crate::node::request::QUARANTINED;
 use crate::types::{KeyRange, Revision, Selector};
 
 /// A limit that allows every revision.

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::directory::{DirectoryError, write_file};
+use super::error::DirectoryError;
+use super::files::write_file;
 use crate::codec::framed;
 use crate::node::membership::MemberPatch;
 use crate::types::Member;

@@ -24,10 +24,11 @@ use backon::{BlockingRetryable as _, ConstantBuilder};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::error::DirectoryError;
+use super::files;
 use super::{parts, quarantine, swap};
 use crate::codec::framed::{self, FrameError};
-use crate::encryption::{self, KEYRING, KeyringError};
-use crate::host;
+use crate::encryption::{self, KEYRING};
 use crate::raft::LOG_CHUNK_EXTENSION;
 use crate::state::Level;
 use crate::types::{ClusterId, NodeId};
@@ -60,106 +61,6 @@ pub struct Identity {
     pub has_log: bool,
 }
 
-/// Why a directory can't be used.
-#[derive(Debug, thiserror::Error)]
-pub enum DirectoryError {
-    /// A file system operation failed.
-    #[error("can't {action} {path}: {source}")]
-    Io {
-        /// The operation.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the operating system.
-        #[source]
-        source: io::Error,
-    },
-    /// Another process holds the directory's lock.
-    #[error("{0} is in use by another process; stop that one, or name another directory with --data-dir")]
-    InUse(PathBuf),
-    /// The identity file is corrupt, or was written by a newer release.
-    #[error("{path}: {source}")]
-    Identity {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        #[source]
-        source: FrameError,
-    },
-    /// The directory is encrypted, and was not unlocked.
-    #[error("{0} is encrypted; give its key with --encryption-key-from")]
-    Encrypted(PathBuf),
-    /// An encryption key was given, but the directory has data and no keyring.
-    #[error(
-        "{0} holds data and no keyring: it is not encrypted, or has lost that file. Encryption can only be enabled on \
-         an empty directory: move this one away and let the node rejoin, or omit --encryption-key-from"
-    )]
-    NoKeyring(PathBuf),
-    /// Its keyring can't be used.
-    #[error(transparent)]
-    Keyring(#[from] KeyringError),
-    /// The directory belongs to a node with another name.
-    #[error("{path} belongs to node {found}, not {expected}; give --name {found}, or another --data-dir")]
-    OtherName {
-        /// The directory.
-        path: PathBuf,
-        /// The name that was given.
-        expected: String,
-        /// The name in the identity.
-        found: String,
-    },
-    /// There is an identity, but its log is gone.
-    #[error("{path} has lost its log, and with it the node's votes: node {id} may not run again under its old id")]
-    LogGone {
-        /// The directory.
-        path: PathBuf,
-        /// The node.
-        id: NodeId,
-    },
-    /// There is a log or state, but no identity.
-    #[error("{0} holds data but no identity file")]
-    NoIdentity(PathBuf),
-    /// `quorate recover` or `quorate restore` was interrupted while it swapped the contents.
-    #[error(
-        "{path} holds a recovery or restore that was not finished; run 'quorate recover --data-dir {path} --as-new-cluster' \
-         again, or the same 'quorate restore'"
-    )]
-    Exchanging {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// `quorate restore` was interrupted before the restored data was complete.
-    #[error(
-        "{path} holds a restore that was not finished; run the same 'quorate restore' again to resume it, or remove \
-         the directory; after an interrupted 'quorate migrate', run that again"
-    )]
-    Restoring {
-        /// The directory.
-        path: PathBuf,
-    },
-}
-
-impl DirectoryError {
-    /// Whether the error means corrupt or missing data, as opposed to a wrong setting or environment.
-    #[must_use]
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Identity { source, .. } | Self::Keyring(KeyringError::Frame(_, source)) => {
-                !matches!(source, FrameError::Newer { .. })
-            }
-            Self::LogGone { .. } | Self::NoIdentity(_) => true,
-            Self::Io { .. }
-            | Self::InUse(_)
-            | Self::Encrypted(_)
-            | Self::NoKeyring(_)
-            | Self::Keyring(_)
-            | Self::OtherName { .. }
-            | Self::Exchanging { .. }
-            | Self::Restoring { .. } => false,
-        }
-    }
-}
-
 /// An open directory. The lock is held until it is dropped.
 #[derive(Debug)]
 pub struct Directory {
@@ -178,7 +79,7 @@ impl Directory {
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let directory = Self::lock(path)?;
         parts::check_links(path)?;
-        if swap::exists(&path.join(KEYRING))? && encryption::keyring_of(path).is_none() {
+        if files::exists(&path.join(KEYRING))? && encryption::keyring_of(path).is_none() {
             return Err(DirectoryError::Encrypted(path.to_owned()));
         }
         Ok(directory)
@@ -210,7 +111,7 @@ impl Directory {
 
     /// An existing directory without its lock, only to read its identity.
     pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
-        let handle = File::open(path).map_err(swap::failed("read", path))?;
+        let handle = File::open(path).map_err(files::failed("read", path))?;
         Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: handle })
     }
 
@@ -324,12 +225,7 @@ impl Directory {
 pub(in crate::node) fn write_identity(folder: &Path, identity: &Identity, level: Level) -> Result<(), DirectoryError> {
     let body = postcard::to_stdvec(identity).expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
-    write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
-}
-
-/// Durably creates or replaces a small file.
-pub(super) fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
-    host::replace_file(folder, name, bytes).map_err(swap::failed("write", &folder.join(name)))
+    files::write_file(folder, "identity", &framed::seal(MAGIC, version, &body))
 }
 
 /// Fsyncs the parent of a directory, so that a crash can't lose the directory's entry. An unreadable parent is skipped:
@@ -463,7 +359,7 @@ mod tests {
         fs::create_dir(dir.path().join("state")).unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         assert_eq!(directory.identity("n2").unwrap(), None);
-        assert!(swap::names(dir.path()).unwrap().iter().all(|name| swap::is_not_data(dir.path(), name)));
+        assert!(files::names(dir.path()).unwrap().iter().all(|name| swap::is_not_data(dir.path(), name)));
         fs::write(disk.path().join("r-0.wal"), "x").unwrap();
         assert!(matches!(directory.identity("n2"), Err(DirectoryError::NoIdentity(_))));
         assert!(!swap::is_not_data(dir.path(), "log"));

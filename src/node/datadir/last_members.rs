@@ -8,7 +8,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::directory::{DirectoryError, write_file};
+use super::error::DirectoryError;
+use super::files::write_file;
 use crate::codec::framed;
 use crate::raft::Roster;
 use crate::types::{ClusterId, NodeId};

@@ -6,6 +6,8 @@
 pub(super) mod advertised;
 pub(super) mod cleanup;
 pub(super) mod directory;
+pub(super) mod error;
+pub(super) mod files;
 pub(super) mod free_space;
 pub(super) mod last_members;
 pub(super) mod open_files;
@@ -17,7 +19,7 @@ pub(super) mod unlocking;
 
 use parking_lot::Mutex;
 
-use self::directory::DirectoryError;
+use self::error::DirectoryError;
 use self::free_space::FreeSpace;
 use self::open_files::OpenFiles;
 use crate::raft::RaftNode;

@@ -8,8 +8,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use super::directory::DirectoryError;
-use super::swap::{exists, failed, names, sync};
+use super::error::DirectoryError;
+use super::files::{exists, failed, names, sync};
 use crate::raft::LOG_CHUNK_EXTENSION;
 
 /// The data of a member. The identity comes last: while it is there, a missing part is noticed.

@@ -8,9 +8,11 @@ use std::path::Path;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use super::directory::{Directory, DirectoryError};
+use super::directory::Directory;
+use super::error::DirectoryError;
+use super::files;
 use super::last_members::LastMembers;
-use super::{parts, swap, unlocking};
+use super::{parts, unlocking};
 use crate::encryption::{self, KEYRING, Keyring, MasterKeys};
 use crate::node::{NodeConfig, Origin, StartError};
 
@@ -52,14 +54,14 @@ fn check_writable(dir: &Path) -> Result<(), DirectoryError> {
         true => accessat(CWD, existing, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS).map_err(io::Error::from),
         false => Err(io::Error::other(format!("{} is not a directory", existing.display()))),
     };
-    result.map_err(swap::failed(if existing == dir { "write to" } else { "create" }, dir))
+    result.map_err(files::failed(if existing == dir { "write to" } else { "create" }, dir))
 }
 
 fn check_key(dir: &Path, masters: Option<&MasterKeys>) -> Result<(), DirectoryError> {
-    match (swap::exists(&dir.join(KEYRING))?, masters) {
+    match (files::exists(&dir.join(KEYRING))?, masters) {
         (true, None) => return Err(DirectoryError::Encrypted(dir.to_owned())),
         (true, Some(masters)) => drop(encryption::unlock(dir, Keyring::open(dir, masters)?)),
-        (false, Some(_)) if swap::names(dir)?.iter().any(|name| unlocking::is_data(dir, name)) => {
+        (false, Some(_)) if files::names(dir)?.iter().any(|name| unlocking::is_data(dir, name)) => {
             return Err(DirectoryError::NoKeyring(dir.to_owned()));
         }
         (false, _) => {}

@@ -13,9 +13,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::directory::DirectoryError;
+use super::error::DirectoryError;
+use super::files::{exists, failed, names, sync};
 use super::parts::{self, PARTS};
-use super::swap::{exists, failed, names, sync};
 
 /// The prefix of the folders; a number follows.
 pub(in crate::node) const PREFIX: &str = "damaged-";

@@ -17,7 +17,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use super::directory::DirectoryError;
+use super::error::DirectoryError;
+use super::files::{exists, failed, names, sync};
 use super::parts::{self, LOST_AND_FOUND, PARTS};
 use crate::audit;
 use crate::encryption::KEYRING;
@@ -88,25 +89,6 @@ pub(in crate::node) fn begin(dir: &Path) -> Result<Preparation, DirectoryError> 
     let preparation = Preparation { dir: dir.to_owned(), number };
     fs::create_dir(preparation.path()).map_err(failed("create", &preparation.path()))?;
     Ok(preparation)
-}
-
-/// The names of the entries of a folder.
-pub(in crate::node) fn names(dir: &Path) -> Result<Vec<String>, DirectoryError> {
-    let list = || -> io::Result<Vec<String>> {
-        fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-    };
-    list().map_err(failed("list", dir))
-}
-
-/// Returns a function that wraps an I/O error with its action and path.
-pub(in crate::node) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
-    let path = path.to_owned();
-    move |source| DirectoryError::Io { action, path, source }
-}
-
-/// Fsyncs a folder, which makes its entries durable.
-pub(in crate::node) fn sync(folder: &Path) -> Result<(), DirectoryError> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed("sync", folder))
 }
 
 impl Preparation {
@@ -214,10 +196,6 @@ impl Swap {
         sync(&self.dir)?;
         sync(other)
     }
-}
-
-pub(in crate::node) fn exists(path: &Path) -> Result<bool, DirectoryError> {
-    path.try_exists().map_err(failed("look for", path))
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use rustix::fs::Mode;
 
-use super::directory::{Directory, DirectoryError, RESTORE_STAGE};
+use super::directory::{Directory, RESTORE_STAGE};
+use super::error::DirectoryError;
+use super::files;
 use super::parts::{self, PARTS};
 use super::quarantine;
 use super::swap;
@@ -38,7 +40,7 @@ pub(crate) fn check_encryptable(dir: &Path) -> Result<(), DirectoryError> {
 
 /// As [`unlock`], for a caller that has checked the directory and holds its lock.
 pub(crate) fn unlock_held(dir: &Path, masters: &MasterKeys) -> Result<Arc<Keyring>, DirectoryError> {
-    let is_there = swap::names(dir)?.iter().any(|name| name == KEYRING);
+    let is_there = files::names(dir)?.iter().any(|name| name == KEYRING);
     let keyring = if is_there { Keyring::open(dir, masters)? } else { Keyring::create(dir, masters)? };
     Ok(encryption::unlock(dir, keyring))
 }
@@ -49,7 +51,7 @@ fn lock_unless_plaintext(dir: &Path, is_data: impl Fn(&str) -> bool) -> Result<D
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let locked = Directory::lock(dir)?;
     parts::check_links(dir)?;
-    let names = swap::names(dir)?;
+    let names = files::names(dir)?;
     if names.iter().all(|name| name != KEYRING) && names.iter().any(|name| is_data(name)) {
         return Err(DirectoryError::NoKeyring(dir.to_owned()));
     }

@@ -9,11 +9,13 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::bootstrap::{self, BootstrapError, BootstrapOutcome, FirstMembers};
-use super::rejoin::join_requests;
-use super::start::{NodeConfig, Origin, StartError};
+use super::config::{NodeConfig, Origin};
+use super::rejoin::{join_requests, rejoin};
+use super::start_error::StartError;
 use crate::host::runtime_thread::run_on;
 use crate::node::context::Context;
-use crate::node::datadir::directory::{DirectoryError, Identity};
+use crate::node::datadir::directory::Identity;
+use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::membership;
 use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode};
@@ -57,7 +59,7 @@ impl Startup<'_> {
     ) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
         let config = self.config;
         if let Some(lost) = lost {
-            return self.rejoin(lost.into()).await.map(|()| None);
+            return rejoin(self.context, config, lost.into()).await.map(|()| None);
         }
         if self.context.local.identity().is_some() {
             return Ok(None);
@@ -67,12 +69,12 @@ impl Startup<'_> {
             Origin::Directory => {
                 let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
                 let wiped = BootstrapError::Wiped { name: config.member.name.clone(), cluster };
-                self.rejoin(wiped.into()).await.map(|()| None)
+                rejoin(self.context, config, wiped.into()).await.map(|()| None)
             }
             Origin::FirstMembers(members) => match self.bootstrap(members).await {
                 Ok(bootstrapped) => Ok(bootstrapped.members),
                 Err(StartError::Forming(wiped @ BootstrapError::Wiped { .. })) => {
-                    self.rejoin(wiped.into()).await.map(|()| None)
+                    rejoin(self.context, config, wiped.into()).await.map(|()| None)
                 }
                 Err(error) => Err(error),
             },

@@ -1,8 +1,10 @@
 //! How a node becomes a running member: start, bootstrap, rejoin, disaster recovery and restore.
 
 pub(super) mod bootstrap;
+pub(super) mod config;
 mod identity;
 pub(super) mod recover;
 mod rejoin;
 pub(super) mod restore;
-pub(super) mod start;
+mod start;
+pub(super) mod start_error;

@@ -9,7 +9,9 @@
 use std::path::{Path, PathBuf};
 
 use super::bootstrap::random_cluster_id;
-use crate::node::datadir::directory::{Directory, DirectoryError, Identity, write_identity};
+use crate::node::datadir::directory::{Directory, Identity, write_identity};
+use crate::node::datadir::error::DirectoryError;
+use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Swap};
 use crate::node::verify;
 use crate::raft::{self, DataSource, InitialMember, LogConfig, LostEnd, Recovered, Survey};
@@ -177,7 +179,7 @@ impl Survivor {
         if let Some(swap) = swap::unfinished(data_dir)? {
             return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));
         }
-        let names = swap::names(data_dir)?;
+        let names = files::names(data_dir)?;
         if names.iter().any(|name| !swap::is_not_data(data_dir, name)) {
             return Err(RecoverError::NotEmpty(data_dir.to_owned()));
         }

@@ -18,8 +18,9 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use super::identity::Startup;
-use super::start::{NodeConfig, Origin, StartError};
+use super::config::{NodeConfig, Origin};
+use super::start_error::StartError;
+use crate::node::context::Context;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine};
@@ -33,50 +34,47 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// With this many quarantine folders since the node last caught up, its disk counts as faulty, and it does not rejoin.
 const FOLDERS_MAX: usize = 3;
 
-impl Startup<'_> {
-    /// Asks the cluster for a new identity after the local data was `lost`.
-    pub(super) async fn rejoin(&self, lost: StartError) -> Result<(), StartError> {
-        let config = self.config;
-        let (returning, cluster) = rejoin_request(config, self.context.local.identity().as_ref(), lost.cluster());
-        if !config.rejoins {
-            return Err(StartError::rejoin_disabled(lost));
-        }
-        let refused = |lost: StartError, why: String| Err(StartError::NotTakenAnew { lost: Box::new(lost), why });
-        if returning.addresses.is_empty() {
-            return refused(
-                lost,
-                "it knows no other member through which to rejoin; if there is one, name it with --join".into(),
+/// Asks the cluster for a new identity after the local data was `lost`.
+pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
+    let (returning, cluster) = rejoin_request(config, context.local.identity().as_ref(), lost.cluster());
+    if !config.rejoins {
+        return Err(StartError::rejoin_disabled(lost));
+    }
+    let refused = |lost: StartError, why: String| Err(StartError::NotTakenAnew { lost: Box::new(lost), why });
+    if returning.addresses.is_empty() {
+        return refused(
+            lost,
+            "it knows no other member through which to rejoin; if there is one, name it with --join".into(),
+        );
+    }
+    match quarantine::folders(&config.data_dir) {
+        Ok(folders) if folders.len() < FOLDERS_MAX => {}
+        Ok(folders) => {
+            let why = format!(
+                "this has happened {} times without the node catching up in between, so it does not rejoin: check \
+                 the disk, then remove the folders damaged-*",
+                folders.len()
             );
+            return refused(lost, why);
         }
-        match quarantine::folders(&config.data_dir) {
-            Ok(folders) if folders.len() < FOLDERS_MAX => {}
-            Ok(folders) => {
-                let why = format!(
-                    "this has happened {} times without the node catching up in between, so it does not rejoin: check \
-                     the disk, then remove the folders damaged-*",
-                    folders.len()
-                );
-                return refused(lost, why);
-            }
-            Err(error) => return refused(lost, error.to_string()),
+        Err(error) => return refused(lost, error.to_string()),
+    }
+    // A node with an empty directory may never have been a member: the cluster may have been restored from a
+    // backup.
+    let requests = if lost.cluster().is_some() {
+        tracing::warn!(why = %lost, "the data directory is empty; asking to join the cluster");
+        with_fallback(config, returning)
+    } else {
+        tracing::error!(why = %lost, "local data is corrupt or missing; rejoining the cluster with a new member id");
+        vec![returning]
+    };
+    context.local.begin_rejoin(cluster);
+    match membership::join(&context.local, &context.transport, &requests, Some(REJOIN_TIMEOUT)).await {
+        Ok(()) => {
+            cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
+            Ok(())
         }
-        // A node with an empty directory may never have been a member: the cluster may have been restored from a
-        // backup.
-        let requests = if lost.cluster().is_some() {
-            tracing::warn!(why = %lost, "the data directory is empty; asking to join the cluster");
-            with_fallback(config, returning)
-        } else {
-            tracing::error!(why = %lost, "local data is corrupt or missing; rejoining the cluster with a new member id");
-            vec![returning]
-        };
-        self.context.local.begin_rejoin(cluster);
-        match membership::join(&self.context.local, &self.context.transport, &requests, Some(REJOIN_TIMEOUT)).await {
-            Ok(()) => {
-                cleanup::remove_quarantined_state(&self.context.tasks, &config.data_dir);
-                Ok(())
-            }
-            Err(error) => refused(lost, error.to_string()),
-        }
+        Err(error) => refused(lost, error.to_string()),
     }
 }
 

@@ -24,7 +24,9 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
 use crate::backup::stage::StagedFiles;
-use crate::node::datadir::directory::{Directory, DirectoryError, Identity, RESTORE_STAGE, write_identity};
+use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_identity};
+use crate::node::datadir::error::DirectoryError;
+use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation, Swap};
 use crate::raft::{self, InitialMember, LogConfig, Recovered, RevisionBump};
 use crate::state::snapshot::Draft;
@@ -124,7 +126,7 @@ impl RestoreDirectory {
             return Ok(Restorable::Unfinished(UnfinishedRecovery { directory, swap }));
         }
         let known = |name: &String| name == RESTORE_STAGE || swap::is_not_data(data_dir, name);
-        if swap::names(data_dir)?.iter().all(known) {
+        if files::names(data_dir)?.iter().all(known) {
             return Ok(Restorable::Empty(Self(directory)));
         }
         Err(RecoverError::NotEmpty(data_dir.to_owned()))

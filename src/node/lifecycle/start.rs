@@ -5,136 +5,37 @@
 //!
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::bootstrap::{BootstrapError, FirstMembers, LocalIdentity};
+use super::bootstrap::LocalIdentity;
+use super::config::{NodeConfig, Origin};
 use super::identity::Startup;
-use super::rejoin::QuarantineCollector;
+use super::rejoin::{QuarantineCollector, rejoin};
+use super::start_error::StartError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
-use crate::node::archiving::{ArchiveConfig, Archiving};
+use crate::node::archiving::Archiving;
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::view::ViewHandler;
-use crate::node::datadir::directory::{Directory, DirectoryError, Identity};
+use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine, swap};
 use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
-use crate::node::membership::{Join, MemberPolicy, Membership};
+use crate::node::membership::Membership;
 use crate::node::mirrors::MirrorCollector;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
-use crate::raft::{OpenError, RaftConfig, RaftNode};
+use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
-use crate::types::{ClusterId, Member};
-
-/// The configuration of a node.
-#[derive(Debug, Clone)]
-pub struct NodeConfig {
-    /// The data directory.
-    pub data_dir: PathBuf,
-    /// The name and the advertised addresses.
-    pub member: Member,
-    /// How the node gets its identity if the data directory has none.
-    pub origin: Origin,
-    /// Whether the node rejoins as a new member if its data is corrupt or missing.
-    pub rejoins: bool,
-    /// The automatic membership changes that the node makes as the leader.
-    pub policy: MemberPolicy,
-    /// The settings of Raft, the log and the state store.
-    pub raft: RaftConfig,
-    /// The settings of off-site backups.
-    pub archive: ArchiveConfig,
-}
-
-/// How a node gets its identity.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
-    /// From the data directory only. A node without one can't start.
-    Directory,
-    /// By bootstrapping a cluster of these initial members, which include this node.
-    FirstMembers(FirstMembers),
-    /// By joining an existing cluster.
-    Join(Join),
-}
-
-impl Origin {
-    pub(super) fn first_members(&self) -> Option<&FirstMembers> {
-        if let Self::FirstMembers(first) = self { Some(first) } else { None }
-    }
-}
-
-impl NodeConfig {
-    /// The peer addresses of the other members in this configuration.
-    pub(in crate::node) fn addresses_of_others(&self) -> Vec<String> {
-        let mut given: Vec<String> = match &self.origin {
-            Origin::Directory => Vec::new(),
-            Origin::FirstMembers(members) => members.values().cloned().collect(),
-            Origin::Join(join) => join.addresses.clone(),
-        };
-        given.retain(|address| *address != self.member.peer_addr);
-        given
-    }
-}
-
-/// Why a node can't start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The directory can't be used.
-    #[error(transparent)]
-    Directory(#[from] DirectoryError),
-    /// The directory has no identity, and the configuration gives no way to get one.
-    #[error("{0} has no identity; give --initial-cluster to bootstrap a cluster, or --join to join one")]
-    NoIdentity(PathBuf),
-    /// The cluster can't be bootstrapped.
-    #[error(transparent)]
-    Forming(#[from] BootstrapError),
-    /// Consensus can't start.
-    #[error(transparent)]
-    Raft(#[from] OpenError),
-    /// The local data is corrupt or missing, and the node could not rejoin.
-    #[error("{lost}; {why}")]
-    NotTakenAnew {
-        /// What is wrong with the data.
-        lost: Box<StartError>,
-        /// Why the node could not rejoin.
-        why: String,
-    },
-}
-
-impl StartError {
-    /// The error of a node that has lost its data and is configured not to rejoin.
-    pub(in crate::node) fn rejoin_disabled(lost: Self) -> Self {
-        let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
-         this member, move its directory away, and let it join again";
-        Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
-    }
-
-    /// Whether the error means corrupt data or a fault of this machine, as opposed to a wrong setting.
-    #[must_use]
-    pub fn is_damage(&self) -> bool {
-        match self {
-            Self::Directory(error) => error.is_damage(),
-            Self::Raft(error) => error.is_damage(),
-            Self::NotTakenAnew { lost, .. } => lost.is_damage(),
-            Self::NoIdentity(_) | Self::Forming(_) => false,
-        }
-    }
-
-    /// This node's former cluster, if the error names it.
-    pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
-        if let Self::Forming(BootstrapError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
-    }
-}
 
 impl Node {
     /// Opens the data directory. The node responds from now on, mostly with "not ready", until [`Node::start`] returns.
@@ -188,7 +89,7 @@ impl Node {
         let first = startup.obtain_identity(self.0.datadir.take_open_error()).await?;
         let (identity, raft) = match startup.open_raft(metrics).await {
             Err(StartError::Raft(error)) if error.is_loss() => {
-                startup.rejoin(error.into()).await?;
+                rejoin(context, config, error.into()).await?;
                 startup.open_raft(metrics).await?
             }
             opened => opened?,
@@ -232,7 +133,9 @@ impl Node {
         let parts = &*self.0;
         let transfers = self.new_transfers(identity, raft);
         let settings = parts.verify_config.get().copied().unwrap_or_default();
-        let verifier = parts.verifier.get_or_init(|| Verifier::open(settings, config, transfers, metrics));
+        let (name, bandwidth) = (&config.member.name, config.raft.catchup_bytes_per_second);
+        let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, transfers, metrics);
+        let verifier = parts.verifier.get_or_init(open);
         parts.peer_router.set_verifier(verifier.clone());
     }
 
@@ -336,8 +239,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::node::{ArchiveConfig, MemberPolicy};
+    use crate::raft::RaftConfig;
     use crate::transport::memory::Network;
-    use crate::types::NodeId;
+    use crate::types::{ClusterId, Member, NodeId};
 
     #[tokio::test]
     async fn a_crash_right_after_the_log_is_recorded_does_not_count_as_a_lost_log() {

@@ -20,7 +20,6 @@ use crate::host;
 use crate::node::context::Context;
 use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
-use crate::node::lifecycle::start::NodeConfig;
 use crate::raft::Leader;
 use crate::types::{Member, NodeId};
 
@@ -35,9 +34,10 @@ const QUIET_ATTEMPTS: u32 = 4;
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Membership {
-    /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved.
-    pub(in crate::node) fn advertise(&self, context: &Context, config: &NodeConfig, here: AdvertisedLocation) {
-        let (local, others) = (context.local.clone(), config.addresses_of_others());
+    /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
+    /// holds the peer addresses in this node's configuration.
+    pub(in crate::node) fn advertise(&self, context: &Context, here: AdvertisedLocation, others: Vec<String>) {
+        let local = context.local.clone();
         let (membership, looking, addresses) = (self.clone(), self.clone(), others.clone());
         context.tasks.spawn_until_stopped(async move { membership.publish_location(&local, here, &addresses).await });
         context.tasks.spawn_until_stopped(async move { looking.find_moved_members(&others).await });

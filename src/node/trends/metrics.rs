@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::Trends;
-use super::sampler::replication_progress;
+use super::progress::replication_progress;
 use crate::node::context::Context;
 
 /// Reads the values at each scrape.

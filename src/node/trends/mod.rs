@@ -8,6 +8,7 @@ pub(super) mod exchange;
 mod growth;
 mod lag;
 mod metrics;
+mod progress;
 pub(super) mod requests;
 pub(super) mod sampler;
 pub(super) mod series;

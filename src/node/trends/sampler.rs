@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use super::growth::Usage;
-use super::lag::LogProgress;
 use super::metrics::TrendCollector;
+use super::progress::{apply_progress, replication_progress};
 use super::requests::RequestClass;
 use super::series::{Sample, Traffic};
 use super::warnings::{Fsyncs, Observation, Warnings};
@@ -180,24 +180,6 @@ impl Sampler {
 fn fsync_totals(raft: &RaftNode) -> Fsyncs {
     let (count, time) = raft.fsync_totals();
     Fsyncs { count, time, bytes: raft.appended_bytes() }
-}
-
-fn apply_progress(raft: &RaftNode) -> LogProgress {
-    let (committed, applied) = (raft.status().committed(), raft.reader().applied().position);
-    let [target, reached] = [committed, applied].map(|position| position.map_or(0, |position| position.index.get()));
-    LogProgress { reached, target }
-}
-
-/// On the leader: each other member's id and name, and how far its log reaches, if that is known.
-pub(super) fn replication_progress(raft: &RaftNode) -> Vec<(NodeId, String, LogProgress)> {
-    let status = raft.status();
-    let Some(target) = status.last_log_index().filter(|_| raft.leads()) else { return Vec::new() };
-    let others = status.members().into_iter().filter(|(id, ..)| *id != raft.id());
-    others
-        .filter_map(|(id, member, _)| {
-            Some((id, member.name, LogProgress { reached: status.matched(id)?.index.get(), target }))
-        })
-        .collect()
 }
 
 #[cfg(test)]

@@ -10,18 +10,14 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
+use super::digest_scope::DigestScope;
 use super::messages::{Request, Response};
 use super::{ScrubSpeed, Verifier, verdict};
 use crate::clock;
-use crate::state::{Digest, Level, StateView};
-use crate::storage;
-use crate::types::{KeyRange, LogIndex, NodeId, Revision};
-
-/// A digest ends after this many bytes of keys and values. All members must use the same limit.
-const DIGEST_BYTES_MAX: usize = 64 * 1024 * 1024;
+use crate::state::{Digest, Level};
+use crate::types::{LogIndex, NodeId, Revision};
 
 /// The minimum time for which the upload of the log waits for a confirmation. A longer election timeout overrides it.
 const STATE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
@@ -39,22 +35,6 @@ pub(crate) enum Confirmation {
     Unanswered,
     /// A replica differs, and no majority agrees with this one.
     Disputed,
-}
-
-/// The arguments of a digest of keys and values.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DigestScope {
-    pub(crate) at: Revision,
-    pub(crate) range: KeyRange,
-    pub(crate) skip: usize,
-    pub(crate) keys: usize,
-}
-
-impl DigestScope {
-    /// Blocks on the disk.
-    pub(crate) fn read(&self, view: &StateView) -> Result<Digest, storage::Error> {
-        view.digest(&self.range, self.skip, self.keys, DIGEST_BYTES_MAX)
-    }
 }
 
 impl Verifier {

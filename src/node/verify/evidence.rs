@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::DifferenceReport;
 use crate::clock;
 use crate::encryption::DataFile;
-use crate::node::datadir::directory::DirectoryError;
+use crate::node::datadir::error::DirectoryError;
 use crate::types::{ClusterId, NodeId};
 
 const MARKER: &str = "quarantined.json";

@@ -14,6 +14,7 @@
 mod alarms;
 mod compare;
 mod confirm;
+mod digest_scope;
 mod evidence;
 mod fault_record;
 mod handler;
@@ -26,6 +27,7 @@ mod status;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +35,8 @@ use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
-pub(crate) use self::confirm::{Confirmation, DigestScope};
+pub(crate) use self::confirm::Confirmation;
+pub(crate) use self::digest_scope::DigestScope;
 use self::evidence::Evidence;
 pub(super) use self::evidence::check_not_quarantined;
 use self::handler::Donor;
@@ -47,17 +50,12 @@ pub use self::status::{
 use self::verdict::Finding;
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
-use super::lifecycle::start::NodeConfig;
 use super::tasks::Tasks;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::types::{LogIndex, NodeId, Revision};
-
-/// Why a quarantined member serves no requests.
-pub(super) const QUARANTINED: &str =
-    "its replica is corrupt or differs from the others, and is quarantined until it is repaired; try another node";
 
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
@@ -160,9 +158,16 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// Fences the replica if it was quarantined before the restart. Call it before anything is served.
-    pub(super) fn open(config: VerifyConfig, node: &NodeConfig, transfers: Transfers, metrics: &Metrics) -> Arc<Self> {
+    pub(super) fn open(
+        config: VerifyConfig,
+        name: &str,
+        data_dir: &Path,
+        catchup_bytes_per_second: u64,
+        transfers: Transfers,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
         let raft = transfers.raft.clone();
-        let evidence = Evidence::new(node.data_dir.clone(), transfers.cluster, raft.id());
+        let evidence = Evidence::new(data_dir.to_owned(), transfers.cluster, raft.id());
         let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
@@ -182,11 +187,11 @@ impl Verifier {
         metrics.quarantined.set(raft.integrity().is_fenced().into());
         Arc::new(Self {
             config,
-            name: node.member.name.clone(),
+            name: name.to_owned(),
             raft,
             transfers,
             evidence,
-            donor: Donor::new(node.raft.catchup_bytes_per_second),
+            donor: Donor::new(catchup_bytes_per_second),
             metrics,
             state: Mutex::new(state),
             marker: tokio::sync::Mutex::default(),

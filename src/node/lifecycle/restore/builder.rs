@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::{RestoreDirectory, RestoreError};
 use crate::clock;
 use crate::node::datadir::directory::{Identity, write_identity};
+use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
 use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
@@ -38,8 +39,8 @@ impl ClusterBuilder {
     pub(crate) fn new(directory: RestoreDirectory) -> Result<Self, RestoreError> {
         // While this folder exists, a node refuses to start instead of bootstrapping an empty cluster.
         let stage = directory.stage();
-        fs::create_dir_all(&stage).map_err(swap::failed("create", &stage))?;
-        swap::sync(directory.0.path())?;
+        fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
+        files::sync(directory.0.path())?;
         let preparation = swap::begin(directory.0.path())?;
         let (folder, draft) = (raft::first_engine(&preparation.path())?, raft::begin_snapshot(&preparation.path())?);
         let config =

@@ -14,6 +14,7 @@ use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::RestorePoint;
 use crate::backup::rebuild::{self, RebuildError};
 use crate::backup::stage::StagedFiles;
+use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::recover::{FIRST_ID, another_cluster};
 use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
@@ -37,7 +38,7 @@ impl OverlappedRestore {
     pub(crate) fn begin(directory: RestoreDirectory, cluster: ClusterId) -> Result<(Self, GrowingFile), RestoreError> {
         // First, because no node starts while this folder exists.
         let stage = directory.stage();
-        fs::create_dir_all(&stage).map_err(swap::failed("create", &stage))?;
+        fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
         let preparation = swap::begin(directory.0.path())?;
         let (member_dir, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
         let loading = tokio::task::spawn_blocking(move || {

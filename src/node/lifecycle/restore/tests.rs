@@ -127,12 +127,12 @@ impl Fixture {
         let compacted = node.read(read(Some(Revision::new(5)))).await.map(drop).unwrap_err();
         assert!(matches!(compacted, ReadError::Compacted { .. }), "{compacted}");
         node.stop().await;
-        let mut names = swap::names(&self.data_dir()).unwrap();
+        let mut names = files::names(&self.data_dir()).unwrap();
         names.sort();
         assert_eq!(names, ["LOCK", "identity", "log", "members", "snapshots", "state"]);
         // The node serves the state that the restore built. A rebuilt one would have another number.
-        assert_eq!(swap::names(&self.data_dir().join("state")).unwrap(), ["1"]);
-        let [snapshot] = &swap::names(&self.data_dir().join("snapshots")).unwrap()[..] else {
+        assert_eq!(files::names(&self.data_dir().join("state")).unwrap(), ["1"]);
+        let [snapshot] = &files::names(&self.data_dir().join("snapshots")).unwrap()[..] else {
             panic!("expected one snapshot and no temporary file")
         };
         assert!(snapshot.ends_with(".snapshot"), "{snapshot}");
@@ -287,7 +287,7 @@ async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
     let fixture = Fixture::new().await;
     let directory = fixture.directory();
     let staged = fixture.stage(&directory).await;
-    let log = swap::names(&directory.stage()).unwrap().into_iter().find(|name| name.ends_with(".log")).unwrap();
+    let log = files::names(&directory.stage()).unwrap().into_iter().find(|name| name.ends_with(".log")).unwrap();
     let path = directory.stage().join(log);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;

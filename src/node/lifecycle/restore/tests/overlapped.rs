@@ -47,7 +47,7 @@ async fn an_object_that_fails_its_last_check_leaves_no_state_and_the_restore_can
         let error = staged.unwrap_err().to_string();
         assert!(error.contains("SHA-256 does not match"), "{error}");
         restore.abandon().await;
-        let mut names = swap::names(&fixture.data_dir()).unwrap();
+        let mut names = files::names(&fixture.data_dir()).unwrap();
         names.sort();
         assert_eq!(names, ["LOCK", RESTORE_STAGE]);
         assert!(fixture.refusal().contains("was not finished"));

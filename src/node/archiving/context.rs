@@ -1,0 +1,21 @@
+//! The dependencies of the tasks that run on an archiver thread.
+
+use std::path::PathBuf;
+
+use crate::audit::AuditLog;
+use crate::backup::target::StoreProvider;
+use crate::types::ClusterId;
+
+/// The node's identity and resources, shared by its archiver threads.
+#[derive(Clone)]
+pub(super) struct ArchiverContext {
+    pub(super) cluster: ClusterId,
+    /// The name of this node.
+    pub(super) name: String,
+    /// A temporary directory for verifications.
+    pub(super) scratch: PathBuf,
+    /// Opens the object stores.
+    pub(super) stores: StoreProvider,
+    /// Its audit log, if it has one.
+    pub(super) audit: Option<AuditLog>,
+}

@@ -1,0 +1,58 @@
+//! The error that the steps of startup return.
+
+use std::path::PathBuf;
+
+use super::bootstrap::BootstrapError;
+use crate::node::datadir::error::DirectoryError;
+use crate::raft::OpenError;
+use crate::types::ClusterId;
+
+/// Why a node can't start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The directory can't be used.
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    /// The directory has no identity, and the configuration gives no way to get one.
+    #[error("{0} has no identity; give --initial-cluster to bootstrap a cluster, or --join to join one")]
+    NoIdentity(PathBuf),
+    /// The cluster can't be bootstrapped.
+    #[error(transparent)]
+    Forming(#[from] BootstrapError),
+    /// Consensus can't start.
+    #[error(transparent)]
+    Raft(#[from] OpenError),
+    /// The local data is corrupt or missing, and the node could not rejoin.
+    #[error("{lost}; {why}")]
+    NotTakenAnew {
+        /// What is wrong with the data.
+        lost: Box<StartError>,
+        /// Why the node could not rejoin.
+        why: String,
+    },
+}
+
+impl StartError {
+    /// The error of a node that has lost its data and is configured not to rejoin.
+    pub(in crate::node) fn rejoin_disabled(lost: Self) -> Self {
+        let why = "it does not rejoin automatically because of --rejoin=false: start it without that flag, or remove \
+         this member, move its directory away, and let it join again";
+        Self::NotTakenAnew { lost: Box::new(lost), why: why.into() }
+    }
+
+    /// Whether the error means corrupt data or a fault of this machine, as opposed to a wrong setting.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Directory(error) => error.is_damage(),
+            Self::Raft(error) => error.is_damage(),
+            Self::NotTakenAnew { lost, .. } => lost.is_damage(),
+            Self::NoIdentity(_) | Self::Forming(_) => false,
+        }
+    }
+
+    /// This node's former cluster, if the error names it.
+    pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
+        if let Self::Forming(BootstrapError::Wiped { cluster, .. }) = self { Some(*cluster) } else { None }
+    }
+}

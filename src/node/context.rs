@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::lifecycle::bootstrap::LocalIdentity;
+use super::peer_call::Peers;
 use super::request::QUARANTINED;
 use super::tasks::Tasks;
 use crate::clock::Instant;
@@ -120,6 +121,11 @@ impl Context {
     /// The id of the cluster; zero while the node has no identity.
     pub(super) fn cluster_id(&self) -> ClusterId {
         self.local.identity_cluster().unwrap_or(ClusterId::ZERO)
+    }
+
+    /// A handle for calls to the other members. `raft` need not have been passed to [`Self::set_raft`] yet.
+    pub(super) fn peers(&self, raft: &RaftNode) -> Peers {
+        Peers { cluster: self.cluster_id(), raft: raft.clone(), transport: self.transport.clone(), timers: self.timers }
     }
 
     /// The leader, if this node has heard from it recently.

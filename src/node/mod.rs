@@ -19,6 +19,7 @@ mod legacy;
 mod lifecycle;
 mod membership;
 mod mirrors;
+mod peer_call;
 mod peer_query;
 mod peer_rpc;
 mod raft_thread;

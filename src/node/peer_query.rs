@@ -1,7 +1,7 @@
 //! Read-only queries for data that only another member has: lease timers, the lag of syncs, archives and audit logs.
 //!
 //! ```text
-//! 0xFB | version (1) | postcard of Envelope or Response
+//! 0xFB | version (1) | postcard of Recipient and QueryRequest, or of Response
 //! ```
 //!
 //! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the
@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -22,18 +21,12 @@ use super::archiving::{ArchiveWindows, Archiving, BackupError, BackupTargetStatu
 use super::context::Context;
 use super::kv::leases::LeaseManager;
 use super::mirrors::{MirrorManager, SourceStatus};
+use super::peer_call::{MessageType, PeerRequest, Peers, Recipient};
 use super::{Node, ReadError};
 use crate::audit::{AuditFilter, AuditLog, AuditMatches, SearchPosition};
 use crate::clock::{self, Instant};
-use crate::raft::RaftNode;
 use crate::transport::Channel;
-use crate::types::{ClusterId, LeaseId, NodeId, Revision, WallTime};
-
-/// The first byte of these messages.
-pub(super) const QUERY: u8 = 0xFB;
-
-/// The newest format of these messages.
-const VERSION: u8 = 1;
+use crate::types::{LeaseId, NodeId, Revision, WallTime};
 
 /// The longest wait for one member.
 const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
@@ -42,11 +35,19 @@ const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Envelope {
-    cluster: ClusterId,
-    to: NodeId,
+struct QueryRequest {
     timeout_ms: u64,
     query: PeerQuery,
+}
+
+impl PeerRequest for QueryRequest {
+    const TYPE: MessageType = MessageType::Query;
+    type Address = Recipient;
+    type Response = Response;
+
+    fn channel(&self) -> Channel {
+        Channel::Forward
+    }
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +111,7 @@ impl SyncReport {
 /// Sends these queries, and answers them.
 pub(crate) struct PeerQueries {
     pub(super) context: Arc<Context>,
-    pub(super) raft: RaftNode,
+    pub(super) peers: Peers,
     pub(super) leases: LeaseManager,
     pub(super) mirrors: Arc<MirrorManager>,
     pub(super) archiving: Archiving,
@@ -148,19 +149,16 @@ impl Node {
 impl PeerQueries {
     /// Answers another member; `None` for a message that is not meant for this one.
     pub(super) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let Envelope { cluster, to, timeout_ms, query } = decode(message)?;
-        if (cluster, to) != (self.context.cluster_id(), self.raft.id()) {
-            return None;
-        }
+        let (_, QueryRequest { timeout_ms, query }) = self.peers.accept::<QueryRequest>(message)?;
         // An error must reach the caller before its own deadline.
         let timeout = Duration::from_millis(timeout_ms).min(MEMBER_TIMEOUT_MAX) * 7 / 8;
-        Some(encode(&self.answer(query, clock::now() + timeout).await?))
+        Some(QueryRequest::encode_response(&self.answer(query, clock::now() + timeout).await?))
     }
 
     async fn answer(&self, query: PeerQuery, deadline: Instant) -> Option<Response> {
         Some(match query {
             PeerQuery::LeaseTimes(leases) => Response::LeaseTimes(self.leases.remaining_times(&leases).await),
-            PeerQuery::Syncs => Response::Syncs(self.raft.leads().then(|| self.sync_reports())),
+            PeerQuery::Syncs => Response::Syncs(self.peers.raft.leads().then(|| self.sync_reports())),
             PeerQuery::ArchiveWindows(name) => Response::ArchiveWindows(self.archiving.windows(&name, deadline).await),
             PeerQuery::AuditSearch { filter, from, limit } => {
                 let Some(log) = &self.audit else { return Some(Response::AuditSearch(None)) };
@@ -186,15 +184,14 @@ impl PeerQueries {
 
     /// Asks a member, which may be this one; `None` if it does not respond.
     async fn ask(&self, to: NodeId, query: PeerQuery, deadline: Instant) -> Option<Response> {
-        if to == self.raft.id() {
+        if to == self.peers.raft.id() {
             return self.answer(query, deadline).await;
         }
-        let address = self.raft.roster().members.get(&to)?.peer_addr.clone();
+        let address = self.peers.peer_addr(to)?;
         let _permit = tokio::time::timeout_at(deadline, self.in_flight.of(to).acquire_owned()).await.ok()?.ok()?;
         let timeout_ms = deadline.saturating_duration_since(clock::now()).as_millis() as u64;
-        let message = encode(&Envelope { cluster: self.context.cluster_id(), to, timeout_ms, query });
-        let response = self.context.transport.call(&address, Channel::Forward, message, deadline).await;
-        decode(&response.inspect_err(|error| tracing::debug!(%error, "a query to a member failed")).ok()?)
+        let response = self.peers.call(to, &address, &QueryRequest { timeout_ms, query }, deadline).await;
+        response.inspect_err(|error| tracing::debug!(%error, "a query to a member failed")).ok()?.ok()
     }
 
     /// The remaining time of each lease, where the leader reports one.
@@ -229,7 +226,7 @@ impl PeerQueries {
         deadline: Instant,
     ) -> Result<ArchiveWindows, BackupError> {
         let (name, mut members, mut first_error) = (&target.name, target.candidates.clone(), None);
-        members.sort_by_key(|id| (Some(*id) != target.active, *id != self.raft.id()));
+        members.sort_by_key(|id| (Some(*id) != target.active, *id != self.peers.raft.id()));
         for member in members {
             match self.ask(member, PeerQuery::ArchiveWindows(name.clone()), member_deadline(deadline)).await {
                 Some(Response::ArchiveWindows(Ok(windows))) if windows.fulls.is_empty() && target.full.is_some() => {
@@ -269,32 +266,33 @@ impl PeerQueries {
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![QUERY, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [QUERY, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::peer_call::tests::{RECIPIENT, assert_request, assert_response};
 
-    fn envelope(query: PeerQuery) -> Envelope {
-        Envelope { cluster: ClusterId::new(7), to: NodeId::new(2), timeout_ms: 100, query }
+    fn request(query: PeerQuery) -> QueryRequest {
+        QueryRequest { timeout_ms: 100, query }
     }
 
     #[test]
     fn the_bytes_of_format_one_stay_readable() {
-        let message = envelope(PeerQuery::ArchiveWindows("main".into()));
-        assert_eq!(&encode(&message)[..], b"\xFB\x01\x07\x02\x64\x02\x04main");
-        assert_eq!(decode::<Envelope>(&encode(&message)), Some(message));
-        assert_eq!(decode::<Envelope>(b"\xFB\x02\x07\x02\x64\x01"), None);
+        let search = PeerQuery::AuditSearch { filter: AuditFilter::default(), from: None, limit: 9 };
+        let queries: [(_, &[u8]); 4] = [
+            (PeerQuery::LeaseTimes(vec![LeaseId::new(9)]), b"\xFB\x01\x07\x02\x64\x00\x01\x09"),
+            (PeerQuery::Syncs, b"\xFB\x01\x07\x02\x64\x01"),
+            (PeerQuery::ArchiveWindows("main".into()), b"\xFB\x01\x07\x02\x64\x02\x04main"),
+            (search, b"\xFB\x01\x07\x02\x64\x03\x00\x00\x00\x00\x00\x00\x00\x09"),
+        ];
+        for (query, bytes) in queries {
+            assert_request(RECIPIENT, request(query), Channel::Forward, bytes);
+        }
+        let times = Response::LeaseTimes(Some(vec![Some(Duration::from_secs(3)), None]));
+        assert_response::<QueryRequest>(times, b"\xFB\x01\x00\x01\x02\x01\x03\x00\x00");
+        assert_response::<QueryRequest>(Response::Syncs(None), b"\xFB\x01\x01\x00");
+        assert_response::<QueryRequest>(Response::ArchiveWindows(Err("why".into())), b"\xFB\x01\x02\x01\x03why");
+        assert_response::<QueryRequest>(Response::AuditSearch(None), b"\xFB\x01\x03\x00");
+        assert!(QueryRequest::decode(b"\xFB\x02\x07\x02\x64\x01").is_err());
     }
 
     #[test]
@@ -312,8 +310,9 @@ mod tests {
     fn fuzzed_messages_are_read_or_refused() {
         let search = PeerQuery::AuditSearch { filter: AuditFilter::default(), from: None, limit: 9 };
         let times = Response::LeaseTimes(Some(vec![Some(Duration::from_secs(1)), None]));
-        crate::test_support::fuzz::run([encode(&envelope(search)), encode(&times)], |bytes| {
-            decode::<Envelope>(bytes).is_some() | decode::<Response>(bytes).is_some()
-        });
+        crate::test_support::fuzz::run(
+            [request(search).encode(RECIPIENT), QueryRequest::encode_response(&times)],
+            |bytes| QueryRequest::decode(bytes).is_ok() | QueryRequest::decode_response(bytes).is_ok(),
+        );
     }
 }

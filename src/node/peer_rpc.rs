@@ -1,9 +1,6 @@
 //! Routes peer RPCs to their handlers by the first byte of the message.
 //!
-//! Raft messages begin with their format version, which stays below 128. The other types are [`BOOTSTRAP`], [`GROUP`]
-//! (member status), [`TRANSFER`], [`MEMBERSHIP`], [`ARCHIVE`], [`LEASE`], [`COMPACTED`], [`SERIES`] and [`ECHO`].
-//! [`QUERY`] asks for data that only one member has.
-//! [`VERIFY`] is for replica verification.
+//! A message without a known [`MessageType`] goes to Raft, which rejects it unless it is one of its own.
 //!
 //! Bootstrap messages and probes are answered as soon as the node is open. Raft messages that arrive before Raft runs
 //! get no response, so the sender retries. With peer certificates, a caller that is not a member can change nothing
@@ -13,34 +10,38 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::archiving::{ARCHIVE, Archiving};
-use super::cluster::leader_transfer::TRANSFER;
-use super::cluster::probes::{self, ECHO};
-use super::cluster::view::{GROUP, ViewHandler};
+use super::archiving::Archiving;
+use super::cluster::leader_transfer::Transfers;
+use super::cluster::probes;
+use super::cluster::view::ViewHandler;
 use super::datadir::free_space::FreeSpace;
-use super::kv::compaction::{COMPACTED, ManualCompaction};
-use super::kv::leases::{LEASE, LeaseManager};
-use super::lifecycle::bootstrap::{BOOTSTRAP, LocalIdentity};
-use super::membership::{self, MEMBERSHIP, Membership};
-use super::peer_query::{PeerQueries, QUERY};
-use super::trends::exchange::{SERIES, SeriesExchange};
-use super::verify::{VERIFY, Verifier};
+use super::kv::compaction::ManualCompaction;
+use super::kv::leases::LeaseManager;
+use super::lifecycle::bootstrap::LocalIdentity;
+use super::membership::{self, Membership};
+use super::peer_call::MessageType;
+use super::peer_query::PeerQueries;
+use super::trends::exchange::SeriesExchange;
+use super::verify::Verifier;
 use crate::transport::{BoxFuture, Channel, PeerHandler};
+use crate::types::ClusterId;
 
 /// The handlers that exist once Raft runs.
-struct Running {
-    raft: Arc<dyn PeerHandler>,
-    group: ViewHandler,
-    membership: Membership,
-    archiving: Archiving,
-    leases: LeaseManager,
+pub(super) struct RunningHandlers {
+    pub(super) cluster: ClusterId,
+    pub(super) raft: Arc<dyn PeerHandler>,
+    pub(super) view: ViewHandler,
+    pub(super) transfers: Transfers,
+    pub(super) membership: Membership,
+    pub(super) archiving: Archiving,
+    pub(super) leases: LeaseManager,
 }
 
 /// The handler of all peer RPCs.
 pub(super) struct PeerRouter {
     bootstrap: Arc<LocalIdentity>,
     free_space: FreeSpace,
-    raft: OnceLock<Running>,
+    raft: OnceLock<RunningHandlers>,
     compactions: Arc<ManualCompaction>,
     series: Arc<SeriesExchange>,
     /// Set once Raft runs.
@@ -72,16 +73,9 @@ impl PeerRouter {
     }
 
     /// Enables the handlers that need Raft.
-    pub(super) fn open(
-        &self,
-        raft: Arc<dyn PeerHandler>,
-        group: ViewHandler,
-        membership: Membership,
-        archiving: Archiving,
-        leases: LeaseManager,
-    ) {
+    pub(super) fn open(&self, handlers: RunningHandlers) {
         // Called only once, at the end of startup.
-        let _ = self.raft.set(Running { raft, group, membership, archiving, leases });
+        let _ = self.raft.set(handlers);
     }
 }
 
@@ -93,8 +87,18 @@ impl PeerHandler for PeerRouter {
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         // The other message types check the caller themselves, or reveal no data. A removed member must still be able
         // to request the member status, because that is how it learns of its removal.
-        let is_for_members =
-            matches!(request.first(), Some(&(TRANSFER | QUERY | SERIES | LEASE | ARCHIVE | VERIFY | COMPACTED)));
+        let is_for_members = matches!(
+            MessageType::of(&request),
+            Some(
+                MessageType::Transfer
+                    | MessageType::Query
+                    | MessageType::Series
+                    | MessageType::Lease
+                    | MessageType::Archive
+                    | MessageType::Verify
+                    | MessageType::Compacted
+            )
+        );
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");
             return Box::pin(std::future::ready(None));
@@ -106,38 +110,42 @@ impl PeerHandler for PeerRouter {
 impl PeerRouter {
     /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
     fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        match (request.first(), self.raft.get()) {
-            (Some(&BOOTSTRAP), _) => {
+        match (MessageType::of(&request), self.raft.get()) {
+            (Some(MessageType::Bootstrap), _) => {
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
                 let answer = self.bootstrap.handle(&request);
                 Box::pin(std::future::ready(answer))
             }
-            (Some(&ECHO), running) => {
-                let auth = running.and_then(|running| running.group.auth_mark()).unwrap_or_default();
+            (Some(MessageType::Probe), running) => {
+                let auth = running.and_then(|running| running.view.auth_mark()).unwrap_or_default();
                 Box::pin(std::future::ready(probes::echo(&request, self.free_space.report(), auth)))
             }
-            (Some(&GROUP), Some(running)) => Box::pin(std::future::ready(running.group.handle(&request))),
-            (Some(&SERIES), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
-            (Some(&TRANSFER), Some(running)) => {
-                Box::pin(async move { running.membership.transfers.handle(&request).await })
+            (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),
+            (Some(MessageType::Series), Some(_)) => Box::pin(std::future::ready(self.series.handle(&request))),
+            (Some(MessageType::Transfer), Some(running)) => {
+                Box::pin(async move { running.transfers.handle(&request).await })
             }
-            (Some(&MEMBERSHIP), Some(running)) => {
+            (Some(MessageType::Membership), Some(running)) => {
                 let caller = caller.map(str::to_owned);
                 Box::pin(async move { running.membership.handle(caller.as_deref(), &request).await })
             }
-            (Some(&VERIFY), Some(_)) => Box::pin(async move { self.verifier.get()?.handle(&request).await }),
-            (Some(&LEASE), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
-            (Some(&QUERY), Some(_)) => Box::pin(async move { self.queries.get()?.handle(&request).await }),
-            (Some(&ARCHIVE), Some(running)) => Box::pin(std::future::ready(running.archiving.handle(&request))),
-            (Some(&COMPACTED), Some(running)) => {
-                Box::pin(std::future::ready(self.compactions.handle(running.membership.transfers.cluster, request)))
+            (Some(MessageType::Verify), Some(_)) => {
+                Box::pin(async move { self.verifier.get()?.handle(&request).await })
             }
-            (Some(_), Some(running)) => match caller {
+            (Some(MessageType::Lease), Some(running)) => Box::pin(async move { running.leases.handle(&request).await }),
+            (Some(MessageType::Query), Some(_)) => Box::pin(async move { self.queries.get()?.handle(&request).await }),
+            (Some(MessageType::Archive), Some(running)) => {
+                Box::pin(std::future::ready(running.archiving.handle(&request)))
+            }
+            (Some(MessageType::Compacted), Some(running)) => {
+                Box::pin(std::future::ready(self.compactions.handle(running.cluster, request)))
+            }
+            (None, Some(running)) if !request.is_empty() => match caller {
                 Some(caller) => running.raft.handle_of(caller, channel, request),
                 None => running.raft.handle(channel, request),
             },
             // A node that asks to join reports this reason.
-            (Some(&MEMBERSHIP), None) => {
+            (Some(MessageType::Membership), None) => {
                 let why = if self.bootstrap.is_rejoining() {
                     "its data is corrupt or missing as well"
                 } else {

@@ -11,7 +11,7 @@ use super::Node;
 use crate::host::runtime_thread::run_on;
 use crate::transport::{BoxFuture, Channel, PeerHandler};
 
-/// A message with a lower first byte is Raft's (`peer_rpc`).
+/// A message with a lower first byte is Raft's (`peer_call`).
 const MESSAGE_TYPE_MIN: u8 = 128;
 
 impl Node {

@@ -181,7 +181,7 @@ impl Archiving {
     /// Applies the current declarations: starts archiving to new targets, and stops archiving to removed ones.
     pub(super) fn apply_declarations(&self) {
         let mut applied_declarations = self.0.applied_declarations.lock();
-        let declarations: Targets = self.0.raft.targets().borrow().clone();
+        let declarations: Targets = self.0.peers.raft.targets().borrow().clone();
         if applied_declarations.as_ref() == Some(&declarations) {
             return;
         }
@@ -228,7 +228,7 @@ impl Archiving {
         let mut status = BackupTargetStatus { declared: Some(json), ..BackupTargetStatus::default() };
         let settings = settings.map_err(|error| idle(IdleReason::Unreadable(error), status.clone()))?;
         let same = |target: &&Arc<BackupTarget>| target.settings.name == name || target.is_at(&settings.url);
-        let why = if cluster_of(&declaration.cluster) != Some(self.0.cluster) {
+        let why = if cluster_of(&declaration.cluster) != Some(self.0.peers.cluster) {
             IdleReason::Suspended(declaration.cluster)
         } else if settings.name != name {
             IdleReason::Unreadable(format!("the declaration is for a target named {}", settings.name))
@@ -260,8 +260,9 @@ impl Archiving {
 
     /// The command for a change, and the resulting declaration.
     fn command(&self, change: BackupChange) -> Result<(TargetChange, Option<Declaration>), BackupError> {
-        let declarations = self.0.raft.targets().borrow().clone();
-        let of_this_cluster = |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.cluster), block };
+        let declarations = self.0.peers.raft.targets().borrow().clone();
+        let of_this_cluster =
+            |block| Declaration { format: FORMAT, cluster: cluster_name(self.0.peers.cluster), block };
         let (command, declaration) = match change {
             BackupChange::Add(block) => {
                 let name = block.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -392,7 +393,7 @@ impl Archiving {
         // Learn the targets in the peers' configurations, and whether the peers support declarations at all.
         let silent = status_exchange::poll_peers(self).await;
         // Catch up with declarations that were just made through another node.
-        self.0.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
+        self.0.peers.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
         let (command, declaration) = self.command(change)?;
         let mut changed = BackupChangeResult {
             name: command.name().to_owned(),
@@ -421,7 +422,7 @@ impl Archiving {
         if !options.dry_run {
             submitter.command(Operation::Target(command), deadline).await?;
             // The next request to this node should see the change.
-            let _ = self.0.raft.read_barrier(deadline.min(clock::now() + APPLY_TIMEOUT)).await;
+            let _ = self.0.peers.raft.read_barrier(deadline.min(clock::now() + APPLY_TIMEOUT)).await;
             self.apply_declarations();
             if let Some(IdleTarget { why: why @ IdleReason::SameStore(_), .. }) = self.0.idle.lock().get(&changed.name)
             {

@@ -1,33 +1,18 @@
 //! Peer messages about archiving: a node's status for each backup target, its alarms, and requests for a full snapshot.
 //!
 //! ```text
-//! 0xF4 | version (2) | postcard of Envelope or Response
+//! 0xF4 | version (2) | postcard of Route and Request, or of Response
 //! ```
 //!
 //! One request and its response give both nodes each other's full status. Anything reported as archived is in the
 //! archive. `status_exchange` sends these messages; `selection` and `offsite` act on them.
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::node::alarms::Alarm;
-use crate::types::{ClusterId, LogIndex, LogPosition, NodeId, Revision, WallTime};
-
-/// The first byte of these messages.
-pub(in crate::node) const ARCHIVE: u8 = 0xF4;
-
-/// The newest format of these messages.
-const VERSION: u8 = 2;
-
-/// A request with its cluster, sender and receiver.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Envelope {
-    pub(super) cluster: ClusterId,
-    pub(super) from: NodeId,
-    pub(super) to: NodeId,
-    pub(super) request: Request,
-}
+use crate::node::peer_call::{MessageType, PeerRequest, Route};
+use crate::transport::Channel;
+use crate::types::{LogIndex, LogPosition, Revision, WallTime};
 
 /// A request to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +21,16 @@ pub(super) enum Request {
     Status(PeerStatus),
     /// Asks the receiver to upload a full snapshot to the backup target with this name.
     SendFull(String),
+}
+
+impl PeerRequest for Request {
+    const TYPE: MessageType = MessageType::Archive;
+    type Address = Route;
+    type Response = Response;
+
+    fn channel(&self) -> Channel {
+        Channel::Control
+    }
 }
 
 /// The response to a [`Request`].
@@ -147,30 +142,18 @@ pub struct ArchivingFailure {
     pub error: String,
 }
 
-pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![ARCHIVE, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [ARCHIVE, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::peer_call::tests::{ROUTE, assert_request, assert_response};
 
-    fn message() -> Envelope {
-        let request = Request::SendFull("main".into());
-        Envelope { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2), request }
+    fn request() -> Request {
+        Request::SendFull("main".into())
     }
 
     #[test]
     fn messages_round_trip_and_foreign_bytes_are_rejected() {
-        assert_eq!(decode::<Envelope>(&encode(&message())), Some(message()));
+        assert_eq!(Request::decode(&request().encode(ROUTE)), Ok((ROUTE, request())));
         let targets = vec![PeerTargetStatus {
             name: "main".into(),
             behind_ms: Some(7),
@@ -184,21 +167,30 @@ mod tests {
             ..PeerTargetStatus::default()
         }];
         let reported = Response::Status(PeerStatus { leads: true, targets, ..PeerStatus::default() });
-        assert_eq!(decode::<Response>(&encode(&reported)), Some(reported));
-        for foreign in [&b""[..], &[ARCHIVE], &[ARCHIVE, VERSION], &[ARCHIVE, VERSION + 1, 0], &[0xF0, VERSION, 7, 1]] {
-            assert_eq!(decode::<Envelope>(foreign), None, "{foreign:?}");
+        assert_eq!(Request::decode_response(&Request::encode_response(&reported)), Ok(reported));
+        for foreign in [&b""[..], &[0xF4], &[0xF4, 2], &[0xF4, 3, 0], &[0xF0, 2, 7, 1]] {
+            assert!(Request::decode(foreign).is_err(), "{foreign:?}");
         }
     }
 
     #[test]
     fn the_bytes_of_format_two_stay_readable() {
-        assert_eq!(&encode(&message())[..], b"\xF4\x02\x07\x01\x02\x01\x04main");
+        assert_request(ROUTE, request(), Channel::Control, b"\xF4\x02\x07\x01\x02\x01\x04main");
+        assert_response::<Request>(Response::SendFull(Err("why".into())), b"\xF4\x02\x01\x01\x03why");
+        let status = PeerStatus { leads: true, applied: 9, wanted: Revision::new(5), ..PeerStatus::default() };
+        assert_response::<Request>(Response::Status(status.clone()), b"\xF4\x02\x00\x01\x09\x05\x00\x00");
+        assert_request(
+            ROUTE,
+            Request::Status(status),
+            Channel::Control,
+            b"\xF4\x02\x07\x01\x02\x00\x01\x09\x05\x00\x00",
+        );
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::test_support::fuzz::run([encode(&message())], |bytes| {
-            decode::<Envelope>(bytes).is_some() | decode::<Response>(bytes).is_some()
+        crate::test_support::fuzz::run([request().encode(ROUTE)], |bytes| {
+            Request::decode(bytes).is_ok() | Request::decode_response(bytes).is_ok()
         });
     }
 }

@@ -88,7 +88,7 @@ const GAUGES: &[Gauge] = &[
         target.health.borrow().as_ref().and_then(|health| health.drilled).map(seconds_since)
     }),
     ("backup_held_entries", "Log entries that this node keeps until they are archived", |archiving, target, _| {
-        let applied = archiving.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
+        let applied = archiving.0.peers.raft.applied().borrow().position.map_or(0, |position| position.index.get());
         let needed = archiving.log_archived_until(target).map_or(0, LogIndex::get);
         target.settings.log.then(|| applied.saturating_sub(needed) as f64)
     }),

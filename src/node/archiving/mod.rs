@@ -39,9 +39,8 @@ use self::context::ArchiverContext;
 use self::declared::IdleTarget;
 pub use self::declared::{BackupChange, BackupChangeOptions, BackupChangeResult, BackupOrigin, DeclarationParser};
 pub use self::drills::DrillSettings;
-pub(super) use self::messages::ARCHIVE;
 pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, VerificationStatus};
-use self::messages::{Envelope, PeerStatus, PeerTargetStatus, Request, Response};
+use self::messages::{PeerStatus, PeerTargetStatus, Request, Response};
 use self::metrics::{ArchiveCollector, Exposure};
 pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
@@ -49,6 +48,7 @@ use self::source::RaftSource;
 use self::target::BackupTarget;
 pub(crate) use self::window_requests::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
+use super::peer_call::{PeerRequest, Peers, Route};
 use super::request::WriteError;
 use super::tasks::Tasks;
 use super::verify::Verifier;
@@ -58,11 +58,9 @@ use crate::backup::target::StoreProvider;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::latest_value;
-use crate::raft::{RaftNode, Timers};
 use crate::state::Targets;
 use crate::telemetry::Metrics;
-use crate::transport::{Channel, Transport};
-use crate::types::{ClusterId, LogIndex, NodeId, Revision};
+use crate::types::{LogIndex, NodeId, Revision};
 
 /// A peer whose last status is older than this counts as down.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -88,10 +86,7 @@ pub struct ArchiveConfig {
 pub(super) struct Archiving(Arc<ArchivingState>);
 
 struct ArchivingState {
-    cluster: ClusterId,
-    raft: RaftNode,
-    transport: Arc<dyn Transport>,
-    timers: Timers,
+    peers: Peers,
     /// The targets from the configuration.
     configured: Vec<Arc<BackupTarget>>,
     /// The configured and the declared targets.
@@ -201,23 +196,12 @@ pub enum BackupError {
 }
 
 impl Archiving {
-    pub(super) fn new(
-        config: &ArchiveConfig,
-        cluster: ClusterId,
-        raft: RaftNode,
-        transport: Arc<dyn Transport>,
-        timers: Timers,
-        board: Board,
-        metrics: &Metrics,
-    ) -> Self {
+    pub(super) fn new(config: &ArchiveConfig, peers: Peers, board: Board, metrics: &Metrics) -> Self {
         let exposure = metrics.register(Exposure::register);
         let target = |settings: &TargetSettings| BackupTarget::new(settings.clone(), exposure.of(&settings.name));
         let configured: Vec<_> = config.places.iter().map(|settings| Arc::new(target(settings))).collect();
         let archiving = Self(Arc::new(ArchivingState {
-            cluster,
-            raft,
-            transport,
-            timers,
+            peers,
             targets: latest_value::Sender::new(Arc::new(configured.clone())),
             configured,
             idle: Mutex::default(),
@@ -236,7 +220,7 @@ impl Archiving {
         archiving.apply_declarations();
         if !archiving.list().iter().any(|target| target.settings.log) {
             // If a target archives the log, the whole log is kept until the archived position is known.
-            archiving.0.raft.retain_log_after(None);
+            archiving.0.peers.raft.retain_log_after(None);
         }
         let collector = ArchiveCollector(archiving.clone());
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
@@ -257,9 +241,9 @@ impl Archiving {
         host::spawn(background, async move {
             stop.run_until_cancelled(status_exchange::run(exchanging)).await;
         });
-        let (cluster, stores) = (self.0.cluster, self.0.stores.clone());
+        let (cluster, stores) = (self.0.peers.cluster, self.0.stores.clone());
         let context = ArchiverContext { cluster, name: name.to_owned(), scratch: scratch.to_owned(), stores, audit };
-        let (source, targets) = (RaftSource::new(self.0.raft.clone(), verifier), self.0.targets.subscribe());
+        let (source, targets) = (RaftSource::new(self.0.peers.raft.clone(), verifier), self.0.targets.subscribe());
         host::spawn(background, thread::run(source, context, targets, stopping.clone()));
     }
 
@@ -270,10 +254,7 @@ impl Archiving {
 
     /// Answers another node; `None` if the message is malformed or not addressed to this node.
     pub(super) fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let Envelope { cluster, from, to, request } = messages::decode(message)?;
-        if cluster != self.0.cluster || to != self.0.raft.id() {
-            return None;
-        }
+        let (Route { from, .. }, request) = self.0.peers.accept::<Request>(message)?;
         let answer = match request {
             Request::Status(reported) => {
                 self.receive_status(from, reported);
@@ -281,7 +262,7 @@ impl Archiving {
             }
             Request::SendFull(name) => Response::SendFull(self.send_full_here(&name)),
         };
-        Some(messages::encode(&answer))
+        Some(Request::encode_response(&answer))
     }
 
     /// Records a peer's status, and selects the archiving nodes again.
@@ -311,19 +292,19 @@ impl Archiving {
     fn own_status(&self) -> PeerStatus {
         // The reported targets must include every declaration up to the reported applied index.
         self.apply_declarations();
-        let purged = self.0.raft.log_starts_after();
-        let applied = self.0.raft.applied().borrow().position.map_or(0, |position| position.index.get());
+        let purged = self.0.peers.raft.log_starts_after();
+        let applied = self.0.peers.raft.applied().borrow().position.map_or(0, |position| position.index.get());
         let mut targets: Vec<_> = self
             .list()
             .iter()
             .map(|target| target.peer_status(self.log_archived_until(target), purged, applied))
             .collect();
-        if self.0.raft.integrity().is_fenced() {
+        if self.0.peers.raft.integrity().is_fenced() {
             // A quarantined replica must not be chosen to archive.
             targets.iter_mut().for_each(|target: &mut PeerTargetStatus| target.healthy = false);
         }
         let (wanted, alarms) = (*self.0.wanted.lock(), self.0.board.all());
-        PeerStatus { leads: self.0.raft.leads(), applied, wanted, targets, alarms }
+        PeerStatus { leads: self.0.peers.raft.leads(), applied, wanted, targets, alarms }
     }
 
     /// The recent statuses of a backup target, each with its node, time of arrival, leadership and applied index.
@@ -363,7 +344,7 @@ impl Archiving {
 
     /// Decides for each target whether this node archives to it, and how much of the log must be kept.
     fn select_archivers(&self) {
-        let raft = &self.0.raft;
+        let raft = &self.0.peers.raft;
         let own = self.own_status();
         let targets = self.list();
         let needs =
@@ -404,7 +385,7 @@ impl Archiving {
 
     /// Raises and clears the backup alarms.
     fn update_alarms(&self) {
-        let leads = self.0.raft.leads();
+        let leads = self.0.peers.raft.leads();
         let list = self.list();
         let targets = list.iter().map(|target| {
             let rpo = self.rpo(target).filter(|_| leads);
@@ -416,7 +397,7 @@ impl Archiving {
 
     /// The names of the peers on which this target's name refers to a different store.
     fn peers_with_other_store(&self, target: &BackupTarget) -> Vec<String> {
-        let members = self.0.raft.roster().members;
+        let members = self.0.peers.raft.roster().members;
         let received = self.0.received.lock();
         let elsewhere = received.iter().filter(|(_, received)| {
             let other = |one: &PeerTargetStatus| one.name == target.settings.name && one.url_hash != target.url_hash;
@@ -440,7 +421,7 @@ impl Archiving {
     /// The status of every target that this node or a live peer knows.
     fn target_statuses(&self) -> Vec<BackupTargetStatus> {
         let own = self.own_status();
-        let me = self.0.raft.id();
+        let me = self.0.peers.raft.id();
         let mut all: BTreeMap<(String, u64), BackupTargetStatus> = BTreeMap::new();
         let received = self.0.received.lock();
         let others = received.iter().filter(|(_, received)| received.at.elapsed() < PEER_TIMEOUT);
@@ -493,7 +474,7 @@ impl Archiving {
             // For a newly declared target, the nodes must exchange their statuses first.
             let _ = tokio::time::timeout_at(deadline.min(clock::now() + SELECTION_POLL), changes.changed()).await;
         };
-        if active == self.0.raft.id() {
+        if active == self.0.peers.raft.id() {
             return self.send_full_here(name).map(|()| active).map_err(no_archiver);
         }
         match self.call(active, Request::SendFull(name.to_owned()), deadline).await {
@@ -504,13 +485,8 @@ impl Archiving {
 
     /// Sends a request to another node.
     async fn call(&self, to: NodeId, request: Request, deadline: Instant) -> Option<Response> {
-        let ArchivingState { cluster, raft, transport, .. } = &*self.0;
-        let peer = raft.roster().members.get(&to)?.peer_addr.clone();
-        let message = Envelope { cluster: *cluster, from: raft.id(), to, request };
-        let answer = transport.call(&peer, Channel::Control, messages::encode(&message), deadline).await;
-        messages::decode(
-            &answer.inspect_err(|error| tracing::debug!(%error, "archiving request to a peer failed")).ok()?,
-        )
+        let response = self.0.peers.call(to, &self.0.peers.peer_addr(to)?, &request, deadline).await;
+        response.inspect_err(|error| tracing::debug!(%error, "archiving request to a peer failed")).ok()?.ok()
     }
 }
 
@@ -558,7 +534,7 @@ impl Archiving {
     /// The alarms of all members, and the members that did not report theirs.
     pub(super) async fn cluster_alarms(&self, local: &Board) -> (Vec<(NodeId, Alarm)>, Vec<NodeId>) {
         let silent = status_exchange::poll_peers(self).await;
-        let me = self.0.raft.id();
+        let me = self.0.peers.raft.id();
         let mut alarms: Vec<_> = local.all().into_iter().map(|alarm| (me, alarm)).collect();
         let received = self.0.received.lock();
         let others =

@@ -96,7 +96,7 @@ impl Archiving {
     /// An entry at or after the write that has just returned this revision. The revision itself is no proof, because
     /// it is wrong if the leader's replica is corrupt.
     async fn entry_after_write(&self, revision: Revision, deadline: Instant) -> Option<StateMark> {
-        let raft = &self.0.raft;
+        let raft = &self.0.peers.raft;
         let is_applied = raft.leads() && raft.applied().borrow().revision >= revision;
         while !is_applied && raft.read_barrier(deadline).await.is_err() {
             tokio::time::timeout_at(deadline, tokio::time::sleep(BARRIER_PAUSE)).await.ok()?;

@@ -14,10 +14,11 @@ use futures::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
 use super::messages::{Request, Response};
-use super::{Archiving, ArchivingState, PEER_TIMEOUT};
+use super::{Archiving, PEER_TIMEOUT};
 use crate::backup::archiver::ArchiverStatus;
 use crate::clock::{self, Instant};
 use crate::latest_value;
+use crate::node::peer_call::Peers;
 use crate::raft::{Leader, Timers};
 use crate::types::{NodeId, Revision};
 
@@ -35,7 +36,7 @@ pub(super) async fn run(archiving: Archiving) {
     let shared = &archiving.0;
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut declarations, mut targets) = (shared.raft.targets(), shared.targets.subscribe());
+    let (mut declarations, mut targets) = (shared.peers.raft.targets(), shared.targets.subscribe());
     let mut statuses = subscribe_statuses(&archiving);
     let mut last_sent: Vec<_> = vec![Revision::ZERO; statuses.len()];
     let mut in_flight = FuturesUnordered::new();
@@ -108,7 +109,7 @@ fn settle(archiving: &Archiving, began: Instant) {
         return;
     }
     let others = others(archiving);
-    let known = !others.is_empty() || archiving.0.raft.leads();
+    let known = !others.is_empty() || archiving.0.peers.raft.leads();
     let received = archiving.0.received.lock();
     if (known && others.iter().all(|id| received.contains_key(id))) || began.elapsed() >= PEER_TIMEOUT {
         archiving.0.settled.store(true, Ordering::Relaxed);
@@ -129,8 +130,8 @@ async fn status_changed(statuses: &mut [latest_value::Receiver<ArchiverStatus>])
 }
 
 fn others(archiving: &Archiving) -> Vec<NodeId> {
-    let me = archiving.0.raft.id();
-    archiving.0.raft.roster().members.into_keys().filter(|id| *id != me).collect()
+    let me = archiving.0.peers.raft.id();
+    archiving.0.peers.raft.roster().members.into_keys().filter(|id| *id != me).collect()
 }
 
 fn answer_timeout(timers: Timers) -> Duration {
@@ -139,14 +140,14 @@ fn answer_timeout(timers: Timers) -> Duration {
 
 /// Sends this node's status to one peer, and returns the response.
 async fn exchange(archiving: &Archiving, id: NodeId) -> (NodeId, Option<Response>) {
-    let deadline = clock::now() + answer_timeout(archiving.0.timers);
+    let deadline = clock::now() + answer_timeout(archiving.0.peers.timers);
     (id, archiving.call(id, Request::Status(archiving.own_status()), deadline).await)
 }
 
 /// Polls the peers until each one that responds has applied everything acknowledged before this call, or until the
 /// response timeout.
 pub(super) async fn refresh_statuses(archiving: &Archiving) {
-    let ArchivingState { raft, timers, .. } = &*archiving.0;
+    let Peers { raft, timers, .. } = &archiving.0.peers;
     let deadline = clock::now() + answer_timeout(*timers);
     // A read barrier can't succeed without a leader.
     if !matches!(raft.leader_heard(timers.leader_silence()), Leader::None)

@@ -4,7 +4,7 @@
 //! cancel a transfer, and a failed one blocks writes for an election timeout.
 //!
 //! ```text
-//! 0xF2 | version (1) | postcard of TransferRequest, or of Result<TransferOutcome, TransferError>
+//! 0xF2 | version (1) | postcard of Recipient and TransferRequest, or of Result<TransferOutcome, TransferError>
 //! ```
 //!
 //! Success, rejection and an unknown outcome are separate results. No transfer starts if the target is unreachable,
@@ -14,37 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::probes::Prober;
 use super::view;
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
-use crate::raft::{Leader, LeaderTransferError, RaftNode, RaftStatus, Timers};
-use crate::transport::{CallError, Channel, Transport};
-use crate::types::{ClusterId, Member, NodeId, Term};
-
-/// The first byte of these messages.
-pub(in crate::node) const TRANSFER: u8 = 0xF2;
-
-/// The newest format of these messages.
-const VERSION: u8 = 1;
+use crate::node::peer_call::{MessageType, PeerRequest, Peers, Recipient, forwarded_deadline, forwarded_timeout_ms};
+use crate::raft::{Leader, LeaderTransferError, RaftStatus};
+use crate::transport::{CallError, Channel};
+use crate::types::{Member, NodeId, Term};
 
 /// The most entries by which a target may lag the leader. This covers the entries in flight under load, and a few more.
 pub(crate) const LAG_ENTRIES_MAX: u64 = 64;
 
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// A node that forwards a request reserves the remaining time divided by this for the response.
-const RETURN_PART: u32 = 8;
-
-/// The upper limit of the time reserved for the response.
-const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// The upper limit for the timeout of a forwarded request.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The result of a successful leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,57 +109,61 @@ pub enum TransferError {
 /// Asks the leader to transfer the leadership to `target`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TransferRequest {
-    cluster: ClusterId,
-    to: NodeId,
     target: NodeId,
     timeout_ms: u64,
+}
+
+impl PeerRequest for TransferRequest {
+    const TYPE: MessageType = MessageType::Transfer;
+    type Address = Recipient;
+    type Response = Result<TransferOutcome, TransferError>;
+
+    fn channel(&self) -> Channel {
+        Channel::Forward
+    }
 }
 
 /// Carries out leadership transfers. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::node) struct Transfers {
-    pub(in crate::node) cluster: ClusterId,
-    pub(in crate::node) raft: RaftNode,
-    pub(in crate::node) transport: Arc<dyn Transport>,
-    pub(in crate::node) timers: Timers,
-    pub(in crate::node) prober: Arc<Prober>,
+    pub(super) peers: Peers,
+    pub(super) prober: Arc<Prober>,
 }
 
 impl Transfers {
+    pub(in crate::node) fn new(peers: Peers, prober: Arc<Prober>) -> Self {
+        Self { peers, prober }
+    }
+
     /// Answers another member; `None` if the message is malformed or not addressed to this node.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let request: TransferRequest = decode(message)?;
-        if (request.cluster, request.to) != (self.cluster, self.raft.id()) {
-            return None;
-        }
-        let deadline = clock::now() + Duration::from_millis(request.timeout_ms).min(REQUEST_TIMEOUT_MAX);
-        Some(encode(&self.as_leader(request.target, deadline).await))
+        let (_, TransferRequest { target, timeout_ms }) = self.peers.accept::<TransferRequest>(message)?;
+        Some(TransferRequest::encode_response(&self.as_leader(target, forwarded_deadline(timeout_ms)).await))
     }
 
     /// Transfers the leadership to `target`, if this node is the leader.
     pub(super) async fn as_leader(&self, target: NodeId, deadline: Instant) -> Result<TransferOutcome, TransferError> {
-        if self.raft.leader() != Leader::Me {
+        if self.peers.raft.leader() != Leader::Me {
             return Err(TransferError::NotLeader);
         }
-        let status = self.raft.status();
+        let status = self.peers.raft.status();
         let member = eligible(&status.members(), target)?;
-        if target == self.raft.id() {
-            return Ok(TransferOutcome { leader: target, term: self.raft.term(), moved: false });
+        if target == self.peers.raft.id() {
+            return Ok(TransferOutcome { leader: target, term: self.peers.raft.term(), moved: false });
         }
-        if !self.raft.leads() {
+        if !self.peers.raft.leads() {
             return Err(TransferError::NoQuorum);
         }
         let name = member.name;
-        let Some(report) = view::ask(&*self.transport, self.cluster, self.timers, target, &member.peer_addr).await
-        else {
+        let Some(report) = view::ask(&self.peers, target, &member.peer_addr).await else {
             return Err(TransferError::Unreachable { name });
         };
-        let lag = lag(&self.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
+        let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
         if lag > LAG_ENTRIES_MAX {
             return Err(TransferError::Behind { name, entries: lag });
         }
-        let leader = self.raft.transfer_leadership(target, deadline).await.map_err(transfer_error)?;
-        let term = self.raft.term();
+        let leader = self.peers.raft.transfer_leadership(target, deadline).await.map_err(transfer_error)?;
+        let term = self.peers.raft.term();
         if leader != target {
             return Err(TransferError::Missed { wanted: name, leader: name_of(&status, leader) });
         }
@@ -218,10 +207,9 @@ fn transfer_error(error: LeaderTransferError) -> TransferError {
 impl Transfers {
     /// Fails with the reason if this node can't serve requests.
     pub(in crate::node) fn of(context: &Context, prober: &Arc<Prober>) -> Result<Self, String> {
-        let raft = context.member_raft()?.clone();
-        let identity = context.local.identity().ok_or("it has no identity")?;
-        let (transport, timers) = (context.transport.clone(), context.timers);
-        Ok(Self { cluster: identity.cluster, raft, transport, timers, prober: Arc::clone(prober) })
+        let raft = context.member_raft()?;
+        context.local.identity_cluster().ok_or("it has no identity")?;
+        Ok(Self::new(context.peers(raft), Arc::clone(prober)))
     }
 
     /// Transfers the leadership to a voter, from the leader or from a follower.
@@ -230,11 +218,11 @@ impl Transfers {
         target: NodeId,
         deadline: Instant,
     ) -> Result<TransferOutcome, TransferError> {
-        let silence = self.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         loop {
-            let leader = match self.raft.leader() {
+            let leader = match self.peers.raft.leader() {
                 Leader::Me => Leader::Me,
-                _ => self.raft.leader_heard(silence),
+                _ => self.peers.raft.leader_heard(silence),
             };
             let result = match leader {
                 Leader::Me => self.as_leader(target, deadline).await,
@@ -243,7 +231,9 @@ impl Transfers {
             };
             match result {
                 // The leader has changed meanwhile, or none is elected yet.
-                Err(TransferError::NotLeader) if clock::now() + RETRY_PAUSE < deadline && !self.raft.is_cut_off() => {
+                Err(TransferError::NotLeader)
+                    if clock::now() + RETRY_PAUSE < deadline && !self.peers.raft.is_cut_off() =>
+                {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(TransferError::NotLeader) => return Err(TransferError::NoLeader),
@@ -260,15 +250,9 @@ impl Transfers {
         target: NodeId,
         deadline: Instant,
     ) -> Result<TransferOutcome, TransferError> {
-        let left = deadline.saturating_duration_since(clock::now());
-        let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
-        let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
-        let request = TransferRequest { cluster: self.cluster, to: leader, target, timeout_ms };
-        let (address, unresponsive) = (&member.peer_addr, self.raft.leader_unresponsive(leader, &member.peer_addr));
-        // Not on the channel for votes, because the election runs while this call waits for its response.
-        let call = self.transport.call_until(address, Channel::Forward, encode(&request), deadline, unresponsive);
-        match call.await {
-            Ok(answer) => decode(&answer).unwrap_or_else(|| {
+        let request = TransferRequest { target, timeout_ms: forwarded_timeout_ms(deadline) };
+        match self.peers.call_leader(leader, &member.peer_addr, &request, deadline).await {
+            Ok(response) => response.unwrap_or_else(|_| {
                 let why = format!("can't decode the response of {}; check that it runs the same version", member.name);
                 Err(TransferError::Unknown(why))
             }),
@@ -279,27 +263,18 @@ impl Transfers {
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![TRANSFER, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [TRANSFER, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::peer_call::tests::{RECIPIENT, assert_request, assert_response};
     use crate::test_support::golden;
 
     type Answer = Result<TransferOutcome, TransferError>;
 
+    const LEADER: Recipient = Recipient { to: NodeId::new(1), ..RECIPIENT };
+
     fn request() -> TransferRequest {
-        TransferRequest { cluster: ClusterId::new(7), to: NodeId::new(1), target: NodeId::new(2), timeout_ms: 300 }
+        TransferRequest { target: NodeId::new(2), timeout_ms: 300 }
     }
 
     fn answers() -> Vec<(&'static str, Answer)> {
@@ -324,11 +299,12 @@ mod tests {
     #[test]
     fn the_bytes_of_format_one_stay_readable() {
         let answers = answers();
-        let written = answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec()));
-        let stored = golden::check("transfer-messages-v1", written.chain([("order", encode(&request()).to_vec())]));
-        assert_eq!(decode::<TransferRequest>(&stored["order"]), Some(request()));
+        let written = answers.iter().map(|(name, answer)| (*name, TransferRequest::encode_response(answer).to_vec()));
+        let stored =
+            golden::check("transfer-messages-v1", written.chain([("order", request().encode(LEADER).to_vec())]));
+        assert_request(LEADER, request(), Channel::Forward, &stored["order"]);
         for (name, answer) in answers {
-            assert_eq!(decode::<Answer>(&stored[name]), Some(answer), "{name}");
+            assert_response::<TransferRequest>(answer, &stored[name]);
         }
     }
 
@@ -345,17 +321,15 @@ mod tests {
 
     #[test]
     fn foreign_bytes_are_rejected() {
-        for foreign in
-            [&b""[..], &[TRANSFER], &[TRANSFER, VERSION], &[TRANSFER, VERSION + 1, 7, 1, 2, 1], &[0xF1, 1, 7, 1]]
-        {
-            assert_eq!(decode::<TransferRequest>(foreign), None, "{foreign:?}");
+        for foreign in [&b""[..], &[0xF2], &[0xF2, 1], &[0xF2, 2, 7, 1, 2, 1], &[0xF1, 1, 7, 1]] {
+            assert!(TransferRequest::decode(foreign).is_err(), "{foreign:?}");
         }
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
         crate::test_support::fuzz::run(crate::test_support::golden::read("transfer-messages-v1").values(), |bytes| {
-            decode::<TransferRequest>(bytes).is_some() | decode::<Answer>(bytes).is_some()
+            TransferRequest::decode(bytes).is_ok() | TransferRequest::decode_response(bytes).is_ok()
         });
     }
 }

@@ -27,15 +27,15 @@ impl Monitor {
     /// Runs until it is dropped.
     pub(in crate::node) async fn run(self) {
         let Self { transfers, level, submitter, datadir } = self;
-        let Transfers { raft, prober, .. } = transfers.clone();
+        let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
         let (mut warned, mut supported_since) = (false, None);
         for round in 0_u64.. {
-            prober.measure_fsyncs(&raft);
-            datadir.refresh(&raft);
-            prober.probe_all(&raft, None).await;
+            prober.measure_fsyncs(raft);
+            datadir.refresh(raft);
+            prober.probe_all(raft, None).await;
             leave_full_disk(&transfers).await;
             warned = prober.warn_of_short_timers(warned);
-            level.raise_when_due(&submitter, &raft, &mut supported_since).await;
+            level.raise_when_due(&submitter, raft, &mut supported_since).await;
             let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
             tokio::time::sleep(if is_established { INTERVAL } else { format_level::RETRY_PAUSE }).await;
         }
@@ -44,7 +44,7 @@ impl Monitor {
 
 /// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
 async fn leave_full_disk(transfers: &Transfers) {
-    let Transfers { raft, prober, .. } = transfers;
+    let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
     let is_full = raft.disk().is_checkpoint_waiting() || raft.disk().usage().is_some_and(|usage| usage.is_exhausted());
     if !is_full || !raft.leads() {
         return;

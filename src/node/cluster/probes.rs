@@ -27,19 +27,16 @@ use parking_lot::Mutex;
 
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
+use crate::node::peer_call::MessageType;
 use crate::raft::{ClockReading, DiskReport, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, LogPosition, NodeId, WallTime};
 
-/// The first byte of these messages.
-pub(in crate::node) const ECHO: u8 = 0xF8;
-
-/// The newest format.
-const VERSION: u8 = 1;
+const HEADER: [u8; 2] = MessageType::Probe.header();
 
 /// The probe request.
-pub(in crate::node) const PROBE_REQUEST: &[u8] = &[ECHO, VERSION, 0, 0, 0, 0, 0, 0, 0, 0];
+pub(in crate::node) const PROBE_REQUEST: &[u8] = &[HEADER[0], HEADER[1], 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The longest message that is echoed, in bytes.
 const ECHO_BYTES_MAX: usize = 64;
@@ -117,7 +114,7 @@ impl ProbeReply {
     /// Decodes a reply. The first release echoes the request. `added` is for [`DiskReport::measured_at`].
     fn read(answer: &[u8], added: u64) -> Self {
         let reported = |answer: &[u8]| {
-            let (time, rest) = answer.strip_prefix(&[ECHO, VERSION])?.split_first_chunk()?;
+            let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
             let (&[level, is_short], rest) = rest.split_first_chunk()?;
             let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
             if let Some(&[is_own_data, ref spare @ ..]) = rest.first_chunk::<9>() {
@@ -167,9 +164,9 @@ pub(in crate::node) fn echo(message: &Bytes, disk: DiskReport, auth: AuthMark) -
         let (time, spare) = (clock::wall().get().to_le_bytes(), disk.spare.to_le_bytes());
         let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
         let status = [Level::NEWEST.get(), disk.is_short.into(), disk.is_own_data.into()];
-        return Some([&[ECHO, VERSION][..], &time, &status, &spare, &auth.concat()].concat().into());
+        return Some([&HEADER[..], &time, &status, &spare, &auth.concat()].concat().into());
     }
-    (message.len() <= ECHO_BYTES_MAX && message.starts_with(&[ECHO, VERSION])).then(|| message.clone())
+    (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }
 
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
@@ -315,13 +312,14 @@ mod tests {
         let back = |bytes: &'static [u8]| echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default());
         assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
         assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
-        for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[ECHO; 65]] {
+        for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[0xF8; 65]] {
             assert_eq!(back(foreign), None, "{foreign:?}");
         }
     }
 
     #[test]
     fn probe_replies_of_all_releases_are_decoded() {
+        assert_eq!(PROBE_REQUEST, b"\xF8\x01\0\0\0\0\0\0\0\0");
         let (before, auth) = (clock::wall(), AuthMark { cluster: ClusterId::new(5), index: 300 });
         for is_short in [false, true] {
             let disk = DiskReport { is_short, is_own_data: !is_short, spare: 1 << 40, measured_at: 7 };

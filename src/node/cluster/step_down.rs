@@ -46,17 +46,17 @@ fn choose(targets: impl IntoIterator<Item = TransferTarget>) -> Option<NodeId> {
 impl Transfers {
     /// If this node is the leader, transfers the leadership to the best voter and waits until the members know.
     pub(in crate::node) async fn step_down(&self) {
-        if self.raft.leader() != Leader::Me {
+        if self.peers.raft.leader() != Leader::Me {
             return;
         }
-        let deadline = clock::now() + (self.timers.election_max * 2).max(TRANSFER_TIME_MIN);
+        let deadline = clock::now() + (self.peers.timers.election_max * 2).max(TRANSFER_TIME_MIN);
         // The calls have their own timeouts, which can be longer than this on a slow link.
         let _ = tokio::time::timeout_at(deadline, self.transfer_to_best(deadline)).await;
     }
 
     async fn transfer_to_best(&self, deadline: Instant) {
-        let me = self.raft.id();
-        let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
+        let me = self.peers.raft.id();
+        let others: Vec<_> = self.peers.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
         if !others.iter().any(|(.., voter)| *voter) {
             return;
         }
@@ -64,18 +64,18 @@ impl Transfers {
             tracing::warn!("no other voter is reachable and caught up; leadership was not transferred");
             return;
         };
-        match self.raft.transfer_leadership(target, deadline).await {
+        match self.peers.raft.transfer_leadership(target, deadline).await {
             Ok(leader) if leader != me => {
-                let (to, term) = (name_of(&self.raft.status(), leader), self.raft.term());
+                let (to, term) = (name_of(&self.peers.raft.status(), leader), self.peers.raft.term());
                 tracing::info!(to, term = term.get(), "leadership transferred");
                 self.await_others(&others, term).await;
             }
             // A transfer that is already in progress serves the same purpose.
             Err(LeaderTransferError::Busy | LeaderTransferError::NotLeader(_)) => {
-                while self.raft.leader() == Leader::Me {
+                while self.peers.raft.leader() == Leader::Me {
                     tokio::time::sleep(ASK_PAUSE).await;
                 }
-                self.await_others(&others, self.raft.term()).await;
+                self.await_others(&others, self.peers.raft.term()).await;
             }
             Ok(_) => tracing::warn!("leadership transfer failed: this node was elected again"),
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
@@ -84,8 +84,8 @@ impl Transfers {
 
     /// The best voter to transfer the leadership to; `None` if no voter qualifies.
     pub(in crate::node) async fn best_target(&self) -> Option<NodeId> {
-        let me = self.raft.id();
-        let others: Vec<_> = self.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
+        let me = self.peers.raft.id();
+        let others: Vec<_> = self.peers.raft.status().members().into_iter().filter(|(id, ..)| *id != me).collect();
         self.choose_target(&others).await
     }
 
@@ -96,15 +96,15 @@ impl Transfers {
 
     /// Whether a member answers. A quarantined one does not, and must not be made the leader.
     pub(in crate::node) async fn answers(&self, id: NodeId) -> bool {
-        let Some(member) = self.raft.roster().members.remove(&id) else { return false };
-        view::ask(&*self.transport, self.cluster, self.timers, id, &member.peer_addr).await.is_some()
+        let Some(member) = self.peers.raft.roster().members.remove(&id) else { return false };
+        view::ask(&self.peers, id, &member.peer_addr).await.is_some()
     }
 
     /// Asks the voters for their last log index, and chooses the target.
     async fn choose_target(&self, others: &[(NodeId, Member, bool)]) -> Option<NodeId> {
         let asked = others.iter().filter(|(.., voter)| *voter).map(|(id, member, _)| async move {
-            let report = view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr).await?;
-            let lag = lag(&self.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
+            let report = view::ask(&self.peers, *id, &member.peer_addr).await?;
+            let lag = lag(&self.peers.raft.status(), report.last_log_index.map_or(0, |index| index.get()));
             Some(TransferTarget { id: *id, priority: member.priority, lag, lacks_space: self.lacks_space(*id) })
         });
         choose(join_all(asked).await.into_iter().flatten())
@@ -114,17 +114,17 @@ impl Transfers {
     /// finished.
     async fn await_others(&self, others: &[(NodeId, Member, bool)], term: Term) {
         let knows = others.iter().map(|(id, member, _)| async move {
-            let ask = || view::ask(&*self.transport, self.cluster, self.timers, *id, &member.peer_addr);
+            let ask = || view::ask(&self.peers, *id, &member.peer_addr);
             while ask().await.is_some_and(|report| report.term < term) {
                 tokio::time::sleep(ASK_PAUSE).await;
             }
         });
         join_all(knows).await;
-        self.raft.forwarded_done().await;
+        self.peers.raft.forwarded_done().await;
         // Requests sent before their senders learned the new term may still be in flight. A heartbeat interval spans
         // several round trips.
-        tokio::time::sleep(self.timers.heartbeat).await;
-        self.raft.forwarded_done().await;
+        tokio::time::sleep(self.peers.timers.heartbeat).await;
+        self.peers.raft.forwarded_done().await;
     }
 }
 

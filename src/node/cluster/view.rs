@@ -5,7 +5,7 @@
 //! began.
 //!
 //! ```text
-//! 0xF1 | version (1) | postcard of ViewRequest or MemberReport
+//! 0xF1 | version (1) | postcard of Recipient, or of MemberReport
 //! ```
 //!
 //! The leader's view ([`ViewSource::Leader`]) includes every membership and leadership change that was acknowledged
@@ -18,31 +18,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::probes::AuthMark;
 use crate::clock::{self, Instant};
 use crate::node::context::Context;
+use crate::node::peer_call::{MessageType, PeerRequest, Peers, Recipient};
 use crate::node::status::{ClusterStatus, MemberStatus, ViewSource};
 use crate::raft::{Leader, RaftNode, Roster, Timers};
-use crate::transport::{Channel, Transport};
-use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Term, build};
-
-/// The first byte of these messages.
-pub(in crate::node) const GROUP: u8 = 0xF1;
-
-/// The newest format of these messages.
-const VERSION: u8 = 2;
+use crate::transport::Channel;
+use crate::types::{LogIndex, LogPosition, Member, NodeId, Term, build};
 
 /// The minimum response timeout. The election timeout is used if it is longer.
 const ASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// Asks a member for its view of the cluster.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct ViewRequest {
-    cluster: ClusterId,
-    to: NodeId,
+struct ViewRequest;
+
+impl PeerRequest for ViewRequest {
+    const TYPE: MessageType = MessageType::View;
+    type Address = Recipient;
+    type Response = MemberReport;
+
+    fn channel(&self) -> Channel {
+        Channel::Control
+    }
 }
 
 /// One member's view of the cluster.
@@ -77,43 +78,34 @@ pub(in crate::node) struct FollowerReport {
 
 /// Answers the status requests of other members.
 pub(in crate::node) struct ViewHandler {
-    cluster: ClusterId,
-    raft: RaftNode,
-    transport: Arc<dyn Transport>,
-    silence: Duration,
+    peers: Peers,
 }
 
 impl ViewHandler {
-    pub(in crate::node) fn new(
-        cluster: ClusterId,
-        raft: RaftNode,
-        transport: Arc<dyn Transport>,
-        silence: Duration,
-    ) -> Self {
-        Self { cluster, raft, transport, silence }
+    pub(in crate::node) fn new(peers: Peers) -> Self {
+        Self { peers }
     }
 
     /// The applied index, if authentication is enabled at that index.
     pub(in crate::node) fn auth_mark(&self) -> Option<AuthMark> {
-        let applied = self.raft.reader().applied();
+        let applied = self.peers.raft.reader().applied();
         applied
             .position
             .filter(|_| applied.users.auth_enabled())
-            .map(|position| AuthMark { cluster: self.cluster, index: position.index.get() })
+            .map(|position| AuthMark { cluster: self.peers.cluster, index: position.index.get() })
     }
 
     /// Returns `None` if the message is malformed or not addressed to this node. A quarantined member does not answer
     /// either, so that no leader, of whatever release, transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let asked: ViewRequest = decode(message)?;
-        let meant =
-            asked == ViewRequest { cluster: self.cluster, to: self.raft.id() } && !self.raft.integrity().is_fenced();
-        meant.then(|| encode(&local_report(&self.raft, &*self.transport, self.silence)))
+        self.peers.accept::<ViewRequest>(message)?;
+        (!self.peers.raft.integrity().is_fenced()).then(|| ViewRequest::encode_response(&local_report(&self.peers)))
     }
 }
 
 /// This member's view of the cluster.
-fn local_report(raft: &RaftNode, transport: &dyn Transport, silence: Duration) -> MemberReport {
+fn local_report(Peers { raft, transport, timers, .. }: &Peers) -> MemberReport {
+    let silence = timers.leader_silence();
     let status = raft.status();
     let leads = raft.leads();
     let other = |(id, member, _): (NodeId, Member, bool)| {
@@ -176,13 +168,11 @@ impl ClusterView {
         {
             tracing::debug!(%error, "read barrier failed; reporting the locally known members");
         }
-        let mut reports = BTreeMap::from([(raft.id(), local_report(raft, &*self.context.transport, silence))]);
+        let peers = &self.context.peers(raft);
+        let mut reports = BTreeMap::from([(raft.id(), local_report(peers))]);
         // The leader asks too, because only each member knows its own version.
-        let cluster = self.context.cluster_id();
         let others = members(&raft.roster()).into_iter().filter(|(id, ..)| *id != raft.id());
-        let asked = others.map(|(id, member, _)| async move {
-            Some((id, ask(&*self.context.transport, cluster, timers, id, &member.peer_addr).await?))
-        });
+        let asked = others.map(|(id, member, _)| async move { Some((id, ask(peers, id, &member.peer_addr).await?)) });
         reports.extend(join_all(asked).await.into_iter().flatten());
         self.view_of(&reports, &raft.roster())
     }
@@ -238,34 +228,15 @@ fn ask_timeout(timers: Timers) -> Duration {
 }
 
 /// Asks another member for its view; `None` if it does not respond.
-pub(in crate::node) async fn ask(
-    transport: &dyn Transport,
-    cluster: ClusterId,
-    timers: Timers,
-    id: NodeId,
-    peer: &str,
-) -> Option<MemberReport> {
-    let request = ViewRequest { cluster, to: id };
-    let deadline = clock::now() + ask_timeout(timers);
-    let answer = transport.call(peer, Channel::Control, encode(&request), deadline).await;
-    decode(&answer.inspect_err(|error| tracing::debug!(%error, "a member did not report its status")).ok()?)
-}
-
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![GROUP, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [GROUP, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
-    }
+pub(in crate::node) async fn ask(peers: &Peers, id: NodeId, peer: &str) -> Option<MemberReport> {
+    let response = peers.call(id, peer, &ViewRequest, clock::now() + ask_timeout(peers.timers)).await;
+    response.inspect_err(|error| tracing::debug!(%error, "a member did not report its status")).ok()?.ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::peer_call::tests::{RECIPIENT, assert_request, assert_response};
 
     fn report() -> MemberReport {
         let other =
@@ -283,24 +254,23 @@ mod tests {
 
     #[test]
     fn a_report_round_trips_and_foreign_bytes_are_rejected() {
-        assert_eq!(decode::<MemberReport>(&encode(&report())), Some(report()));
-        for foreign in [&b""[..], &[GROUP], &[GROUP, VERSION], &[GROUP, VERSION + 1, 0, 0], &[0xF0, VERSION, 7, 1]] {
-            assert_eq!(decode::<ViewRequest>(foreign), None, "{foreign:?}");
+        assert_eq!(ViewRequest::decode_response(&ViewRequest::encode_response(&report())), Ok(report()));
+        for foreign in [&b""[..], &[0xF1], &[0xF1, 2], &[0xF1, 3, 0, 0], &[0xF0, 2, 7, 1]] {
+            assert!(ViewRequest::decode(foreign).is_err(), "{foreign:?}");
         }
     }
 
     #[test]
     fn the_bytes_of_format_two_stay_readable() {
-        let request = ViewRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
-        assert_eq!(&encode(&request)[..], b"\xF1\x02\x07\x02");
+        assert_request(RECIPIENT, ViewRequest, Channel::Control, b"\xF1\x02\x07\x02");
         let old = b"\xF1\x02\x03\x01\x01\x09\x01\x02\x01\x01\x07\x01\xa0\x06\x01\x03\x01\x05\x02\x01\x02\x050.1.0";
-        assert_eq!(decode::<MemberReport>(old), Some(report()));
+        assert_response::<ViewRequest>(report(), old);
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::test_support::fuzz::run([encode(&report())], |bytes| {
-            decode::<MemberReport>(bytes).is_some() | decode::<ViewRequest>(bytes).is_some()
+        crate::test_support::fuzz::run([ViewRequest::encode_response(&report())], |bytes| {
+            ViewRequest::decode_response(bytes).is_ok() | ViewRequest::decode(bytes).is_ok()
         });
     }
 }

@@ -20,17 +20,11 @@ use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
+use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
 use crate::state::{Applied, Level, Mirror, Operation, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
-
-/// The first byte of the notice of a requested compaction. Format (1), cluster (8) and revision (8) follow,
-/// little-endian.
-pub(in crate::node) const COMPACTED: u8 = 0xF6;
-
-/// The format of that notice.
-const VERSION: u8 = 1;
 
 /// The time allowed for a paged listing, whose cursor may be sent to any node.
 const RETENTION_MIN: Duration = Duration::from_secs(10 * 60);
@@ -104,8 +98,9 @@ impl History {
 pub(in crate::node) struct ManualCompaction(AtomicU64);
 
 impl ManualCompaction {
+    /// The notice of a requested compaction. Cluster (8) and revision (8) follow the header, little-endian.
     fn notice(cluster: ClusterId, revision: u64) -> Bytes {
-        [&[COMPACTED, VERSION][..], &cluster.get().to_le_bytes(), &revision.to_le_bytes()].concat().into()
+        [&MessageType::Compacted.header()[..], &cluster.get().to_le_bytes(), &revision.to_le_bytes()].concat().into()
     }
 
     /// Records a notice from another member and echoes it. Returns `None` if it is malformed or for another cluster.
@@ -279,6 +274,14 @@ mod tests {
             apply(minute, Operation::Txn(Txn { success: vec![put], ..Txn::default() }));
         }
         machine.applied().clone()
+    }
+
+    #[test]
+    fn the_notice_keeps_its_bytes_and_is_echoed_only_in_its_cluster() {
+        let notice = ManualCompaction::notice(ClusterId::new(7), 300);
+        assert_eq!(&notice[..], b"\xF6\x01\x07\0\0\0\0\0\0\0\x2C\x01\0\0\0\0\0\0");
+        let echo = |cluster| ManualCompaction::default().handle(ClusterId::new(cluster), notice.clone());
+        assert_eq!([7, 8].map(echo), [Some(notice), None]);
     }
 
     #[test]

@@ -23,12 +23,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-pub(in crate::node) use self::messages::LEASE;
 use self::messages::{LeaseQuery, LeaseResults, Refusal};
 use self::rounds::{CALLERS_MAX, PendingQueries};
 use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::node::peer_call::Address as _;
 use crate::node::tasks::Tasks;
 use crate::raft::{Leader, RaftNode};
 use crate::state::{Lease, Level, Operation};
@@ -259,7 +259,7 @@ impl LeaseManager {
     /// Answers another member; `None` for a message that is not meant for this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let (recipient, queries, timeout) = messages::decode_request(message)?;
-        if recipient != (self.cluster, self.raft.id()) {
+        if !recipient.is_for(self.cluster, self.raft.id()) {
             return None;
         }
         let deadline = clock::now() + timeout.min(QUERY_TIMEOUT_MAX);

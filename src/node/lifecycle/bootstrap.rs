@@ -21,7 +21,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
@@ -31,15 +30,10 @@ use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::quarantine;
+use crate::node::peer_call::{DecodeError, MessageType, PeerRequest, call_any};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, Member, NodeId};
-
-/// The first byte of these messages.
-pub(in crate::node) const BOOTSTRAP: u8 = 0xF0;
-
-/// The newest format of these messages.
-const VERSION: u8 = 2;
 
 /// The timeout of one request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,12 +47,22 @@ const ATTEMPTS_PER_NOTICE: u32 = 25;
 /// The initial members by name, with the peer address of each.
 pub type FirstMembers = BTreeMap<String, String>;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum Request {
     /// Asks a node for its identity.
     Probe,
     /// Assigns an identity to a node.
     Adopt(Identity),
+}
+
+impl PeerRequest for Request {
+    const TYPE: MessageType = MessageType::Bootstrap;
+    type Address = ();
+    type Response = Response;
+
+    fn channel(&self) -> Channel {
+        Channel::Control
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,15 +272,15 @@ impl LocalIdentity {
 
     /// Answers a bootstrap message.
     pub(in crate::node) fn handle(&self, request: &[u8]) -> Option<Bytes> {
-        let response = match decode::<Request>(request) {
-            Ok(Request::Probe) => self.probe_response(),
-            Ok(Request::Adopt(identity)) => match self.adopt(identity) {
+        let response = match Request::decode(request).map_err(describe_decode_error) {
+            Ok(((), Request::Probe)) => self.probe_response(),
+            Ok(((), Request::Adopt(identity))) => match self.adopt(identity) {
                 Ok(()) => self.probe_response(),
                 Err(reason) => Response::Refused(reason),
             },
             Err(reason) => Response::Refused(reason),
         };
-        Some(encode(&response))
+        Some(Request::encode_response(&response))
     }
 
     fn probe_response(&self) -> Response {
@@ -462,9 +466,8 @@ pub(in crate::node) async fn ask(
     address: &str,
     request: &Request,
 ) -> Result<Response, String> {
-    let deadline = clock::now() + CALL_TIMEOUT;
-    let call = transport.ask_anybody(address, Channel::Control, encode(request), deadline);
-    decode(&call.await.map_err(|error| error.to_string())?)
+    let response = call_any(transport, address, request, clock::now() + CALL_TIMEOUT).await;
+    response.map_err(|error| error.to_string())?.map_err(describe_decode_error)
 }
 
 /// A number below 2^53, so that JSON carries it exactly.
@@ -472,19 +475,15 @@ pub(super) fn random_cluster_id() -> ClusterId {
     ClusterId::new(host::random() % crate::types::limits::JSON_INTEGER_MAX + 1)
 }
 
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![BOOTSTRAP, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    match bytes {
-        [BOOTSTRAP, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|error| error.to_string()),
-        [BOOTSTRAP, version, ..] => Err(format!(
-            "bootstrap message format {version} is not known here (this node speaks {VERSION}); run the same version \
+fn describe_decode_error(error: DecodeError) -> String {
+    let newest = MessageType::Bootstrap.version();
+    match error {
+        DecodeError::Malformed(error) => error.to_string(),
+        DecodeError::OtherVersion(version) => format!(
+            "bootstrap message format {version} is not known here (this node speaks {newest}); run the same version \
              on all members"
-        )),
-        _ => Err("not a bootstrap message".into()),
+        ),
+        DecodeError::OtherType => "not a bootstrap message".into(),
     }
 }
 

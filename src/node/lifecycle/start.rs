@@ -30,6 +30,7 @@ use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::Membership;
 use crate::node::mirrors::MirrorCollector;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
+use crate::node::peer_rpc::RunningHandlers;
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::raft::RaftNode;
@@ -94,7 +95,7 @@ impl Node {
             }
             opened => opened?,
         };
-        self.open_verifier(config, &identity, &raft, metrics);
+        self.open_verifier(config, &raft, metrics);
         // Set before anything can fail, so that stopping the node stops Raft.
         let raft = context.set_raft(raft);
         let initialized = raft.is_initialized().await?;
@@ -104,7 +105,7 @@ impl Node {
         let is_member = raft.committed_roster().members.contains_key(&identity.id);
         let belongs = if has_joined_later { is_member || context.local.was_member() } else { initialized };
         context.local.set_initialized(belongs);
-        let running = self.open_parts(config, &identity, raft, metrics);
+        let running = self.open_parts(config, raft, metrics);
         if has_joined_later || initialized {
             self.0.level.mark_established();
         }
@@ -123,52 +124,55 @@ impl Node {
         Ok(())
     }
 
-    fn new_transfers(&self, identity: &Identity, raft: &RaftNode) -> Transfers {
-        let (transport, timers) = (self.0.context.transport.clone(), self.0.context.timers);
-        Transfers { cluster: identity.cluster, raft: raft.clone(), transport, timers, prober: self.0.prober.clone() }
+    fn new_transfers(&self, raft: &RaftNode) -> Transfers {
+        Transfers::new(self.0.context.peers(raft), self.0.prober.clone())
     }
 
     /// Creates the verifier. It fences a quarantined replica, so it comes before Raft is available to anything else.
-    fn open_verifier(&self, config: &NodeConfig, identity: &Identity, raft: &RaftNode, metrics: &Metrics) {
+    fn open_verifier(&self, config: &NodeConfig, raft: &RaftNode, metrics: &Metrics) {
         let parts = &*self.0;
-        let transfers = self.new_transfers(identity, raft);
+        let peers = parts.context.peers(raft);
         let settings = parts.verify_config.get().copied().unwrap_or_default();
         let (name, bandwidth) = (&config.member.name, config.raft.catchup_bytes_per_second);
-        let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, transfers, metrics);
+        let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, peers, metrics);
         let verifier = parts.verifier.get_or_init(open);
         parts.peer_router.set_verifier(verifier.clone());
     }
 
     /// Creates the parts that need Raft, and enables their peer RPCs.
-    fn open_parts(
-        &self,
-        config: &NodeConfig,
-        identity: &Identity,
-        raft: &RaftNode,
-        metrics: &Metrics,
-    ) -> RunningParts<'_> {
+    fn open_parts(&self, config: &NodeConfig, raft: &RaftNode, metrics: &Metrics) -> RunningParts<'_> {
         let parts = &*self.0;
-        let (cluster, timers, transport) = (identity.cluster, config.raft.timers, &parts.context.transport);
-        let view = ViewHandler::new(cluster, raft.clone(), transport.clone(), timers.leader_silence());
-        let transfers = self.new_transfers(identity, raft);
-        let membership = parts.membership.get_or_init(|| Membership::new(transfers, parts.context.unreached.clone()));
+        let peers = parts.context.peers(raft);
+        let (cluster, transport) = (peers.cluster, &parts.context.transport);
+        let transfers = self.new_transfers(raft);
+        let membership = parts
+            .membership
+            .get_or_init(|| Membership::new(peers.clone(), transfers.clone(), parts.context.unreached.clone()));
         let archiving = parts.archiving.get_or_init(|| {
             let board = parts.alarms.clone();
-            Archiving::new(&config.archive, cluster, raft.clone(), transport.clone(), timers, board, metrics)
+            Archiving::new(&config.archive, peers.clone(), board, metrics)
         });
         let leases = parts
             .leases
             .get_or_init(|| LeaseManager::start(&parts.context.tasks, cluster, raft.clone(), transport.clone()));
         parts.peer_router.queries.get_or_init(|| PeerQueries {
             context: parts.context.clone(),
-            raft: raft.clone(),
+            peers: peers.clone(),
             leases: leases.clone(),
             mirrors: parts.mirrors.clone(),
             archiving: archiving.clone(),
             audit: parts.audit.get().cloned(),
             in_flight: QueryLimiter::default(),
         });
-        parts.peer_router.open(raft.handler(), view, membership.clone(), archiving.clone(), leases.clone());
+        parts.peer_router.open(RunningHandlers {
+            cluster,
+            raft: raft.handler(),
+            view: ViewHandler::new(peers),
+            transfers,
+            membership: membership.clone(),
+            archiving: archiving.clone(),
+            leases: leases.clone(),
+        });
         RunningParts { membership, archiving, leases }
     }
 
@@ -192,9 +196,9 @@ impl Node {
         running.leases.spawn_expiry(tasks, submitter.clone());
         parts.changes.get_or_init(|| Changes::start(tasks, raft));
         let verifier = parts.verifier.get().expect("the verifier is opened first");
-        verifier.spawn(tasks, parts.alarms.clone());
+        verifier.spawn(tasks, parts.alarms.clone(), self.new_transfers(raft));
         let monitor = Monitor {
-            transfers: self.new_transfers(identity, raft),
+            transfers: self.new_transfers(raft),
             level: parts.level.clone(),
             submitter: submitter.clone(),
             datadir: parts.datadir.clone(),

@@ -101,9 +101,9 @@ impl Membership {
     /// Calls the new node, and checks its identity.
     pub(super) async fn probe_new_member(&self, roster: &Roster, new: &NewMember) -> Result<ProbedNode, MemberError> {
         let NewMember { name, peer_addr, .. } = new;
-        let cluster = self.transfers.cluster;
+        let cluster = self.peers.cluster;
         let conflict = |why: String| Err(MemberError::Conflict(format!("{why}; nothing was changed")));
-        let answer = match bootstrap::ask(&*self.transfers.transport, peer_addr, &Request::Probe).await {
+        let answer = match bootstrap::ask(&*self.peers.transport, peer_addr, &Request::Probe).await {
             Ok(answer) => answer,
             Err(why) => {
                 return Err(MemberError::Unreachable(format!(
@@ -149,7 +149,7 @@ impl Membership {
             return Ok(());
         }
         let deadline = clock::now() + ANSWER_TIMEOUT;
-        let known = known_level(&*self.transfers.transport, &new.peer_addr, deadline).await;
+        let known = known_level(&*self.peers.transport, &new.peer_addr, deadline).await;
         if known.is_none_or(|known| known >= level) {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl Membership {
 
     /// Fails if the old member responded recently. It then still runs somewhere, even if another node has its address.
     fn check_gone(&self, id: NodeId, was: &Member) -> Result<(), MemberError> {
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         match self.raft().status().heard_from(id) {
             Some(age) if age < silence => Err(MemberError::Unreachable(format!(
                 "{} (member {id}) was heard from {} ms ago, so it may still run with its data; nothing was changed. If it \
@@ -181,8 +181,8 @@ impl Membership {
 
     /// Asks an empty node to store this id in its directory.
     pub(super) async fn assign_id(&self, new: &NewMember, id: NodeId) -> Result<NodeId, MemberError> {
-        let identity = Identity { cluster: self.transfers.cluster, id, name: new.name.clone(), has_log: false };
-        let answer = bootstrap::ask(&*self.transfers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
+        let identity = Identity { cluster: self.peers.cluster, id, name: new.name.clone(), has_log: false };
+        let answer = bootstrap::ask(&*self.peers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
         match answer {
             Ok(Response::Identified { identity, .. }) if identity.id == id => Ok(id),
             Ok(Response::Identified { .. } | Response::Pristine { .. }) => Err(MemberError::Conflict(format!(
@@ -200,7 +200,7 @@ impl Membership {
     pub(super) fn check_new_name(&self, roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<(), MemberError> {
         let Some(new) = &patch.name else { return Ok(()) };
         let is_new = roster.members.get(&id).is_some_and(|member| member.name != *new);
-        if !is_new || !self.transfers.transport.knows_names() {
+        if !is_new || !self.peers.transport.knows_names() {
             return Ok(());
         }
         Err(MemberError::Conflict(format!(
@@ -220,9 +220,9 @@ impl Membership {
         if roster.members.get(&id).is_none_or(|member| member.peer_addr == *new || member.is_unstarted()) {
             return Ok(());
         }
-        let found = match bootstrap::ask(&*self.transfers.transport, new, &Request::Probe).await {
+        let found = match bootstrap::ask(&*self.peers.transport, new, &Request::Probe).await {
             Ok(Response::Identified { identity, .. }) => {
-                if (identity.cluster, identity.id) == (self.transfers.cluster, id) {
+                if (identity.cluster, identity.id) == (self.peers.cluster, id) {
                     return Ok(());
                 }
                 format!("{} of cluster {} answers there", identity.name, identity.cluster)

@@ -87,7 +87,7 @@ impl Membership {
         others: &[String],
     ) -> Result<ChangeOutcome, MemberError> {
         self.check_no_duplicate(local).await?;
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         let mut result = match self.raft().leader_heard(silence) {
             Leader::None => Err(MemberError::NoLeader),
             _ => self.carry_out(change, ChangeOptions::default(), clock::now() + REQUEST_TIMEOUT).await,
@@ -98,8 +98,7 @@ impl Membership {
             if matches!(result, Ok(_) | Err(MemberError::Conflict(_) | MemberError::Busy)) {
                 break;
             }
-            let asked =
-                request_through(&*self.transfers.transport, address, Some(self.transfers.cluster), change).await;
+            let asked = request_through(&*self.peers.transport, address, Some(self.peers.cluster), change).await;
             result = asked.unwrap_or_else(|why| Err(MemberError::Unreachable(format!("{address}: {why}"))));
         }
         result
@@ -122,8 +121,8 @@ impl Membership {
 
     /// The id and settings of the member of this cluster that responds at an address.
     async fn member_at(&self, address: &str) -> Option<(NodeId, Member)> {
-        match bootstrap::ask(&*self.transfers.transport, address, &Request::Probe).await {
-            Ok(Response::Identified { member, identity, .. }) if identity.cluster == self.transfers.cluster => {
+        match bootstrap::ask(&*self.peers.transport, address, &Request::Probe).await {
+            Ok(Response::Identified { member, identity, .. }) if identity.cluster == self.peers.cluster => {
                 Some((identity.id, member))
             }
             _ => None,
@@ -150,7 +149,7 @@ impl Membership {
 
     /// While there is no leader, searches for members that are not at their address in the membership.
     async fn find_moved_members(&self, addresses: &[String]) {
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         loop {
             tokio::time::sleep(silence).await;
             if self.raft().leader_heard(silence) != Leader::None {

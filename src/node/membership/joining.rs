@@ -9,10 +9,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, decode, encode};
+use super::{
+    Change, ChangeOptions, ChangeOutcome, ChangeRequest, MemberError, MemberRef, NewMember, describe_decode_error,
+};
 use crate::clock;
 use crate::node::lifecycle::bootstrap::{BootstrapError, LocalIdentity};
-use crate::transport::{Channel, Transport};
+use crate::node::peer_call::call_any;
+use crate::transport::Transport;
 use crate::types::ClusterId;
 
 /// How long one join request may take: the leader calls this node twice and commits two entries meanwhile.
@@ -136,7 +139,6 @@ pub(super) async fn request_through(
         options: ChangeOptions::default(),
         timeout_ms: u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
     };
-    let call = transport.ask_anybody(address, Channel::Forward, encode(&request), clock::now() + REQUEST_TIMEOUT);
-    let answer = call.await.map_err(|error| error.to_string())?;
-    decode(&answer)
+    let response = call_any(transport, address, &request, clock::now() + REQUEST_TIMEOUT).await;
+    response.map_err(|error| error.to_string())?.map_err(describe_decode_error)
 }

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::joining::Join;
@@ -37,28 +36,14 @@ use self::plan::{Plan, Refusal};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
+use super::peer_call::{DecodeError, MessageType, PeerRequest, Peers, forwarded_deadline, forwarded_timeout_ms};
 use crate::clock::{self, Instant};
 use crate::raft::{ChangeError, Leader, RaftNode, Roster};
 use crate::transport::{CallError, Channel};
 use crate::types::{ClusterId, DesiredRole, LogPosition, Member, NodeId, Term};
 
-/// The first byte of these messages.
-pub(super) const MEMBERSHIP: u8 = 0xF3;
-
-/// The newest format of these messages.
-const VERSION: u8 = 1;
-
 /// The pause before checking again for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// A node that forwards a request reserves the remaining time divided by this for the response.
-const RETURN_PART: u32 = 8;
-
-/// The upper limit of the time reserved for the response.
-const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// The upper limit for the timeout of a forwarded request.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The options of a membership change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,10 +144,21 @@ struct ChangeRequest {
     timeout_ms: u64,
 }
 
+impl PeerRequest for ChangeRequest {
+    const TYPE: MessageType = MessageType::Membership;
+    type Address = ();
+    type Response = Result<ChangeOutcome, MemberError>;
+
+    fn channel(&self) -> Channel {
+        Channel::Forward
+    }
+}
+
 /// Carries out membership changes. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Membership {
-    pub(super) transfers: Transfers,
+    peers: Peers,
+    transfers: Transfers,
     /// Held while a change is proposed here.
     change_lock: Arc<tokio::sync::Mutex<()>>,
     /// The last term in which this node was the leader, and when it first noticed that.
@@ -171,21 +167,21 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub(super) fn new(transfers: Transfers, unreached: Unreached) -> Self {
-        Self { transfers, change_lock: Arc::default(), since: Arc::default(), unreached }
+    pub(super) fn new(peers: Peers, transfers: Transfers, unreached: Unreached) -> Self {
+        Self { peers, transfers, change_lock: Arc::default(), since: Arc::default(), unreached }
     }
 
     /// Spawns the leader's reconciler, the update of this node's files, and the detection of its removal.
     pub(super) fn spawn_tasks(&self, context: &Context, policy: &MemberPolicy) {
         let Context { tasks, local, removal, .. } = context;
-        let (cluster, stopping) = (self.transfers.cluster, tasks.stopping());
+        let (cluster, stopping) = (self.peers.cluster, tasks.stopping());
         tasks.spawn(reconciler::reconcile(self.clone(), policy.clone(), stopping.clone()));
         tasks.spawn(own_entry::follow_own_entry(cluster, self.raft().clone(), local.clone(), stopping.clone()));
         tasks.spawn(removal::watch_removal(self.clone(), local.member().clone(), removal.clone(), stopping.clone()));
     }
 
     fn raft(&self) -> &RaftNode {
-        &self.transfers.raft
+        &self.peers.raft
     }
 
     /// Whether no member in this node's log has this name.
@@ -196,26 +192,27 @@ impl Membership {
     /// Answers a member, or a node that asks to join; `None` if the request was forwarded to a different node. `caller`
     /// is the name in the caller's certificate, if it has one.
     pub(super) async fn handle(&self, caller: Option<&str>, message: &[u8]) -> Option<Bytes> {
-        let request: ChangeRequest = match decode(message) {
-            Ok(request) => request,
-            Err(why) => return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why)))),
+        let conflict = |why| Some(ChangeRequest::encode_response(&Err(MemberError::Conflict(why))));
+        let request = match ChangeRequest::decode(message) {
+            Ok(((), request)) => request,
+            Err(error) => return conflict(describe_decode_error(error)),
         };
-        if request.cluster.is_some_and(|cluster| cluster != self.transfers.cluster) {
-            let (theirs, ours) = (request.cluster.unwrap_or_default(), self.transfers.cluster);
+        if request.cluster.is_some_and(|cluster| cluster != self.peers.cluster) {
+            let (theirs, ours) = (request.cluster.unwrap_or_default(), self.peers.cluster);
             let why = format!("the request is for cluster {theirs}, this is cluster {ours}; nothing was changed");
-            return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
+            return conflict(why);
         }
         if let Some(caller) = caller.filter(|caller| self.is_non_member(caller) && !request.change.is_for(caller)) {
             let why = format!("{caller} is not a member, and may only ask to join; nothing was changed");
-            return Some(encode(&Err::<ChangeOutcome, _>(MemberError::Conflict(why))));
+            return conflict(why);
         }
-        let deadline = clock::now() + Duration::from_millis(request.timeout_ms).min(REQUEST_TIMEOUT_MAX);
+        let deadline = forwarded_deadline(request.timeout_ms);
         let result = match request.to {
             Some(to) if to != self.raft().id() => return None,
             Some(_) => self.as_leader(&request.change, request.options, deadline).await,
             None => self.carry_out(&request.change, request.options, deadline).await,
         };
-        Some(encode(&result))
+        Some(ChangeRequest::encode_response(&result))
     }
 
     /// Makes a change, here or on the leader.
@@ -225,7 +222,7 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         loop {
             let result = match self.raft().leader_heard(silence) {
                 Leader::Other(id, leader) => self.forward(id, &leader, change, options, deadline).await,
@@ -253,18 +250,13 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        let left = deadline.saturating_duration_since(clock::now());
-        let leaders_time = left - (left / RETURN_PART).min(RETURN_TIME_MAX);
-        let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
-        let cluster = Some(self.transfers.cluster);
+        let timeout_ms = forwarded_timeout_ms(deadline);
+        let cluster = Some(self.peers.cluster);
         let request = ChangeRequest { cluster, to: Some(leader), change: change.clone(), options, timeout_ms };
         // After all members have moved, the membership still has the leader's old address.
         let address = self.raft().address_of(leader).unwrap_or_else(|| member.peer_addr.clone());
-        // Not on the channel for votes, because an election may run while this call waits for its response.
-        let (transport, unresponsive) = (&self.transfers.transport, self.raft().leader_unresponsive(leader, &address));
-        let call = transport.call_until(&address, Channel::Forward, encode(&request), deadline, unresponsive);
-        match call.await {
-            Ok(answer) => decode(&answer).unwrap_or_else(|why| Err(MemberError::Unknown(why))),
+        match self.peers.call_leader(leader, &address, &request, deadline).await {
+            Ok(response) => response.unwrap_or_else(|error| Err(MemberError::Unknown(describe_decode_error(error)))),
             Err(error @ CallError::NoAnswer { .. }) => Err(MemberError::Unknown(error.to_string())),
             // Nothing was sent.
             Err(CallError::Unreachable { .. } | CallError::TooLarge { .. }) => Err(MemberError::NotLeader),
@@ -331,7 +323,7 @@ impl Membership {
     /// The members that responded recently. A node that is being added has just responded.
     fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
         let (me, status) = (self.raft().id(), self.raft().status());
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         let heard = |id: &NodeId| {
             *id == me || !roster.members.contains_key(id) || status.heard_from(*id).is_some_and(|age| age < silence)
         };
@@ -349,7 +341,7 @@ impl Membership {
         match plan.check_quorum(roster, &reachable) {
             Err(_) if options.force => Ok(reachable),
             // This node was just elected, and may not have heard from all members yet. The caller retries.
-            Err(_) if self.leads_for() < self.transfers.timers.leader_silence() => Err(MemberError::NotLeader),
+            Err(_) if self.leads_for() < self.peers.timers.leader_silence() => Err(MemberError::NotLeader),
             Err(refusal) => Err(refusal.into()),
             Ok(()) => Ok(reachable),
         }
@@ -421,7 +413,7 @@ impl Membership {
         deadline: Instant,
     ) -> bool {
         let (Ok(raft), Some(id)) = (context.raft(), changed.id) else { return false };
-        let until = deadline.min(clock::now() + self.transfers.timers.election_max);
+        let until = deadline.min(clock::now() + self.peers.timers.election_max);
         let mut changes = raft.changes();
         loop {
             let roster = raft.roster();
@@ -443,21 +435,18 @@ impl Membership {
 
 /// The response of a node that is starting or rejoining.
 pub(super) fn not_ready(why: &str) -> Bytes {
-    encode(&Err::<ChangeOutcome, _>(MemberError::NotReady(why.to_owned())))
+    ChangeRequest::encode_response(&Err(MemberError::NotReady(why.to_owned())))
 }
 
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![MEMBERSHIP, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    match bytes {
-        [MEMBERSHIP, VERSION, body @ ..] => postcard::from_bytes(body).map_err(|error| error.to_string()),
-        [MEMBERSHIP, version, ..] => Err(format!(
-            "format {version} of membership messages is not known here (newest: {VERSION}); run the same version on all members"
-        )),
-        _ => Err("not a membership message".into()),
+fn describe_decode_error(error: DecodeError) -> String {
+    let newest = MessageType::Membership.version();
+    match error {
+        DecodeError::Malformed(error) => error.to_string(),
+        DecodeError::OtherVersion(version) => format!(
+            "format {version} of membership messages is not known here (newest: {newest}); run the same version on \
+             all members"
+        ),
+        DecodeError::OtherType => "not a membership message".into(),
     }
 }
 

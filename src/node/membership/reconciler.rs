@@ -58,7 +58,7 @@ pub(super) async fn reconcile(membership: Membership, policy: MemberPolicy, shut
             state = None;
         }
         // Poll as well, because the progress of other members triggers no notification.
-        let pause = membership.transfers.timers.heartbeat;
+        let pause = membership.peers.timers.heartbeat;
         let changed = tokio::time::timeout(pause, changes.changed());
         if shutdown.run_until_cancelled(changed).await.is_none() {
             return;
@@ -72,7 +72,7 @@ impl Membership {
         let view = self.view(&roster, state);
         if let Some(step) = next_step(&roster, &view, policy) {
             let Ok(_guard) = self.change_lock.try_lock() else { return };
-            let deadline = clock::now() + (self.transfers.timers.election_max * 2).max(STEP_TIMEOUT_MIN);
+            let deadline = clock::now() + (self.peers.timers.election_max * 2).max(STEP_TIMEOUT_MIN);
             match self.raft().change_members(roster.position, step.members, step.voters, deadline).await {
                 Ok(()) => tracing::info!(why = step.why, "membership changed"),
                 Err(ChangeError::Busy | ChangeError::NotLeader) => {}
@@ -85,7 +85,7 @@ impl Membership {
 
     fn view(&self, roster: &Roster, state: &mut ReconcilerState) -> LeaderView {
         let (me, status, now) = (self.raft().id(), self.raft().status(), clock::now());
-        let silence = self.transfers.timers.leader_silence();
+        let silence = self.peers.timers.leader_silence();
         state.heard.retain(|id, _| roster.members.contains_key(id));
         let leaves = |id: &NodeId| roster.members.get(id).is_some_and(|member| member.wish == DesiredRole::Leave);
         state.leaving.retain(|id, _| leaves(id));
@@ -112,7 +112,7 @@ impl Membership {
         state: &mut ReconcilerState,
         moved: &mut Option<Instant>,
     ) {
-        let election = self.transfers.timers.election_max;
+        let election = self.peers.timers.election_max;
         let urgent = replaces_leader(roster, view);
         let wanted = if urgent { self.transfers.best_target().await } else { preferred_leader(roster, view) };
         let Some(wanted) = wanted else {

@@ -25,7 +25,7 @@ const UNREACHED_SILENCES: u32 = 5;
 /// this node. `me` holds the settings that the node was started with.
 pub(super) async fn watch_removal(membership: Membership, me: Member, removal: Removal, shutdown: CancellationToken) {
     let raft = membership.raft().clone();
-    let silence = membership.transfers.timers.leader_silence();
+    let silence = membership.peers.timers.leader_silence();
     let mut changes = raft.changes();
     let mut unreached_since = None;
     loop {
@@ -43,7 +43,7 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
         if mine.members.contains_key(&raft.id())
             && reports.iter().any(|report| proves_removal(&mine, raft.id(), report))
         {
-            let cluster = membership.transfers.cluster;
+            let cluster = membership.peers.cluster;
             let why = format!(
                 "it was removed from cluster {cluster}, and its id {} is never reused; stop it, and to add the \
                  machine again start it with --join and an empty directory",
@@ -54,7 +54,7 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
             let _ = removal.set(why);
             return;
         }
-        let pause = if leaving { membership.transfers.timers.heartbeat } else { silence };
+        let pause = if leaving { membership.peers.timers.heartbeat } else { silence };
         let changed = tokio::time::timeout(pause, changes.changed());
         if shutdown.run_until_cancelled(changed).await.is_none() {
             return;
@@ -102,9 +102,7 @@ impl Membership {
     async fn reports_of_others(&self) -> Vec<MemberReport> {
         let (me, roster) = (self.raft().id(), self.raft().committed_roster());
         let others = roster.members.iter().filter(|(id, _)| **id != me);
-        let asked = others.map(|(id, member)| {
-            view::ask(&*self.transfers.transport, self.transfers.cluster, self.transfers.timers, *id, &member.peer_addr)
-        });
+        let asked = others.map(|(id, member)| view::ask(&self.peers, *id, &member.peer_addr));
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 }

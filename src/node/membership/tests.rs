@@ -1,6 +1,7 @@
 //! Tests that stored membership messages stay readable, and that the error for an unknown format names its version.
 
 use super::*;
+use crate::node::peer_call::tests::{assert_request, assert_response};
 use crate::test_support::golden;
 
 type Answer = Result<ChangeOutcome, MemberError>;
@@ -70,30 +71,34 @@ fn answers() -> Vec<(&'static str, Answer)> {
 #[test]
 fn the_bytes_of_format_one_stay_readable() {
     let (requests, answers) = (requests(), answers());
-    let written = requests.iter().map(|(name, request)| (*name, encode(request).to_vec()));
-    let written = written.chain(answers.iter().map(|(name, answer)| (*name, encode(answer).to_vec())));
+    let written = requests.iter().map(|(name, request)| (*name, request.encode(()).to_vec()));
+    let written =
+        written.chain(answers.iter().map(|(name, answer)| (*name, ChangeRequest::encode_response(answer).to_vec())));
     let stored = golden::check("membership-messages-v1", written);
     for (name, request) in requests {
-        assert_eq!(decode::<ChangeRequest>(&stored[name]), Ok(request), "{name}");
+        assert_request((), request, Channel::Forward, &stored[name]);
     }
     for (name, answer) in answers {
-        assert_eq!(decode::<Answer>(&stored[name]), Ok(answer), "{name}");
+        assert_response::<ChangeRequest>(answer, &stored[name]);
     }
 }
 
 #[test]
 fn the_error_for_an_unknown_format_names_its_version() {
-    let why = decode::<ChangeRequest>(&[MEMBERSHIP, 9]).unwrap_err();
+    let why = ChangeRequest::decode(&[0xF3, 9]).map_err(describe_decode_error).unwrap_err();
     assert!(why.starts_with("format 9 of membership messages is not known here (newest: 1)"), "{why}");
-    for foreign in [&b""[..], &[MEMBERSHIP], &[0xF1, 1, 7]] {
-        assert_eq!(decode::<ChangeRequest>(foreign).unwrap_err(), "not a membership message");
+    for foreign in [&b""[..], &[0xF3], &[0xF1, 1, 7]] {
+        assert_eq!(
+            ChangeRequest::decode(foreign).map_err(describe_decode_error).unwrap_err(),
+            "not a membership message"
+        );
     }
-    assert!(decode::<ChangeRequest>(&[MEMBERSHIP, VERSION, 1]).is_err());
+    assert!(ChangeRequest::decode(&[0xF3, 1, 1]).is_err());
 }
 
 #[test]
 fn fuzzed_messages_are_read_or_refused() {
     crate::test_support::fuzz::run(crate::test_support::golden::read("membership-messages-v1").values(), |bytes| {
-        super::decode::<super::ChangeRequest>(bytes).is_ok()
+        ChangeRequest::decode(bytes).is_ok()
     });
 }

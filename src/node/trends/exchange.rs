@@ -1,7 +1,7 @@
 //! Collects the series and the round-trip times of all members. It needs no leader.
 //!
 //! ```text
-//! 0xFA | version (1) | postcard of SeriesRequest or SeriesReport
+//! 0xFA | version (1) | postcard of Recipient, or of SeriesReport
 //! ```
 //!
 //! An older member takes the request for a Raft message of a newer format, and responds with a refusal. All members are
@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::series::{self, POINTS_MAX, Sample};
@@ -20,15 +19,9 @@ use super::{STEP, Trends};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{PeerLatency, Prober};
 use crate::node::context::Context;
-use crate::raft::RaftNode;
+use crate::node::peer_call::{MessageType, PeerRequest, Peers, Recipient};
 use crate::transport::Channel;
-use crate::types::{ClusterId, Member, NodeId};
-
-/// The first byte of these messages.
-pub(in crate::node) const SERIES: u8 = 0xFA;
-
-/// The format of these messages.
-const VERSION: u8 = 1;
+use crate::types::{Member, NodeId};
 
 /// How long a member may take to respond, unless the minimum election timeout is longer.
 const ASK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -37,9 +30,16 @@ const ASK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const REUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct SeriesRequest {
-    cluster: ClusterId,
-    to: NodeId,
+struct SeriesRequest;
+
+impl PeerRequest for SeriesRequest {
+    const TYPE: MessageType = MessageType::Series;
+    type Address = Recipient;
+    type Response = SeriesReport;
+
+    fn channel(&self) -> Channel {
+        Channel::Control
+    }
 }
 
 /// What one member has measured.
@@ -95,8 +95,8 @@ impl SeriesExchange {
 
     /// Responds to another member. Returns `None` if the message is malformed or for another node.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let expected = SeriesRequest { cluster: self.context.cluster_id(), to: self.context.started()?.id() };
-        (decode::<SeriesRequest>(message)? == expected).then(|| encode(&self.local_report()))
+        self.context.peers(self.context.started()?).accept::<SeriesRequest>(message)?;
+        Some(SeriesRequest::encode_response(&self.local_report()))
     }
 
     /// The series of all members, or the reason why this node is not ready.
@@ -106,17 +106,17 @@ impl SeriesExchange {
         if let Some((_, series)) = last.as_ref().filter(|(at, _)| at.elapsed() < REUSE) {
             return Ok(Arc::clone(series));
         }
-        let series = Arc::new(self.ask_members(raft).await);
+        let series = Arc::new(self.ask_members(&self.context.peers(raft)).await);
         *last = Some((clock::now(), Arc::clone(&series)));
         Ok(series)
     }
 
-    async fn ask_members(&self, raft: &RaftNode) -> ClusterSeries {
+    async fn ask_members(&self, peers: &Peers) -> ClusterSeries {
         let (now_ms, step_ms) = (clock::wall().get(), STEP.as_secs() * 1_000);
-        let asked = raft.roster().members.into_iter().map(|(id, member)| async move {
-            let mut response = match id == raft.id() {
+        let asked = peers.raft.roster().members.into_iter().map(|(id, member)| async move {
+            let mut response = match id == peers.raft.id() {
                 true => MemberResponse::Report(self.local_report()),
-                false => self.ask(id, &member.peer_addr).await,
+                false => Self::ask(peers, id, &member.peer_addr).await,
             };
             if let MemberResponse::Report(report) = &mut response {
                 report.samples = series::align(&report.samples, report.age_ms, now_ms);
@@ -127,11 +127,10 @@ impl SeriesExchange {
         ClusterSeries { start_unix_ms, members: join_all(asked).await }
     }
 
-    async fn ask(&self, to: NodeId, peer_addr: &str) -> MemberResponse {
-        let request = encode(&SeriesRequest { cluster: self.context.cluster_id(), to });
-        let deadline = clock::now() + self.context.timers.election_min.max(ASK_TIMEOUT_MIN);
-        match self.context.transport.call(peer_addr, Channel::Control, request, deadline).await {
-            Ok(response) => decode(&response).map_or(MemberResponse::Older, MemberResponse::Report),
+    async fn ask(peers: &Peers, to: NodeId, peer_addr: &str) -> MemberResponse {
+        let deadline = clock::now() + peers.timers.election_min.max(ASK_TIMEOUT_MIN);
+        match peers.call(to, peer_addr, &SeriesRequest, deadline).await {
+            Ok(response) => response.map_or(MemberResponse::Older, MemberResponse::Report),
             Err(error) => {
                 tracing::debug!(%error, "a member did not report its series");
                 MemberResponse::Silent
@@ -157,18 +156,10 @@ impl SeriesExchange {
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![SERIES, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::from_bytes(bytes.strip_prefix(&[SERIES, VERSION])?).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::peer_call::tests::{RECIPIENT, assert_request, assert_response};
 
     fn report() -> SeriesReport {
         SeriesReport {
@@ -181,18 +172,17 @@ mod tests {
 
     #[test]
     fn the_bytes_of_format_one_stay_readable() {
-        let request = SeriesRequest { cluster: ClusterId::new(7), to: NodeId::new(2) };
-        assert_eq!(&encode(&request)[..], b"\xFA\x01\x07\x02");
+        assert_request(RECIPIENT, SeriesRequest, Channel::Control, b"\xFA\x01\x07\x02");
         let stored = [&b"\xFA\x01\x05\x02\x00\x01"[..], &[0; 53], b"\x09\x01\x02\x01\x64\x00\x01\x3C"].concat();
-        assert_eq!(decode(&stored), Some(report()));
+        assert_response::<SeriesRequest>(report(), &stored);
     }
 
     #[test]
     fn fuzzed_messages_are_read_or_refused() {
-        crate::test_support::fuzz::run([encode(&report())], |bytes| {
-            let report = decode::<SeriesReport>(bytes);
+        crate::test_support::fuzz::run([SeriesRequest::encode_response(&report())], |bytes| {
+            let report = SeriesRequest::decode_response(bytes).ok();
             let grid = report.map(|report| series::align(&report.samples, report.age_ms, 1 << 40));
-            grid.is_some_and(|grid| grid.len() == POINTS_MAX) | decode::<SeriesRequest>(bytes).is_some()
+            grid.is_some_and(|grid| grid.len() == POINTS_MAX) | SeriesRequest::decode(bytes).is_ok()
         });
     }
 }

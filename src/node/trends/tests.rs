@@ -9,12 +9,13 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::exchange::{MemberResponse, SERIES};
+use super::exchange::MemberResponse;
 use super::sampler::{Sampler, SamplerParts};
 use super::{STEP, steps};
 use crate::clock::{self, Instant};
 use crate::host::{HostGuard, SimulatedHost};
 use crate::node::alarms::Board;
+use crate::node::peer_call::MessageType;
 use crate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin};
 use crate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig};
 use crate::state::{Principal, Txn, TxnOp};
@@ -48,7 +49,7 @@ impl Transport for FaultyTransport {
         if channel == Channel::Append && faults.without_appends.as_deref() == Some(peer) {
             return self.0.call("nowhere", channel, request, deadline);
         }
-        if request.first() == Some(&SERIES) && faults.older.as_deref() == Some(peer) {
+        if MessageType::of(&request) == Some(MessageType::Series) && faults.older.as_deref() == Some(peer) {
             // A first byte that this version does not know either.
             request = [&[0xEF][..], &request[1..]].concat().into();
         }

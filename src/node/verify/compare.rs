@@ -151,7 +151,7 @@ impl Verifier {
         // time, one then learns of the other's, and they are not both quarantined.
         let announced = self.state().finding.clone();
         let Some(mine) = self.raft.integrity().newest_mark() else { return };
-        tokio::time::sleep((self.transfers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
+        tokio::time::sleep((self.peers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
         let ask = |id| async move { (id, self.ask(id, Request::Mark(mine.index)).await) };
         let answers = Answers::of(mine.index, join_all(self.others().into_iter().map(ask)).await);
         if self.raft.integrity().status().replacements != status.replacements || self.is_fenced() {

@@ -47,7 +47,7 @@ impl Verifier {
             _ => None,
         };
         let asked = self.confirm(request, Level::CHECKED_APPLY, is_equal);
-        let timeout = self.transfers.timers.election_max.max(STATE_TIMEOUT_MIN);
+        let timeout = self.peers.timers.election_max.max(STATE_TIMEOUT_MIN);
         tokio::time::timeout(timeout, asked).await.map_or(Confirmation::Unanswered, |(confirmation, _)| confirmation)
     }
 
@@ -89,7 +89,7 @@ impl Verifier {
         let (first, ask_all) = (&self.state().confirmed_by.clone(), &CancellationToken::new());
         let ask = |id| async move {
             if !first.is_empty() && !first.contains(&id) {
-                let _ = tokio::time::timeout(self.transfers.timers.heartbeat * 2, ask_all.cancelled()).await;
+                let _ = tokio::time::timeout(self.peers.timers.heartbeat * 2, ask_all.cancelled()).await;
             }
             (id, self.ask_with_retries(id, request.clone()).await)
         };

@@ -34,7 +34,7 @@ impl Verifier {
         let command = Command::replica_fault(returned, is_lost);
         let is_reported = returned == self.state().reported_wrong;
         if !is_reported && command.fault_revision(&self.raft.reader().applied()).is_some() {
-            let deadline = clock::now() + self.transfers.timers.election_max;
+            let deadline = clock::now() + self.peers.timers.election_max;
             match Box::pin(self.raft.propose(command, deadline)).await {
                 Ok(_) => self.state().reported_wrong = returned,
                 Err(error) => tracing::debug!(%error, "can't record the fault of a replica yet"),

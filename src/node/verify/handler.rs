@@ -12,12 +12,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::messages::{self, Envelope, Request, Response, TRANSFER_TIMEOUT};
+use super::messages::{Request, Response, TRANSFER_TIMEOUT};
 use super::verdict::Finding;
 use super::{DigestScope, Verifier};
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
+use crate::node::peer_call::{PeerRequest, Route};
 use crate::raft::SnapshotHandle;
 use crate::rate_limit::ByteRateLimiter;
 use crate::state::{Slice, SliceContents};
@@ -82,12 +83,12 @@ impl Donor {
 impl Verifier {
     /// Answers another member; `None` if the message is malformed, or not from a member for this one.
     pub(in crate::node) async fn handle(&self, message: &[u8]) -> Option<Bytes> {
-        let Envelope { cluster, from, to, request } = messages::decode(message)?;
-        if (cluster, to) != (self.transfers.cluster, self.raft.id()) || !self.others().contains(&from) {
+        let (Route { from, .. }, request) = self.peers.accept::<Request>(message)?;
+        if !self.others().contains(&from) {
             return None;
         }
         let response = self.respond(from, request).await;
-        Some(messages::encode(&response.unwrap_or_else(|error| Response::Failed(error.to_string()))))
+        Some(Request::encode_response(&response.unwrap_or_else(|error| Response::Failed(error.to_string()))))
     }
 
     async fn respond(&self, from: NodeId, request: Request) -> io::Result<Response> {

@@ -1,7 +1,7 @@
 //! The messages of replica verification between members.
 //!
 //! ```text
-//! 0xFC | version (1) | postcard of Envelope, or of Response
+//! 0xFC | version (1) | postcard of Route and Request, or of Response
 //! ```
 //!
 //! No request changes the data of the member that receives it. A member of an earlier release rejects these messages,
@@ -10,21 +10,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{DigestScope, ReplicaStatus, ScrubSpeed, Verifier};
 use crate::clock;
+use crate::node::peer_call::{MessageType, PeerRequest, Route};
 use crate::raft::StateMark;
 use crate::state::{Digest, Slice, SliceEntry};
 use crate::transport::Channel;
-use crate::types::{ClusterId, LogIndex, LogPosition, NodeId};
-
-/// The first byte of these messages.
-pub(in crate::node) const VERIFY: u8 = 0xFC;
-
-/// Their format.
-const VERSION: u8 = 1;
+use crate::types::{LogIndex, LogPosition, NodeId};
 
 /// The minimum timeout for a response from memory. The election timeout is used if it is longer.
 const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -34,14 +28,6 @@ const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the offer of a snapshot, or one of its parts, may take.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
-
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Envelope {
-    pub(super) cluster: ClusterId,
-    pub(super) from: NodeId,
-    pub(super) to: NodeId,
-    pub(super) request: Request,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Request {
@@ -61,6 +47,22 @@ pub(super) enum Request {
     RangeDigest(DigestScope),
     /// Like [`Self::Mark`], unless the member is disputed. Release 0.2.0 does not answer.
     UndisputedMark(LogIndex),
+}
+
+impl PeerRequest for Request {
+    const TYPE: MessageType = MessageType::Verify;
+    type Address = Route;
+    type Response = Response;
+
+    fn channel(&self) -> Channel {
+        match self {
+            Self::Mark(_) | Self::UndisputedMark(_) | Self::Status { .. } => Channel::Control,
+            // These read the disk.
+            Self::Digest(_) | Self::Entries(_) | Self::RangeDigest(_) | Self::Offer(_) | Self::Part { .. } => {
+                Channel::Snapshot
+            }
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,33 +99,76 @@ impl Response {
     }
 }
 
-pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    let out = postcard::to_io(value, vec![VERIFY, VERSION]);
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
-}
-
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match bytes {
-        [VERIFY, VERSION, body @ ..] => postcard::from_bytes(body).ok(),
-        _ => None,
-    }
-}
-
 impl Verifier {
     /// Sends a request to another member; `None` if it does not answer.
     pub(super) async fn ask(&self, to: NodeId, request: Request) -> Option<Response> {
-        let quick = self.transfers.timers.election_min.max(QUICK_TIMEOUT_MIN);
-        // Requests that read the disk must not take the connections that votes need.
-        let (channel, timeout) = match request {
-            Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => (Channel::Control, quick),
-            Request::Digest(_) | Request::Entries(_) | Request::RangeDigest(_) => {
-                (Channel::Snapshot, SLICE_TIMEOUT.max(quick))
-            }
-            Request::Offer(_) | Request::Part { .. } => (Channel::Snapshot, TRANSFER_TIMEOUT),
+        let quick = self.peers.timers.election_min.max(QUICK_TIMEOUT_MIN);
+        let timeout = match request {
+            Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => quick,
+            Request::Digest(_) | Request::Entries(_) | Request::RangeDigest(_) => SLICE_TIMEOUT.max(quick),
+            Request::Offer(_) | Request::Part { .. } => TRANSFER_TIMEOUT,
         };
-        let address = self.raft.address_of(to).or_else(|| Some(self.raft.roster().members.remove(&to)?.peer_addr))?;
-        let message = encode(&Envelope { cluster: self.transfers.cluster, from: self.raft.id(), to, request });
-        let answer = self.transfers.transport.call(&address, channel, message, clock::now() + timeout).await;
-        decode(&answer.inspect_err(|error| tracing::debug!(%error, "a verification request failed")).ok()?)
+        let address = self.raft.address_of(to).or_else(|| self.peers.peer_addr(to))?;
+        let response = self.peers.call(to, &address, &request, clock::now() + timeout).await;
+        response.inspect_err(|error| tracing::debug!(%error, "a verification request failed")).ok()?.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::ReplicaState;
+    use crate::node::peer_call::tests::{ROUTE, assert_request, assert_response};
+    use crate::types::{KeyRange, Revision};
+
+    #[test]
+    fn requests_keep_their_bytes_and_channels() {
+        let (index, at) = (LogIndex::new(9), Revision::new(5));
+        let keys = Slice::Keys { at, start: Bytes::from("k"), end: None, values: true };
+        let scope = DigestScope { at, range: KeyRange::prefix("k".to_owned()).unwrap(), skip: 3, keys: 4 };
+        let part = [&[5_u8][..], &[8; 32], &[6]].concat();
+        let requests: [(_, _, &[u8]); 8] = [
+            (Request::Mark(index), Channel::Control, b"\x00\x09"),
+            (Request::Status { start: Some(ScrubSpeed::Full) }, Channel::Control, b"\x01\x01\x01"),
+            (Request::Digest(Slice::Changes { after: at, upto: at.next() }), Channel::Snapshot, b"\x02\x00\x05\x06"),
+            (Request::Entries(keys), Channel::Snapshot, b"\x03\x01\x05\x01k\x00\x01"),
+            (Request::Offer(None), Channel::Snapshot, b"\x04\x00"),
+            (Request::Part { sha256: [8; 32], offset: 6 }, Channel::Snapshot, &part[..]),
+            (Request::RangeDigest(scope), Channel::Snapshot, b"\x06\x05\x01k\x01\x01l\x03\x04"),
+            (Request::UndisputedMark(index), Channel::Control, b"\x07\x09"),
+        ];
+        for (request, channel, body) in requests {
+            assert_request(ROUTE, request, channel, &[&b"\xFC\x01\x07\x01\x02"[..], body].concat());
+        }
+    }
+
+    #[test]
+    fn responses_keep_their_bytes() {
+        let mark =
+            StateMark { index: LogIndex::new(9), revision: Revision::new(5), compacted: Revision::ZERO, hash: 3 };
+        let status = ReplicaStatus {
+            state: ReplicaState::Quarantined,
+            is_pending: true,
+            compared_index: Some(mark.index),
+            progress: None,
+            last_scrub: None,
+            report: None,
+        };
+        let offer = [&[4_u8][..], &[8; 32], &[6]].concat();
+        let responses: [(_, &[u8]); 10] = [
+            (Response::Mark { mark, is_healthy: true }, b"\x00\x09\x05\x00\x03\x01"),
+            (Response::Status(Box::new(status)), b"\x01\x02\x01\x01\x09\x00\x00\x00"),
+            (Response::Digest(300), b"\x02\xAC\x02"),
+            (Response::Entries(vec![SliceEntry { key: Bytes::from("k"), hash: 3 }]), b"\x03\x01\x01k\x03"),
+            (Response::Offer { sha256: [8; 32], file_bytes: 6 }, &offer[..]),
+            (Response::Part(Bytes::from("part")), b"\x05\x04part"),
+            (Response::Unavailable, b"\x06"),
+            (Response::Quarantined, b"\x07"),
+            (Response::Failed("why".into()), b"\x08\x03why"),
+            (Response::RangeDigest { hash: 3, has_more: true }, b"\x09\x03\x01"),
+        ];
+        for (response, body) in responses {
+            assert_response::<Request>(response, &[&b"\xFC\x01"[..], body].concat());
+        }
     }
 }

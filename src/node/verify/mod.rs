@@ -40,7 +40,6 @@ pub(crate) use self::digest_scope::DigestScope;
 use self::evidence::Evidence;
 pub(super) use self::evidence::check_not_quarantined;
 use self::handler::Donor;
-pub(super) use self::messages::VERIFY;
 use self::messages::{Request, Response};
 use self::metrics::VerifyMetrics;
 pub use self::status::{
@@ -50,6 +49,7 @@ pub use self::status::{
 use self::verdict::Finding;
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
+use super::peer_call::Peers;
 use super::tasks::Tasks;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -143,8 +143,7 @@ pub(super) struct Verifier {
     config: VerifyConfig,
     name: String,
     raft: RaftNode,
-    /// The cluster, the transport and the timers, and a way to transfer the leadership.
-    transfers: Transfers,
+    peers: Peers,
     evidence: Evidence,
     donor: Donor,
     metrics: VerifyMetrics,
@@ -163,11 +162,11 @@ impl Verifier {
         name: &str,
         data_dir: &Path,
         catchup_bytes_per_second: u64,
-        transfers: Transfers,
+        peers: Peers,
         metrics: &Metrics,
     ) -> Arc<Self> {
-        let raft = transfers.raft.clone();
-        let evidence = Evidence::new(data_dir.to_owned(), transfers.cluster, raft.id());
+        let raft = peers.raft.clone();
+        let evidence = Evidence::new(data_dir.to_owned(), peers.cluster, raft.id());
         let (quarantined, repaired) = (evidence.read_marker(), evidence.repairs().pop());
         if quarantined.is_some() {
             tracing::error!("this replica is quarantined; it serves nothing until it is refilled");
@@ -189,7 +188,7 @@ impl Verifier {
             config,
             name: name.to_owned(),
             raft,
-            transfers,
+            peers,
             evidence,
             donor: Donor::new(catchup_bytes_per_second),
             metrics,
@@ -202,10 +201,10 @@ impl Verifier {
     }
 
     /// Compares, scrubs and repairs until the node stops.
-    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board) {
+    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks, board: Board, transfers: Transfers) {
         tasks.spawn_until_stopped(Arc::clone(self).compare_regularly(board));
         tasks.spawn_until_stopped(Arc::clone(self).work());
-        tasks.spawn_until_stopped(Arc::clone(self).yield_leadership());
+        tasks.spawn_until_stopped(Arc::clone(self).yield_leadership(transfers));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -321,12 +320,12 @@ impl Verifier {
 
     /// Transfers the leadership whenever this member has it while it is quarantined. It may be elected again: its log
     /// can be the only one that a quorum accepts.
-    async fn yield_leadership(self: Arc<Self>) {
+    async fn yield_leadership(self: Arc<Self>, transfers: Transfers) {
         loop {
             self.raft.integrity().wait_for(|status| status.is_fenced).await;
             let mut changes = self.raft.changes();
-            Box::pin(self.transfers.step_down()).await;
-            let _ = tokio::time::timeout(self.transfers.timers.election_max, changes.changed()).await;
+            Box::pin(transfers.step_down()).await;
+            let _ = tokio::time::timeout(self.peers.timers.election_max, changes.changed()).await;
         }
     }
 }

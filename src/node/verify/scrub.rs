@@ -236,7 +236,7 @@ impl Scrub<'_> {
         // working.
         let turn = others.iter().filter(|id| **id < verifier.raft.id()).count();
         if verifier.state().pending.is_some() {
-            tokio::time::sleep(verifier.transfers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
+            tokio::time::sleep(verifier.peers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
         }
         let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub(checks_index))).await?;
         // Reopening the engine mostly waits for the disk.

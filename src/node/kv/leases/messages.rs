@@ -14,13 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::LeaseTime;
-use crate::types::{ClusterId, LeaseId, NodeId};
-
-/// The first byte of these messages.
-pub(in crate::node) const LEASE: u8 = 0xF5;
-
-/// The newest format of these messages.
-const VERSION: u8 = 1;
+use crate::node::peer_call::{MessageType, Recipient};
+use crate::types::LeaseId;
 
 /// A keepalive, or a query for the remaining time of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +39,7 @@ pub(super) type LeaseResults = Result<Vec<Option<LeaseTime>>, Refusal>;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct LeaseRequest {
-    cluster: ClusterId,
-    to: NodeId,
+    recipient: Recipient,
     first: LeaseQuery,
     timeout_ms: u64,
 }
@@ -58,20 +52,17 @@ enum LeaseResponse {
     NoQuorum,
 }
 
-/// The cluster and the member that a request is meant for.
-pub(super) type Recipient = (ClusterId, NodeId);
-
 /// `None` if there is no query.
-pub(super) fn encode_request((cluster, to): Recipient, queries: &[LeaseQuery], timeout: Duration) -> Option<Bytes> {
+pub(super) fn encode_request(recipient: Recipient, queries: &[LeaseQuery], timeout: Duration) -> Option<Bytes> {
     let (first, further) = queries.split_first()?;
     let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-    Some(encode(&LeaseRequest { cluster, to, first: *first, timeout_ms }, further))
+    Some(encode(&LeaseRequest { recipient, first: *first, timeout_ms }, further))
 }
 
 pub(super) fn decode_request(bytes: &[u8]) -> Option<(Recipient, Vec<LeaseQuery>, Duration)> {
-    let (LeaseRequest { cluster, to, first, timeout_ms }, mut queries) = decode(bytes)?;
+    let (LeaseRequest { recipient, first, timeout_ms }, mut queries) = decode(bytes)?;
     queries.insert(0, first);
-    Some(((cluster, to), queries, Duration::from_millis(timeout_ms)))
+    Some((recipient, queries, Duration::from_millis(timeout_ms)))
 }
 
 pub(super) fn encode_response(results: &LeaseResults) -> Bytes {
@@ -96,24 +87,20 @@ pub(super) fn decode_response(bytes: &[u8]) -> Option<LeaseResults> {
 }
 
 fn encode<T: Serialize, F: Serialize>(first: &T, further: &[F]) -> Bytes {
-    let mut out = postcard::to_io(first, vec![LEASE, VERSION]);
-    if !further.is_empty() {
-        out = out.and_then(|out| postcard::to_io(further, out));
-    }
-    Bytes::from(out.expect("plain data into a growing vector can't fail"))
+    if further.is_empty() { MessageType::Lease.encode(first) } else { MessageType::Lease.encode(&(first, further)) }
 }
 
 fn decode<T: DeserializeOwned, F: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Vec<F>)> {
-    let [LEASE, VERSION, body @ ..] = bytes else { return None };
-    let (first, rest) = postcard::take_from_bytes(body).ok()?;
+    let (first, rest) = MessageType::Lease.decode(bytes).ok()?;
     Some((first, if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{ClusterId, NodeId};
 
-    const TO: Recipient = (ClusterId::new(7), NodeId::new(1));
+    const TO: Recipient = Recipient { cluster: ClusterId::new(7), to: NodeId::new(1) };
     const TIMEOUT: Duration = Duration::from_millis(5);
     const TIME: LeaseTime = LeaseTime { ttl: Duration::from_secs(3), left: Duration::from_secs(1) };
 

@@ -12,10 +12,11 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use tokio::sync::{mpsc, oneshot};
 
-use super::messages::{self, LeaseQuery, LeaseResults, Recipient, Refusal};
+use super::messages::{self, LeaseQuery, LeaseResults, Refusal};
 use super::{LeaseManager, LeaseTime, RETRY_PAUSE};
 use crate::clock::{self, Instant};
 use crate::node::kv::read::barrier_error;
+use crate::node::peer_call::Recipient;
 use crate::node::request::WriteError;
 use crate::raft::Leader;
 use crate::state::{Level, Rejection};
@@ -135,7 +136,8 @@ impl LeaseManager {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
                 let (transport, address) = (&*self.transport, leader.peer_addr.as_str());
-                let (recipient, resend_after) = ((self.cluster, id), self.raft.failover_silence());
+                let (recipient, resend_after) =
+                    (Recipient { cluster: self.cluster, to: id }, self.raft.failover_silence());
                 let leader = RemoteLeader { transport, address, recipient, resend_after, deadline };
                 tokio::select! {
                     biased;
@@ -257,7 +259,8 @@ mod tests {
     }
 
     fn remote(transport: &dyn Transport) -> RemoteLeader<'_> {
-        let (recipient, resend_after) = ((ClusterId::new(1), NodeId::new(1)), Duration::from_secs(1));
+        let (recipient, resend_after) =
+            (Recipient { cluster: ClusterId::new(1), to: NodeId::new(1) }, Duration::from_secs(1));
         RemoteLeader { transport, address: "n1", recipient, resend_after, deadline: clock::now() + 10 * resend_after }
     }
 

@@ -48,7 +48,7 @@ struct Handler {
 
 impl PeerHandler for Handler {
     fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        let adopts = matches!(decode(&request), Ok(Request::Adopt(_)));
+        let adopts = matches!(Request::decode(&request), Ok(((), Request::Adopt(_))));
         let answer = if adopts && self.refuses_identities { None } else { self.local.handle(&request) };
         Box::pin(std::future::ready(answer))
     }
@@ -322,6 +322,6 @@ async fn bootstrap_waits_for_a_member_that_is_rejoining() {
 #[test]
 fn fuzzed_messages_are_read_or_refused() {
     crate::test_support::fuzz::run(crate::test_support::golden::read("forming-messages-v2").values(), |bytes| {
-        super::decode::<super::Request>(bytes).is_ok() | super::decode::<super::Response>(bytes).is_ok()
+        Request::decode(bytes).is_ok() | Request::decode_response(bytes).is_ok()
     });
 }

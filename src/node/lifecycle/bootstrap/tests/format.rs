@@ -1,6 +1,7 @@
 //! Tests that stored bootstrap messages stay readable, and that the error for an unknown format names its version.
 
 use super::super::*;
+use crate::node::peer_call::tests::{assert_request, assert_response};
 use crate::test_support::golden;
 
 fn identity() -> Identity {
@@ -29,20 +30,21 @@ fn responses() -> [(&'static str, Response); 3] {
 
 #[test]
 fn the_bytes_of_format_two_stay_readable() {
-    let written = requests().into_iter().map(|(name, request)| (name, encode(&request).to_vec()));
-    let written = written.chain(responses().into_iter().map(|(name, answer)| (name, encode(&answer).to_vec())));
+    let written = requests().into_iter().map(|(name, request)| (name, request.encode(()).to_vec()));
+    let written =
+        written.chain(responses().into_iter().map(|(name, answer)| (name, Request::encode_response(&answer).to_vec())));
     let stored = golden::check("forming-messages-v2", written);
     for (name, request) in requests() {
-        assert_eq!(format!("{:?}", decode::<Request>(&stored[name]).unwrap()), format!("{request:?}"));
+        assert_request((), request, Channel::Control, &stored[name]);
     }
     for (name, response) in responses() {
-        assert_eq!(decode::<Response>(&stored[name]).unwrap(), response);
+        assert_response::<Request>(response, &stored[name]);
     }
 }
 
 #[test]
 fn errors_name_an_unknown_format_and_a_foreign_message() {
-    let refused = |bytes: &[u8]| decode::<Request>(bytes).unwrap_err();
+    let refused = |bytes: &[u8]| describe_decode_error(Request::decode(bytes).unwrap_err());
     for other in [1, 3] {
         let why = refused(&[0xF0, other, 0]);
         assert!(

@@ -31,6 +31,7 @@ mod verify;
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
 pub use alarms::Alarm;
@@ -130,6 +131,9 @@ pub struct Node(
     Submitter,
 );
 
+/// Runs the checks of syncs. `sync` provides it, because the checks need files and the other cluster.
+type SyncChecker = Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
 /// The parts of a node. Each owns its state and its tasks, and holds only the parts that it needs.
 struct Inner {
     context: Arc<Context>,
@@ -147,7 +151,7 @@ struct Inner {
     quotas: Arc<QuotaManager>,
     auth: Arc<AuthState>,
     mirrors: Arc<mirrors::MirrorManager>,
-    sync_checker: OnceLock<facade::syncs::SyncChecker>,
+    sync_checker: OnceLock<SyncChecker>,
     alarms: alarms::Board,
     audit: OnceLock<AuditLog>,
     verify_config: OnceLock<VerifyConfig>,

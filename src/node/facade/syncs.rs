@@ -2,17 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::BoxFuture;
-
 use crate::clock::Instant;
 use crate::latest_value;
-use crate::node::{Node, SourceStatus, SyncCheck, WriteError};
+use crate::node::{Node, SourceStatus, SyncCheck, SyncChecker, WriteError};
 use crate::state::{Level, Mirror, MirrorChange, Mirrors};
 use crate::types::Revision;
-
-/// Runs the checks of syncs. `sync` provides it, because the checks need files and the other cluster.
-pub(in crate::node) type SyncChecker =
-    Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Mirrors and feeds.
 impl Node {

@@ -2,8 +2,8 @@
 //!
 //! Members report their newest level in probe replies ([`super::probes`]); a member that reports none supports only the
 //! first. The level is raised on request, by a feature that needs it, or by the leader once all members have supported
-//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. A new cluster whose members all support the level is
-//! raised at once. After a raise, each member marks its data directory, so that older versions refuse it.
+//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. A new cluster whose members all support the
+//! level is raised at once. After a raise, each member marks its data directory, so that older versions refuse it.
 //!
 //! The level is never raised while a member does not support it or does not respond.
 

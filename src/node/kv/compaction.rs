@@ -1,7 +1,7 @@
 //! History compaction: on request, and automatically by the leader according to the retention setting.
 //!
-//! Automatic compaction keeps history younger than [`RETENTION_MIN`], so that paged listings can finish. With the default,
-//! [`History::Share`], a small store keeps every revision, and history never fills a disk.
+//! Automatic compaction keeps history younger than [`RETENTION_MIN`], so that paged listings can finish. With the
+//! default, [`History::Share`], a small store keeps every revision, and history never fills a disk.
 //!
 //! Streamed listings pin their view, and only a requested compaction ends them. The log does not record who started a
 //! compaction, so the node that receives the request notifies the members that it can reach.

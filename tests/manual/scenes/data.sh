@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# import.md and feeds.md.
+# import.md, feeds.md and migrate.md.
 # etcd.db is a snapshot of etcd 3.4.23 with one key.
 
 alone 1
@@ -20,7 +20,7 @@ eventually says '"subject":"orders/1"' cat hooked
 
 systemctl stop quorate
 rm -r /var/lib/quorate
-printed import 'quorate migrate'
+printed migrate 'quorate migrate'
 output_has '^revision: +2$' '^keys: +1$'
 alone 1
 says 3 quorate get app/saved

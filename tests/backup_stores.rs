@@ -1,15 +1,15 @@
-//! An archive in stores as they are in use: S3, Azure, Google, and a folder of the local disk.
+//! Archives in real object stores: S3, Azure, Google, and a local directory.
 //!
-//! Method: each store goes through the same course: probe, writers that compete for the chain, snapshots of several parts,
-//! listings of several pages, verification with a replay, a restore by the command, copies, pruning, and what is said of a bucket that does not exist.
-//! scripts/backup-stores starts the servers and sets the variables below; a store whose variable is not set is passed over,
-//! and that is printed. Guarantees: what was not tried is never told as passed. Leaves out: faults (`src/backup/`).
+//! Each store runs the same suite: the probe, competing writers, multipart snapshots, paged listings, verification with
+//! a replay, `quorate restore`, copies, pruning, and the error for a missing bucket. `scripts/backup-stores` starts the
+//! servers and sets the variables below. A store whose variable is not set is skipped, and the test prints that. Faults
+//! are tested in `src/backup/`.
 //!
-//! | variable | means |
+//! | variable | meaning |
 //! |---|---|
-//! | `QUORATE_TEST_S3_URL`, `…_AZ_URL`, `…_GS_URL` | an empty place of that store; options as in the environment of each cloud |
-//! | `QUORATE_TEST_LYING_GS_URL` | with `…_LYING_GS_BASE`: one that replaces objects although it should create them only |
-//! | `QUORATE_TEST_AGE` | the programs `age` and `zstd` are there, and can be tried |
+//! | `QUORATE_TEST_S3_URL`, `…_AZ_URL`, `…_GS_URL` | an empty prefix; options come from the cloud's usual variables |
+//! | `QUORATE_TEST_LYING_GS_URL` | with `…_LYING_GS_BASE`: a server that ignores create-only conditions |
+//! | `QUORATE_TEST_AGE` | the programs `age` and `zstd` are installed |
 
 use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
@@ -43,7 +43,7 @@ const CLUSTER: ClusterId = ClusterId::new(0xC1);
 const WRITERS: usize = 4;
 const APPENDS: usize = 8;
 
-/// More than stores list at once.
+/// More than one page of a listing.
 const MANIFESTS: u64 = 1_050;
 
 fn variable(name: &str) -> Option<String> {
@@ -54,7 +54,7 @@ fn variable(name: &str) -> Option<String> {
     value
 }
 
-/// A place of its own below an URL.
+/// A repository below `url` that is unique to this process.
 fn below(url: &str, name: &str) -> Repository {
     let url = format!("{}/{name}-{:08x}", url.trim_end_matches('/'), std::process::id());
     target::open(&url, &Options::new()).unwrap()
@@ -72,7 +72,7 @@ impl History {
         Self { machine, entries: Vec::new(), folder: tempfile::tempdir().unwrap() }
     }
 
-    /// Writes values that don't get smaller by compression; gives the entries.
+    /// Writes incompressible values, and returns their entries.
     fn write(&mut self, entries: usize, value_bytes: usize) -> Vec<LogEntry> {
         let begin = self.entries.len();
         for index in begin..begin + entries {
@@ -117,7 +117,7 @@ impl History {
     }
 }
 
-/// Appends as an archiver does, until nobody else was first.
+/// Appends a manifest as an archiver does, retrying while another writer is first.
 async fn append(repository: &Repository, catalogue: &mut Catalogue, adds: Vec<Object>) {
     loop {
         match catalogue.append(repository, "test", adds.clone(), vec![]).await {
@@ -135,8 +135,8 @@ async fn check(repository: &Repository, identities: &Identities, scratch: &Path)
     report
 }
 
-/// What every store must do.
-async fn course(url: &str) {
+/// The suite that every store must pass.
+async fn run_suite(url: &str) {
     let repository = below(url, "course");
     let first = probe(&repository).await.unwrap();
     assert!(
@@ -150,7 +150,7 @@ async fn course(url: &str) {
     let key = history.folder.path().join("key.txt");
     let recipients = Recipients::parse(&[Identities::generate_into(&key).unwrap()]).unwrap();
     let identities = Identities::from_file(&key).unwrap();
-    // Several parts, also once it is packed.
+    // Large enough for a multipart upload, even after compression.
     history.write(20, 1_000_000);
     let (path, meta) = history.snapshot();
     let full = store_snapshot(&repository, &path, &meta, &recipients, async |_| {}).await.unwrap();
@@ -167,7 +167,7 @@ async fn course(url: &str) {
     assert_eq!(report.reached.unwrap().1, history.mark());
 
     restored(&repository, &key, &history);
-    there_and_back(url, &repository, &identities, &history).await;
+    copy_round_trip(url, &repository, &identities, &history).await;
     many_manifests(&repository, &mut catalogue).await;
     let keep = Keep { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
     let (path, meta) = history.snapshot();
@@ -209,17 +209,17 @@ async fn writers_that_compete(url: &str) {
     }
     writers.join_all().await;
     let all = Catalogue::walk(&repository, CLUSTER, |_, _| {}).await.unwrap();
-    assert_eq!(all.objects().count(), WRITERS * APPENDS, "what one wrote was lost");
+    assert_eq!(all.objects().count(), WRITERS * APPENDS, "a writer's object was lost");
     assert_eq!(all.head().unwrap().seq, (WRITERS * APPENDS) as u64);
 }
 
-/// The command makes a member of it, at the end and before it.
+/// Runs `quorate restore` to the last index and to an earlier one.
 fn restored(repository: &Repository, key: &Path, history: &History) {
     let last = history.entries.len() as u64 - 1;
     for index in [last, last - 3] {
         let data_dir = history.folder.path().join(format!("restored-{index}"));
         let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
-        // A folder is named either way.
+        // A directory can be given as a path or as a URL.
         let folder = target::folder_of(repository.url()).filter(|_| index == last);
         let from = folder.unwrap_or_else(|| repository.url().into());
         command.args(["restore", "--output", "json", "--yes", "--identity"]).arg(key).arg("--from").arg(from);
@@ -229,17 +229,17 @@ fn restored(repository: &Repository, key: &Path, history: &History) {
         }
         let output = command.stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        assert_eq!((told["index"].as_u64(), told["keys"].as_u64()), (Some(index), Some(index + 1)), "{told}");
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!((report["index"].as_u64(), report["keys"].as_u64()), (Some(index), Some(index + 1)), "{report}");
         if index == last {
-            assert_eq!(told["state_hash"], format!("{:032x}", history.mark().hash), "{told}");
+            assert_eq!(report["state_hash"], format!("{:032x}", history.mark().hash), "{report}");
         }
         assert!(data_dir.join("identity").exists());
     }
 }
 
-/// To a folder, and from there to another place of the store, opened and packed anew.
-async fn there_and_back(url: &str, repository: &Repository, identities: &Identities, history: &History) {
+/// Copies the archive to a directory, and from there back to the store with a new key.
+async fn copy_round_trip(url: &str, repository: &Repository, identities: &Identities, history: &History) {
     let folder = format!("file://{}", history.folder.path().join("copy").display());
     let local = target::open(&folder, &Options::new()).unwrap();
     let copied = copy::copy(repository, &local, CLUSTER, None, "test", |_, _| {}).await.unwrap();
@@ -253,7 +253,7 @@ async fn there_and_back(url: &str, repository: &Repository, identities: &Identit
     assert_eq!(report.reached.unwrap().1, history.mark());
 }
 
-/// More manifests than a store lists at once.
+/// Appends more manifests than fit in one page of a listing.
 async fn many_manifests(repository: &Repository, catalogue: &mut Catalogue) {
     let mut early = catalogue.clone();
     while catalogue.head().unwrap().seq < MANIFESTS {
@@ -264,7 +264,7 @@ async fn many_manifests(repository: &Repository, catalogue: &mut Catalogue) {
     assert_eq!(Catalogue::read(repository, CLUSTER).await.unwrap(), *catalogue);
 }
 
-/// What is said of a bucket that does not exist, by each who asks.
+/// Checks the probe's error for a bucket that does not exist.
 async fn missing_bucket(url: &str) {
     let missing = target::open(url, &Options::new()).unwrap();
     let error = probe(&missing).await.unwrap_err();
@@ -275,7 +275,7 @@ async fn missing_bucket(url: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_s3_server_holds_an_archive() {
     let Some(url) = variable("QUORATE_TEST_S3_URL") else { return };
-    course(&url).await;
+    run_suite(&url).await;
     missing_bucket("s3://quorate-no-such-bucket/x").await;
     let refused = Options::from([("endpoint".to_owned(), "http://127.0.0.1:9".to_owned())]);
     let error = probe(&target::open(&url, &refused).unwrap()).await.unwrap_err();
@@ -285,19 +285,19 @@ async fn an_s3_server_holds_an_archive() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_azure_server_holds_an_archive() {
     let Some(url) = variable("QUORATE_TEST_AZ_URL") else { return };
-    course(&url).await;
+    run_suite(&url).await;
     missing_bucket("az://quorate-no-such-container/x").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_google_server_holds_an_archive() {
     let Some(url) = variable("QUORATE_TEST_GS_URL") else { return };
-    course(&url).await;
+    run_suite(&url).await;
     missing_bucket("gs://quorate-no-such-bucket/x").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_replaces_what_it_should_create_is_refused() {
+async fn a_server_that_ignores_create_only_conditions_is_refused() {
     let Some(url) = variable("QUORATE_TEST_LYING_GS_URL") else { return };
     let base = std::env::var("QUORATE_TEST_LYING_GS_BASE").unwrap();
     let options = Options::from([("google_base_url".to_owned(), base)]);
@@ -308,12 +308,12 @@ async fn a_server_that_replaces_what_it_should_create_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_folder_holds_an_archive() {
     let folder = tempfile::tempdir().unwrap();
-    course(&format!("file://{}", folder.path().display())).await;
+    run_suite(&format!("file://{}", folder.path().display())).await;
     marker::check(&below(&format!("file://{}", folder.path().display()), "writers")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_programs_open_what_is_archived() {
+async fn age_and_zstd_open_archived_objects() {
     if variable("QUORATE_TEST_AGE").is_none() {
         return;
     }

@@ -1,6 +1,6 @@
-//! Fuzz targets for what the library shows of its parsers, and for a node's client port; the others stand beside their parsers.
+//! Fuzz targets for the public parsers and a node's client port. Those for private parsers are beside the parsers.
 //!
-//! Leaves out at the port: endpoints that have a node call an address. Their bodies are only parsed here.
+//! Endpoints that make a node connect to an address are not fuzzed through the port; only their bodies are parsed.
 
 #[path = "../src/test_support/fuzz.rs"]
 mod fuzz;
@@ -35,7 +35,7 @@ fn examples(formats: &[&str]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn fuzzed_batches_come_back_as_they_were_read() {
+fn fuzzed_batches_round_trip() {
     let formats = ["commands-v1", "commands-v2", "commands-v4", "commands-v5", "commands-v5-users", "mirrors-v1"];
     fuzz::run(examples(&formats), |bytes| {
         let Ok(commands) = Batch::from(bytes::Bytes::copy_from_slice(bytes)).decode() else { return false };
@@ -161,9 +161,9 @@ const REQUESTS: [(&str, &str, &str); 17] = [
     ("POST /v1/auth/tokens", "", r#"{"user":"ada","ttl_seconds":60}"#),
 ];
 
-/// The status; `None` where a node waits for more, or for something to happen.
+/// The response's status, or `None` if the node waits for more input or for an event.
 fn status_of(address: &str, request: &[u8], patience: Duration) -> Option<u16> {
-    // The length is that of the body as it has become.
+    // Compute `Content-Length` from the mutated body.
     let end = request.windows(4).position(|end| end == b"\r\n\r\n").unwrap_or(request.len());
     let more = format!("\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", request.len().saturating_sub(end + 4));
     let mut stream = TcpStream::connect(address).unwrap();
@@ -175,7 +175,7 @@ fn status_of(address: &str, request: &[u8], patience: Duration) -> Option<u16> {
 }
 
 #[tokio::test]
-async fn fuzzed_requests_meet_no_defect_and_the_node_serves_on() {
+async fn fuzzed_requests_cause_no_internal_error_and_the_node_keeps_serving() {
     let node = support::single_node().await;
     let address = node.url.trim_start_matches("http://");
     let requests = REQUESTS.map(|(line, headers, body)| format!("{line} HTTP/1.1\r\n{headers}\r\n{body}"));

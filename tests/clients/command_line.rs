@@ -15,7 +15,7 @@ use crate::fake::{Reaction, Request, Server, json, nobody, problem};
 
 const RECORD: &str = r#""value":"hello","create_revision":3,"mod_revision":7,"version":2,"lease":0"#;
 
-/// A store that always holds the same.
+/// The fixed responses of the fake server.
 fn react(request: &Request) -> Reaction {
     let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
     let put = r#"{"key":"greeting","create_revision":7,"mod_revision":7,"version":1,"lease":0}"#;
@@ -74,14 +74,14 @@ fn react(request: &Request) -> Reaction {
     }
 }
 
-/// What an order to move the leadership is answered with.
+/// The response to a leadership transfer.
 fn leader(id: u64, moved: bool) -> String {
     format!(r#"{{"leader":{{"id":{id},"name":"n{id}","client_url":"http://h{id}:7480"}},"term":2,"moved":{moved}}}"#)
 }
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 
-/// A place that is well but for a drill, and one that was declared in another cluster.
+/// One backup target that is healthy except for a failed drill, and one that was declared in another cluster.
 const BACKUPS: &str = r#"{"backups":[
     {"name":"main","url":"s3://bucket/prefix","encrypted":true,"durable":true,"active":2,"candidates":[1,2,3],"archived_index":90,
      "archived_revision":80,"rpo_ms":700,"full":null,"full_under_way":true,"objects":7,"bytes":7000,"troubles":[],"origin":"api",
@@ -93,7 +93,7 @@ const BACKUPS: &str = r#"{"backups":[
      "declared":{"name":"old","url":"file:///srv/old"},"idle":"it was declared in the cluster 7","errors":0,"held_entries":null,
      "proofs":null}]}"#;
 
-/// What a change of what is declared answers.
+/// The response to adding or changing a backup target.
 const DECLARED: &str = r#"{"name":"main","dry_run":false,"declared":{"name":"main","url":"s3://bucket/prefix"},
     "store":{"made":true,"can_delete":false,"skew_ms":12,"clusters":[]},"warnings":["objects are NOT encrypted"]}"#;
 
@@ -117,8 +117,8 @@ const CLUSTER: &str = r#"{"cluster_id":5,"term":2,"leader":1,"view":"leader","me
      "matched_index":null,"lag_entries":null,"rtt_ms":null}],
     "quorum":{"voters":1,"needed":1,"reachable":1,"spare":0}}"#;
 
-/// Runs `quorate …` lines of a script. `feed TEXT` is what the next one finds on its standard input, `file NAME TEXT` a
-/// file in its working directory, `half NAME FILE` the first half of another one.
+/// Runs the `quorate …` lines of a script. `feed TEXT` sets the next command's standard input, `file NAME TEXT` creates
+/// a file in the working directory, and `half NAME FILE` creates one with the first half of FILE.
 struct Runner {
     server: Server,
     nobody: String,
@@ -177,7 +177,7 @@ impl goldenscript::Runner for Runner {
             text += "⏎\n";
         }
         for line in errors.lines() {
-            // How many attempts fit into a deadline is chance.
+            // The number of attempts within a deadline varies.
             let line = match line
                 .split_once(" attempted)")
                 .and_then(|(before, after)| Some((before.rsplit_once('(')?.0, after)))
@@ -233,11 +233,11 @@ fn outputs_as_text_and_json() {
 }
 
 #[test]
-fn histories_are_judged_and_what_is_none_is_refused() {
+fn histories_are_checked_and_invalid_files_are_refused() {
     script("history");
 }
 
-/// As a slim container is.
+/// As in a minimal container image.
 #[test]
 fn a_machine_without_root_certificates_speaks_plain_http_and_says_what_tls_lacks() {
     let server = Server::start(|_, request| react(request));
@@ -252,14 +252,14 @@ fn a_machine_without_root_certificates_speaks_plain_http_and_says_what_tls_lacks
     let list = |endpoint: &str| {
         quorate(&["backup", "list", "s3://bucket/x", "--store-option", &format!("endpoint={endpoint}")])
     };
-    let (_, told) = list(&server.url);
-    assert!(told.contains("because of not_found"), "the store was asked: {told}");
-    let (code, told) = list("https://127.0.0.1:9");
-    assert!(code == Some(2) && told.contains("the package ca-certificates"), "{code:?}: {told}");
+    let (_, errors) = list(&server.url);
+    assert!(errors.contains("because of not_found"), "the store was asked: {errors}");
+    let (code, errors) = list("https://127.0.0.1:9");
+    assert!(code == Some(2) && errors.contains("the package ca-certificates"), "{code:?}: {errors}");
 }
 
 #[test]
-fn a_reader_that_leaves_ends_a_command_quietly() {
+fn a_closed_standard_output_ends_a_command_quietly() {
     let server = Server::start(|_, request| react(request));
     for arguments in [&["get", "greeting"][..], &["list"], &["--help"], &["completions", "bash"], &["status"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -296,7 +296,7 @@ fn echo_server() -> (Child, String) {
 }
 
 #[test]
-fn load_has_a_connection_for_each_client_or_does_not_begin() {
+fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
     let (_echo, url) = echo_server();
     let bench = |limit: &str| {
         let mut command = Command::new("sh");
@@ -314,7 +314,7 @@ fn load_has_a_connection_for_each_client_or_does_not_begin() {
 }
 
 #[test]
-fn load_is_reported_for_people_and_for_programs() {
+fn bench_reports_as_text_and_as_json() {
     let (_echo, url) = echo_server();
     let bench = |kind: &str, endpoint: &str, format: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -329,7 +329,7 @@ fn load_is_reported_for_people_and_for_programs() {
         assert!(report["operations"].as_u64() > Some(0) && report["latency_us"]["p99"].as_u64() > Some(0), "{report}");
     }
     let text = String::from_utf8(bench("mixed", url.trim(), "text").stdout).unwrap();
-    // The time that it took, which on a busy machine is more than it was to take.
+    // On a busy machine, the run takes longer than `--duration`.
     let took = text
         .strip_prefix("mixed: 3 clients, 10 keys, 256-byte values, ")
         .and_then(|rest| rest.split_once(" s\n  rate "));
@@ -358,7 +358,7 @@ fn settings_come_from_flags_over_environment_over_file() {
     assert_eq!(refusal(&environment, &["--rtt", "9s"]), "quorate: --rtt is 9s; it must be 1ms to 2s\n");
 }
 
-/// Runs a command at a terminal where somebody types; gives what is seen there.
+/// Runs a command in a pseudo-terminal with this input. Returns the terminal's output.
 fn at_terminal(mut command: Command, typed: &str) -> String {
     let mut terminal = std::fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
     grantpt(&terminal).unwrap();
@@ -366,18 +366,18 @@ fn at_terminal(mut command: Command, typed: &str) -> String {
     let path = OsString::from_vec(ptsname(&terminal, Vec::new()).unwrap().into_bytes());
     let end = || std::fs::File::options().read(true).write(true).open(&path).unwrap();
     let mut child = Child(command.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap());
-    // Its ends are open as long as this is.
+    // `command` holds the terminal's descriptors open.
     drop(command);
     terminal.write_all(typed.as_bytes()).unwrap();
     let mut seen = Vec::new();
-    // It ends with an error once nobody is left at the other end.
+    // The read fails once the child has closed the terminal.
     let _ = terminal.read_to_end(&mut seen);
     child.0.wait().unwrap();
     String::from_utf8(seen).unwrap()
 }
 
 #[test]
-fn at_a_terminal_everything_is_deleted_only_behind_a_yes_to_how_much_that_is() {
+fn deleting_all_keys_at_a_terminal_shows_their_number_and_needs_confirmation() {
     let server = Server::start(|_, request| react(request));
     let delete = |arguments: &[&str], typed: &str| {
         let before = server.requests().len();
@@ -399,13 +399,13 @@ fn at_a_terminal_everything_is_deleted_only_behind_a_yes_to_how_much_that_is() {
 }
 
 #[test]
-fn a_person_is_told_of_variables_that_nothing_reads() {
+fn unknown_environment_variables_cause_a_warning() {
     let server = Server::start(|_, request| react(request));
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.env_clear().env("QUORATE_ENDPOINT", &server.url).env("QUORATE_TIMEOUTS", "1s").args(["get", "greeting"]);
     let seen = at_terminal(command, "");
     assert!(seen.contains("unknown environment variable QUORATE_TIMEOUTS") && seen.contains("hello"), "{seen}");
-    // A node tells it in its log. This one ends at once, since it has no list of members.
+    // A node logs the warning. This one exits at once, because it has no `--initial-cluster`.
     let (directory, addresses) = (tempfile::tempdir().unwrap(), [nobody(), nobody()]);
     let [clients, members] = addresses.each_ref().map(|url| url.trim_start_matches("http://"));
     let mut node = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -416,7 +416,7 @@ fn a_person_is_told_of_variables_that_nothing_reads() {
 }
 
 #[test]
-fn variables_are_read_as_they_are_meant() {
+fn quotes_and_whitespace_around_variables_are_ignored() {
     let server = Server::start(|_, request| react(request));
     let run = |variables: &[(&str, &str)], arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -431,7 +431,7 @@ fn variables_are_read_as_they_are_meant() {
         assert_eq!(output.status.code(), Some(2));
         String::from_utf8(output.stderr).unwrap()
     };
-    // Nothing else is wrong with them.
+    // The only error is about `--rtt`, so the variables were accepted.
     let messy =
         [("QUORATE_NAME", "\"n1\""), ("QUORATE_DATA_DIR", "d\r"), ("QUORATE_JOIN", ""), ("QUORATE_LEARNER", "'true'")];
     assert_eq!(serve(&messy), "quorate: --rtt is 7s; it must be 1ms to 2s\n");

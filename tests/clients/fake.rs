@@ -1,7 +1,6 @@
-//! A tiny HTTP server that breaks off where it is told to, and remembers what it was sent.
+//! A minimal fake HTTP server that records requests, and responds or disconnects as a test specifies.
 //!
-//! Guarantees: every request is recorded before anything is done about it. Leaves out: being an HTTP server; it knows
-//! `Content-Length` and nothing else.
+//! Each request is recorded before the reaction. Bodies need a `Content-Length`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -27,9 +26,9 @@ impl Request {
 /// What the server does about a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Reaction {
-    /// Answers.
+    /// Sends a complete response.
     Answer { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
-    /// Answers, and hangs up without having announced it.
+    /// Sends a complete response, then closes the connection without notice.
     Last { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
     /// Announces the whole answer, sends half of the body and hangs up.
     Half { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
@@ -64,35 +63,35 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// A server that reacts to each request as `react` says; it is given the count of requests before.
+    /// `react` gets the number of earlier requests, and the request.
     pub(crate) fn start(react: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("a bound address"));
         let requests = Arc::new(Mutex::new(Vec::new()));
         let (react, log, hung_up) = (Arc::new(react), requests.clone(), Arc::new(Notify::new()));
-        let told = hung_up.clone();
+        let notify = hung_up.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (react, log, told) = (react.clone(), log.clone(), told.clone());
+                let (react, log, notify) = (react.clone(), log.clone(), notify.clone());
                 // A connection that fails is the client's to notice.
-                std::thread::spawn(move || stream.and_then(|stream| serve(stream, &*react, &log, &told)));
+                std::thread::spawn(move || stream.and_then(|stream| serve(stream, &*react, &log, &notify)));
             }
         });
         Self { url, requests, hung_up }
     }
 
-    /// A server that reacts in turn, and with the last reaction from then on.
+    /// Uses the reactions in order, and then repeats the last one.
     pub(crate) fn script(reactions: impl IntoIterator<Item = Reaction>) -> Self {
         let reactions: Vec<_> = reactions.into_iter().collect();
         Self::start(move |count, _| reactions[count.min(reactions.len() - 1)].clone())
     }
 
-    /// Waits until it has hung up behind a [`Reaction::Last`].
+    /// Waits until the server has closed a connection after a [`Reaction::Last`].
     pub(crate) async fn hung_up(&self) {
         self.hung_up.notified().await;
     }
 
-    /// What it was sent so far.
+    /// The requests received so far.
     pub(crate) fn requests(&self) -> Vec<Request> {
         self.requests.lock().expect("no handler panics").clone()
     }
@@ -143,7 +142,7 @@ fn serve(
             }
             Reaction::HangUp => return stream.shutdown(Shutdown::Both),
             Reaction::Silence => {
-                // Until the client goes.
+                // Block until the client disconnects.
                 let _ = reader.read(&mut [0])?;
                 return Ok(());
             }

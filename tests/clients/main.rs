@@ -1,4 +1,4 @@
-//! The client and the command line against a server that does whatever a test wants.
+//! The client and the command line against a scripted fake server.
 
 mod bundle;
 mod command_line;

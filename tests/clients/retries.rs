@@ -1,4 +1,4 @@
-//! Which call is sent again, where, and what is told when it is not.
+//! Which requests the client retries, at which endpoint, and which error it returns otherwise.
 
 use std::time::Duration;
 
@@ -73,24 +73,24 @@ async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
     }
 }
 
-fn naming(endpoints: &[&str]) -> Client {
+fn idempotent_client(endpoints: &[&str]) -> Client {
     let endpoints = endpoints.iter().map(ToString::to_string);
     Client::builder().endpoints(endpoints).timeout(Duration::from_secs(5)).repeats_writes(true).build().unwrap()
 }
 
 #[tokio::test]
-async fn a_write_that_has_a_name_is_sent_again_under_it_until_its_fate_is_known() {
+async fn a_write_with_an_idempotency_key_is_retried_until_its_outcome_is_known() {
     let unknown = || problem(504, "outcome_unknown", false, "unknown");
     let (broken, other) = (Server::script([Reaction::HangUp]), Server::script([unknown(), put_done()]));
-    assert_eq!(put(&naming(&[&broken.url, &other.url])).await.unwrap(), 7);
+    assert_eq!(put(&idempotent_client(&[&broken.url, &other.url])).await.unwrap(), 7);
     let sent: Vec<_> = broken.requests().into_iter().chain(other.requests()).collect();
     let names: Vec<_> = sent.iter().map(|request| request.header("idempotency-key").unwrap()).collect();
     assert_eq!(other.requests().len(), 2);
     assert!(names.iter().all(|name| *name == names[0] && name.len() == 32), "{names:?}");
-    // Where nobody tells until the deadline it stays unknown, whatever the last attempt met.
+    // If no attempt resolves it before the deadline, the outcome stays unknown, whatever the last error was.
     let lost = Server::start(|attempt, _| if attempt == 0 { Reaction::HangUp } else { unavailable() });
     let options = WriteOptions { timeout: Some(Duration::from_secs(1)), ..WriteOptions::default() };
-    let error = naming(&[&lost.url]).put(&key(), Bytes::new(), options).await.unwrap_err();
+    let error = idempotent_client(&[&lost.url]).put(&key(), Bytes::new(), options).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
 }
 
@@ -99,7 +99,7 @@ fn unavailable() -> Reaction {
 }
 
 #[tokio::test]
-async fn a_cluster_that_takes_no_names_gets_writes_without() {
+async fn the_client_omits_idempotency_keys_if_the_cluster_does_not_support_them() {
     let refusal = |code: &str, detail: &str| {
         let Reaction::Answer { status, headers, body } = problem(409, code, false, "not_applied") else { panic!() };
         let body = String::from_utf8(body).unwrap().replace(&format!("because of {code}"), detail);
@@ -110,7 +110,7 @@ async fn a_cluster_that_takes_no_names_gets_writes_without() {
         ("bad_request", "the header idempotency-key is not available in this version; leave it out"),
     ] {
         let server = Server::script([refusal(code, detail), put_done(), put_done()]);
-        let client = naming(&[&server.url]);
+        let client = idempotent_client(&[&server.url]);
         put(&client).await.unwrap();
         put(&client).await.unwrap();
         let named: Vec<_> =
@@ -130,7 +130,7 @@ async fn the_reason_of_a_rejection_decides_whatever_its_wording() {
         body["reason"] = reason.into();
         let rejection = Reaction::Answer { status, headers, body: body.to_string().into() };
         let server = Server::script([rejection, put_done(), put_done()]);
-        let client = naming(&[&server.url]);
+        let client = idempotent_client(&[&server.url]);
         put(&client).await.unwrap();
         put(&client).await.unwrap();
         let named: Vec<_> =
@@ -146,7 +146,7 @@ async fn a_connection_that_was_closed_while_idle_costs_no_request() {
     let client = client(&[&server.url]);
     put(&client).await.unwrap();
     server.hung_up().await;
-    // The runtime looks what the system has to tell.
+    // Let the runtime notice the closed socket.
     tokio::task::yield_now().await;
     assert_eq!(put(&client).await.unwrap(), 7);
     assert_eq!(server.requests().len(), 2);
@@ -172,7 +172,7 @@ async fn a_write_that_surely_was_not_applied_is_sent_again() {
 }
 
 #[tokio::test]
-async fn a_write_of_unknown_outcome_is_told_as_such_even_if_it_is_retryable() {
+async fn an_unknown_outcome_is_reported_as_unknown_even_if_it_is_retryable() {
     for retryable in [true, false] {
         let server = Server::script([problem(504, "outcome_unknown", retryable, "unknown")]);
         let error = put(&client(&[&server.url])).await.unwrap_err();
@@ -216,7 +216,7 @@ async fn calls_stay_with_the_endpoint_that_answered() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unavailable_within_the_deadline() {
+async fn unreachable_endpoints_give_unavailable_within_the_deadline() {
     let client = Client::builder().endpoints([nobody(), nobody()]).timeout(Duration::from_secs(1)).build().unwrap();
     let began = tokio::time::Instant::now();
     for error in [put(&client).await.unwrap_err(), get(&client).await.unwrap_err()] {
@@ -226,7 +226,7 @@ async fn nobody_there_is_unavailable_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn what_is_no_answer_of_this_store_is_not_taken_for_one() {
+async fn a_response_that_is_not_from_quorate_is_an_error() {
     let page = || Reaction::Answer { status: 200, headers: Vec::new(), body: b"<html>hello".into() };
     let error = get(&client(&[&Server::script([page()]).url])).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { attempts: 1, .. }), "{error}");
@@ -236,7 +236,7 @@ async fn what_is_no_answer_of_this_store_is_not_taken_for_one() {
 }
 
 #[tokio::test]
-async fn an_absent_key_is_an_answer() {
+async fn an_absent_key_is_not_an_error() {
     let server = Server::script([problem(404, "key_not_found", false, "not_applied")]);
     let client = client(&[&server.url]);
     let answer = client.get(&key(), ReadOptions::default()).await.unwrap();
@@ -246,7 +246,7 @@ async fn an_absent_key_is_an_answer() {
 }
 
 #[tokio::test]
-async fn what_was_asked_for_stands_in_the_request() {
+async fn options_are_encoded_in_the_request() {
     let server = Server::start(|_, request| if request.method == "GET" { value() } else { put_done() });
     let client = client(&[&server.url]);
     let consistency = Consistency::Bounded { max_staleness: Duration::from_secs(2) };
@@ -281,7 +281,7 @@ async fn a_listing_follows_its_cursors() {
 }
 
 #[tokio::test]
-async fn asking_for_users_is_repeated_with_the_setup_secret_and_once_that_is_refused_with_the_new_token() {
+async fn enabling_authentication_is_retried_with_the_setup_secret_and_then_with_the_new_token() {
     let done = || json(201, r#"{"id":"1","user":"root","token":"new","expires_unix_ms":null}"#);
     let refused = || problem(401, "unauthenticated", false, "not_applied");
     let (secret, new) = ("Bearer secret", "Bearer new");
@@ -293,8 +293,8 @@ async fn asking_for_users_is_repeated_with_the_setup_secret_and_once_that_is_ref
     ] {
         let server = Server::script(script);
         let client = Client::builder().endpoints([server.url.clone()]).token("secret".to_owned()).build().unwrap();
-        let told = client.enable_auth(&"root".parse().unwrap(), Some("new".into())).await.map(drop);
-        assert!(format!("{told:?}").starts_with(outcome), "{told:?}");
+        let result = client.enable_auth(&"root".parse().unwrap(), Some("new".into())).await.map(drop);
+        assert!(format!("{result:?}").starts_with(outcome), "{result:?}");
         assert_eq!(server.requests().iter().filter_map(|sent| sent.header("authorization")).collect::<Vec<_>>(), shown);
     }
 }

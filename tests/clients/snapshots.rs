@@ -1,4 +1,4 @@
-//! Downloading snapshots: checked, begun anew, never half a file under the name.
+//! Snapshot downloads are verified, restarted after an interruption, and never leave a partial file.
 
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn half() -> Reaction {
     Reaction::Half { status: 200, headers: headers(CONTENT), body: CONTENT.into() }
 }
 
-fn damaged() -> Reaction {
+fn corrupt() -> Reaction {
     Reaction::Answer { status: 200, headers: headers(b"other bytes"), body: CONTENT.into() }
 }
 
@@ -39,7 +39,7 @@ fn client(server: &Server) -> Client {
 }
 
 #[tokio::test]
-async fn a_download_that_broke_off_is_begun_anew() {
+async fn an_interrupted_download_is_restarted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.snapshot");
     let server = Server::script([half(), whole()]);
@@ -51,11 +51,11 @@ async fn a_download_that_broke_off_is_begun_anew() {
 }
 
 #[tokio::test]
-async fn damage_on_the_way_leaves_what_was_there() {
+async fn a_failed_download_keeps_the_existing_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("a.snapshot");
     std::fs::write(&path, "older").unwrap();
-    let error = client(&Server::script([damaged()])).save_snapshot(&path).await.unwrap_err();
+    let error = client(&Server::script([corrupt()])).save_snapshot(&path).await.unwrap_err();
     assert!(matches!(error, Error::Integrity(_)), "{error}");
     let error = client(&Server::script([half()])).save_snapshot(&path).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
@@ -73,14 +73,14 @@ async fn a_snapshot_without_a_digest_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn a_file_that_cannot_be_written_is_this_machines_trouble() {
+async fn an_unwritable_file_is_a_local_error() {
     let server = Server::script([whole()]);
     let error = client(&server).save_snapshot("/nonexistent/a.snapshot".as_ref()).await.unwrap_err();
     assert!(matches!(error, Error::Local { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_snapshot_of_nobody_is_given_up_in_time() {
+async fn a_download_from_an_unreachable_endpoint_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let client = Client::builder().endpoints([nobody()]).timeout(Duration::from_millis(200)).build().unwrap();
     let began = tokio::time::Instant::now();
@@ -96,7 +96,7 @@ fn a_dash_is_standard_output_and_standard_input() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.env_clear().args(arguments).current_dir(&directory).stdin(input).output().unwrap()
     };
-    for (reaction, code) in [(whole(), 0), (half(), 3), (damaged(), 4)] {
+    for (reaction, code) in [(whole(), 0), (half(), 3), (corrupt(), 4)] {
         let server = Server::script([reaction]);
         let output = run(&["snapshot", "save", "-", "--endpoint", &server.url], Stdio::null());
         assert_eq!(output.status.code(), Some(code), "{output:?}");

@@ -1,4 +1,4 @@
-//! Who is served and what is recorded of them: web tokens, rates, and the audit log by its commands.
+//! Access control and auditing: JWTs, rate limits, and the `audit` commands.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::process::{Cluster, Settings, http};
 use crate::registers::Registers;
 
-/// Writes the public key of somebody who signs web tokens into a file; gives what signs.
+/// Writes the JWKS of a new issuer to `path`. Returns a function that signs claims.
 pub(crate) fn issuer(path: &Path) -> impl Fn(&Value) -> String + use<> {
     let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
     let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
@@ -35,12 +35,12 @@ fn quorate(endpoint: &str, token: &str, arguments: &[&str]) -> Output {
 }
 
 #[apply(concurrent_test!)]
-async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members() {
+async fn a_jwt_user_is_authenticated_rate_limited_and_audited_across_members() {
     let dir = tempfile::tempdir().unwrap();
     let sign = issuer(&dir.path().join("jwks.json"));
     let path = dir.path().join("jwks.json").display().to_string();
     let flags = ["--jwt-keys", &path, "--jwt-issuer", "test", "--jwt-audience", "quorate", "--audit", "write:orders/"];
-    // All that the program says of its own, and the libraries that see requests.
+    // Trace Quorate and the libraries that see requests, to check below that no secret is logged.
     let log = ("RUST_LOG".to_owned(), "quorate=trace,hyper=trace,h2=trace,tower=trace,warn".to_owned());
     let flags = Settings::flags(&[&flags[..], &["--client-rate-max", "2"]].concat());
     let mut cluster = Cluster::start(&Settings { env: vec![log], ..flags }).await;
@@ -64,7 +64,7 @@ async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members
     assert_eq!((put(1, "orders/1", &ada).await, put(1, "others/1", &ada).await), (201, 403));
     assert_eq!(put(1, "orders/1", &sign(&claims("others"))).await, 401);
 
-    // Another user, and whoever looks at the node's health, is not held up by one who asks too often.
+    // One user's rate limit affects neither other users nor health checks.
     let mut statuses = Vec::new();
     while !statuses.contains(&429) {
         assert!(statuses.len() < 1_000, "nothing is refused");
@@ -90,10 +90,10 @@ async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members
 
     let secrets = [root.splitn(3, '_').nth(2).unwrap(), ada.rsplit('.').next().unwrap()];
     for node in &cluster.nodes {
-        assert!(secrets.iter().all(|secret| !node.said().contains(secret)), "{} tells secrets", node.name);
+        assert!(secrets.iter().all(|secret| !node.said().contains(secret)), "{} logs secrets", node.name);
     }
 
-    // Somebody who may write the file of a node makes another one of ada.
+    // Tamper with a node's audit log: attribute one of ada's records to bob.
     cluster.nodes[1].terminate().await;
     let folder = cluster.nodes[1].dir.join("audit");
     let file = std::fs::read_dir(&folder).unwrap().next().unwrap().unwrap().path();
@@ -104,20 +104,20 @@ async fn a_user_is_known_by_a_web_token_and_what_they_do_is_found_on_all_members
     let changed = 1 + text.lines().position(|line| line.contains("orders/1")).unwrap();
     std::fs::write(&file, text.replacen("\"user\":\"ada\"", "\"user\":\"bob\"", 1)).unwrap();
     let refused = verify(&[]);
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(4), "{told}");
-    assert!(told.contains(&format!("{}:{changed}: this record was changed", file.display())), "{told}");
-    // The end is cut off: only who kept a hash notices.
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(4), "{stderr}");
+    assert!(stderr.contains(&format!("{}:{changed}: this record was changed", file.display())), "{stderr}");
+    // Truncation is detected only with a hash that was saved earlier.
     std::fs::write(&file, text.lines().take(2).map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     assert_eq!((verify(&[]).status.code(), verify(&["--holds", &hash]).status.code()), (Some(0), Some(4)));
 }
 
 #[apply(concurrent_test!)]
-async fn users_are_asked_for_under_load_and_all_members_refuse_the_same_writes() {
+async fn all_members_reject_the_same_writes_when_authentication_is_enabled_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let token = format!("quorate_0123456789abcdef_{}", "A".repeat(43));
     let mut load = Registers::start_with(Access { tls: None, token: Some(token.clone()) }, &cluster.endpoints());
-    let nameless = cluster.nodes.iter().map(async |node| {
+    let anonymous = cluster.nodes.iter().map(async |node| {
         let (client, url) = (http(), node.url(&format!("/v1/kv/{}", node.name)));
         for value in 0_u32..100_000 {
             let status = client.put(&url).body(value.to_string()).send().await.unwrap().status();
@@ -125,15 +125,15 @@ async fn users_are_asked_for_under_load_and_all_members_refuse_the_same_writes()
                 return (node.name.clone(), value);
             }
         }
-        panic!("{} serves everybody", node.name);
+        panic!("{} still accepts anonymous writes", node.name);
     });
     let enable = async {
         load.acknowledged(100).await;
         let order = http().post(cluster.nodes[1].url("/v1/auth/enable")).json(&json!({"user": "root", "token": token}));
         assert_eq!(order.send().await.unwrap().status(), 201);
     };
-    let (refused, ()) = tokio::join!(futures::future::join_all(nameless), enable);
-    // What it applies anew must end as it did the first time.
+    let (refused, ()) = tokio::join!(futures::future::join_all(anonymous), enable);
+    // Replaying the log must give the same results as the first time.
     cluster.nodes[2].kill();
     cluster.nodes[2].start();
     cluster.ready().await;

@@ -1,4 +1,4 @@
-//! What an operator is told by members that are left when others are gone, without a leader too.
+//! Alarms and metrics of the surviving members when others are down, with or without a leader.
 
 use std::process::{Command, Output};
 
@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use crate::disk::{Disk, Fault};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
-/// What `quorate alarms` prints, asked of one node.
+/// The output of `quorate alarms` against one node.
 fn alarms(node: &Member, flags: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let Output { stdout, stderr, .. } =
@@ -16,8 +16,8 @@ fn alarms(node: &Member, flags: &[&str]) -> String {
     format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr))
 }
 
-/// Waits until `quorate alarms` tells this, in a table or beside it.
-async fn told(node: &Member, what: &[&str]) {
+/// Waits until the output of `quorate alarms` contains all of these strings.
+async fn await_alarm_output(node: &Member, what: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = alarms(node, &[]);
@@ -29,8 +29,8 @@ async fn told(node: &Member, what: &[&str]) {
     }
 }
 
-/// Waits until no alarm stands and all members say so. The disk of this machine may be full as it likes.
-async fn all_is_well(node: &Member) {
+/// Waits until all members respond and none has an alarm. Ignores disk alarms: the test machine's disk may be full.
+async fn await_no_alarms(node: &Member) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = alarms(node, &["--output", "json"]);
@@ -61,24 +61,24 @@ pub(crate) async fn reaches(node: &Member, name: &str, value: f64) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_lost_quorum_is_an_alarm_and_a_figure_until_it_is_back() {
+async fn quorum_loss_shows_in_alarms_and_metrics_until_the_quorum_is_back() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     cluster.ready().await;
     let leader = cluster.leader().await;
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let names = [one, other].map(|at| cluster.nodes[at].name.clone());
     let left = &cluster.nodes[leader];
-    all_is_well(left).await;
+    await_no_alarms(left).await;
     reaches(left, "quorate_raft_has_leader", 1.0).await;
     reaches(left, "quorate_raft_has_quorum", 1.0).await;
 
-    // One that is away for a moment is no alarm, but nobody knows what stands there.
+    // A short outage of one member raises no alarm, but the member is listed as not responding.
     cluster.nodes[one].kill();
-    told(&cluster.nodes[leader], &[&names[0], "did not answer"]).await;
+    await_alarm_output(&cluster.nodes[leader], &[&names[0], "did not answer"]).await;
     cluster.nodes[other].kill();
     let left = &cluster.nodes[leader];
     reaches(left, "quorate_raft_has_leader", 0.0).await;
-    told(left, &["quorum_lost", "1 of 3 voters", &names[0], &names[1], "did not answer"]).await;
+    await_alarm_output(left, &["quorum_lost", "1 of 3 voters", &names[0], &names[1], "did not answer"]).await;
     reaches(left, "quorate_raft_has_quorum", 0.0).await;
     let wait = ["status", "--wait", "300ms", "--endpoint", &left.url("")];
     assert_eq!(Command::new(env!("CARGO_BIN_EXE_quorate")).args(wait).output().unwrap().status.code(), Some(3));
@@ -89,12 +89,12 @@ async fn a_lost_quorum_is_an_alarm_and_a_figure_until_it_is_back() {
     cluster.nodes[other].start();
     cluster.ready().await;
     let left = &cluster.nodes[leader];
-    all_is_well(left).await;
+    await_no_alarms(left).await;
     reaches(left, "quorate_raft_has_leader", 1.0).await;
 }
 
 #[apply(concurrent_test!)]
-async fn a_follower_that_has_lost_its_leader_knows_none() {
+async fn a_follower_without_a_quorum_reports_no_leader() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     cluster.ready().await;
     let leader = cluster.leader().await;
@@ -103,7 +103,7 @@ async fn a_follower_that_has_lost_its_leader_knows_none() {
     cluster.nodes[one].kill();
     let left = &cluster.nodes[other];
     reaches(left, "quorate_raft_has_leader", 0.0).await;
-    told(left, &["quorum_lost"]).await;
+    await_alarm_output(left, &["quorum_lost"]).await;
 }
 
 #[apply(concurrent_test!)]
@@ -112,10 +112,10 @@ async fn an_fsync_that_hangs_is_an_alarm_until_it_ends() {
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    disks[follower].set(Fault::SyncHolds);
+    disks[follower].set(Fault::SyncHangs);
     crate::catch_up::put(&cluster.nodes[leader], "key", "value".into()).await;
     reaches(&cluster.nodes[follower], "quorate_alarm{name=\"disk_stalled\",subject=\"log\"}", 1.0).await;
-    told(&cluster.nodes[leader], &["disk_stalled"]).await;
-    disks[follower].clear(Fault::SyncHolds);
-    all_is_well(&cluster.nodes[leader]).await;
+    await_alarm_output(&cluster.nodes[leader], &["disk_stalled"]).await;
+    disks[follower].clear(Fault::SyncHangs);
+    await_no_alarms(&cluster.nodes[leader]).await;
 }

@@ -21,7 +21,7 @@ use crate::recovering::recover;
 const LEASES: [(i64, u64); 5] =
     [(1, 3_600), (-31, 91 * 86_400), (i64::MIN, 9_000_000_000), (i64::MAX, 7_200), ((1 << 53) + 1, 400 * 86_400)];
 
-/// What has a meaning in URLs, JSON, UTF-8 or key ranges.
+/// Bytes with a special meaning in URLs, JSON, UTF-8 or key ranges.
 const FRAGMENTS: [&[u8]; 16] = [
     b".",
     b"..",
@@ -211,7 +211,7 @@ async fn revisions_rise_across_recoveries_restores_of_earlier_states_and_a_promo
     let (_, warning) =
         quorate(&standby, &[&["restore", "plan", "--bump-revision=1000", "--from"][..], &earlier].concat());
     assert!(warning.contains("fencing tokens go back"), "{warning}");
-    // None of these archives, so nothing records their revisions.
+    // These clusters have no backup target, so nothing records their revisions.
     for (name, source) in [("second", &earlier[..]), ("third", &[file.to_str().unwrap()]), ("fourth", &earlier)] {
         revisions.push(put(&restore(&archived, name, source).await, b"key", b"", 0).await);
     }

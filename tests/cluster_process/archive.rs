@@ -1,7 +1,7 @@
-//! Off-site copies: everything that clients were told is in the archive, whatever happens to the nodes and to the store.
+//! Off-site archiving: every acknowledged write reaches the archive, despite failures of nodes and of the store.
 //!
-//! The archive is a folder. It is read back as a restore would: the oldest full snapshot, then every entry behind it through
-//! the state machine. What comes out must be what the nodes have, hash for hash.
+//! The archive is a directory. The tests read it as a restore would: they load the oldest full snapshot and apply every
+//! later entry. The resulting state hash must equal that of the nodes.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -23,10 +23,10 @@ use quorate::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LogPosition};
 use tokio::time::{Instant, sleep};
 
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
-/// The name of the place in all tests.
+/// The name of the backup target in all tests.
 const MAIN: &str = "main";
 
 /// A cluster that archives to a folder beside its directories.
@@ -36,7 +36,7 @@ pub(crate) struct Archived {
 }
 
 impl Archived {
-    /// `more` stands in the block, `flags` go to the nodes.
+    /// `more` is appended to the `[[backup]]` block; `flags` are passed to the nodes.
     pub(crate) async fn start(more: &str, flags: &[&str]) -> Self {
         Self::start_as(more, &Settings::flags(flags)).await
     }
@@ -76,7 +76,7 @@ impl Archived {
         Catalogue::read(&self.repository(), self.id().await).await.unwrap()
     }
 
-    /// How the place stands, as some node tells it, once it is so.
+    /// Waits until some node reports a status of the target that satisfies `holds`, and returns it.
     async fn until(&self, what: &str, mut holds: impl FnMut(&BackupInfo) -> bool) -> BackupInfo {
         let deadline = Instant::now() + PATIENCE;
         let mut last = None;
@@ -99,7 +99,7 @@ impl Archived {
         self.until("it is archived", |info| info.archived_index >= Some(index)).await
     }
 
-    /// Which node archives.
+    /// The index of the node that is archiving.
     async fn active(&self) -> usize {
         let info = self.until("a node archives", |info| info.active.is_some()).await;
         let id = info.active.unwrap();
@@ -111,8 +111,8 @@ impl Archived {
         panic!("node {id} does not answer");
     }
 
-    /// Waits until all that the nodes have is archived, and holds the archive against it and what clients were told.
-    async fn check(&self, told: &Told, keys: &Identities) {
+    /// Waits for the archive to catch up, then compares it with the nodes' state and the clients' write outcomes.
+    async fn check(&self, outcomes: &Outcomes, keys: &Identities) {
         let status = self.cluster.converged().await;
         self.archived(status.applied_index.unwrap()).await;
         let machine = self.replayed(keys).await;
@@ -120,17 +120,17 @@ impl Archived {
         assert_eq!(applied.revision.get(), status.revision);
         assert_eq!(format!("{:032x}", applied.hash), status.state_hash, "the archive gives another state");
         let view = machine.reader().view();
-        for (key, revision) in &told.acknowledged {
+        for (key, revision) in &outcomes.acknowledged {
             let found = view.get(&Key::new(key.clone()).unwrap()).unwrap();
             let found = found.map(|record| record.meta.mod_revision.get());
             assert_eq!(found, Some(*revision), "{key} was acknowledged, and is not in the archive");
         }
-        for key in &told.refused {
+        for key in &outcomes.refused {
             assert!(view.get(&Key::new(key.clone()).unwrap()).unwrap().is_none(), "{key} was refused");
         }
     }
 
-    /// The state that the archive gives, from its oldest full snapshot on.
+    /// Rebuilds the state from the archive, starting at its oldest full snapshot.
     async fn replayed(&self, keys: &Identities) -> StateMachine {
         let (repository, chain) = (self.repository(), self.catalogue().await);
         let full = (*chain.fulls().first().expect("a full snapshot")).clone();
@@ -180,13 +180,13 @@ fn loaded(snapshot: &[u8]) -> StateMachine {
     StateMachine::open(engine, StateConfig::default()).unwrap()
 }
 
-/// What stands in the place of the folder while the store is away.
-struct Away<'a> {
+/// Simulates an outage of the store by replacing its directory with a file.
+struct StoreOutage<'a> {
     folder: &'a Path,
     aside: PathBuf,
 }
 
-impl<'a> Away<'a> {
+impl<'a> StoreOutage<'a> {
     fn begin(folder: &'a Path) -> Self {
         let aside = folder.with_extension("aside");
         std::fs::rename(folder, &aside).unwrap();
@@ -200,42 +200,42 @@ impl<'a> Away<'a> {
     }
 }
 
-/// The alarms that stand, but for those about the disk of this machine.
+/// The active alarms, except those about the test machine's disk.
 async fn alarms(node: &Member) -> Vec<String> {
     let asked = http().get(node.url("/v1/alarms")).timeout(PATIENCE).send().await.unwrap();
     let reply: AlarmsReply = asked.json().await.unwrap();
     reply.alarms.into_iter().map(|alarm| alarm.name).filter(|name| !name.starts_with("disk_")).collect()
 }
 
-/// Writes one key, answered once it is off-site; the status and the body of the answer.
+/// Writes one key with off-site durability. Returns the response's status and body.
 async fn put_offsite(node: &Member, key: &str, timeout: &str) -> (u16, String) {
     let request = http().put(node.url(&format!("/v1/kv/{key}?durability=offsite")));
     let answer = request.header("quorate-timeout", timeout).body("value").send().await.unwrap();
     (answer.status().as_u16(), answer.text().await.unwrap())
 }
 
-/// Who tells of damage to an archive or a log. Others may warn of the machine.
-const TELL_OF_DAMAGE: [&str; 4] = ["quorate::backup", "quorate::node::archiving", "chunked_wal", "raft_log"];
+/// Log targets that report corruption of an archive or a log. Other targets may warn about the test machine.
+const CORRUPTION_LOG_TARGETS: [&str; 4] = ["quorate::backup", "quorate::node::archiving", "chunked_wal", "raft_log"];
 
 #[apply(concurrent_test!)]
-async fn a_first_start_warns_of_a_misspelled_variable_and_of_no_damage() {
-    // What is logged by default.
+async fn a_first_start_warns_of_a_misspelled_variable_but_not_of_corruption() {
+    // Use the default log filter.
     let env = vec![("RUST_LOG".into(), String::new()), ("QUORATE_DATADIR".into(), "data".into())];
     let archived = Archived::start_as("flush_interval = '100ms'", &Settings { env, ..Settings::default() }).await;
-    archived.until("it is begun", |info| info.active.is_some() && info.full.is_some()).await;
+    archived.until("the archive exists", |info| info.active.is_some() && info.full.is_some()).await;
     for node in &archived.cluster.nodes {
         let said = node.said();
-        let told: Vec<_> = said.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
-        assert!(told.iter().any(|line| line.contains("QUORATE_DATADIR")), "{told:#?}");
-        let is_of_damage = |line: &&str| TELL_OF_DAMAGE.iter().any(|who| line.contains(who));
+        let warnings: Vec<_> = said.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
+        assert!(warnings.iter().any(|line| line.contains("QUORATE_DATADIR")), "{warnings:#?}");
+        let reports_corruption = |line: &&str| CORRUPTION_LOG_TARGETS.iter().any(|who| line.contains(who));
         let damage: Vec<_> =
-            told.into_iter().filter(is_of_damage).filter(|line| !line.contains("NOT encrypted")).collect();
+            warnings.into_iter().filter(reports_corruption).filter(|line| !line.contains("NOT encrypted")).collect();
         assert!(damage.is_empty(), "{}: {damage:#?}", node.name);
     }
 }
 
 #[apply(concurrent_test!)]
-async fn everything_acknowledged_is_in_the_encrypted_archive_and_small_objects_become_few() {
+async fn the_encrypted_archive_has_every_acknowledged_write_and_merges_small_objects() {
     let (private, public) = Identities::generate();
     let more = format!("recipients = ['{public}']\nmerge_interval = '2s'\nflush_interval = '200ms'");
     let archived = Archived::start(&more, &[]).await;
@@ -243,8 +243,8 @@ async fn everything_acknowledged_is_in_the_encrypted_archive_and_small_objects_b
     load.acknowledged(400).await;
     archived.until("objects are merged", |info| info.archived_index > Some(0) && info.objects > 2).await;
     sleep(Duration::from_secs(12)).await;
-    let told = load.stop().await;
-    archived.check(&told, &private).await;
+    let outcomes = load.stop().await;
+    archived.check(&outcomes, &private).await;
     let chain = archived.catalogue().await;
     assert!(chain.objects().all(|object| is_encrypted(&object.name)));
     let manifests = chain.head().unwrap().seq;
@@ -252,7 +252,7 @@ async fn everything_acknowledged_is_in_the_encrypted_archive_and_small_objects_b
 }
 
 #[apply(concurrent_test!)]
-async fn killing_whoever_archives_under_load_leaves_no_gap() {
+async fn killing_the_archiver_under_load_leaves_no_gap() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let mut load = Load::start(&archived.cluster.endpoints(), 4);
     for _ in 0..3 {
@@ -262,20 +262,20 @@ async fn killing_whoever_archives_under_load_leaves_no_gap() {
         let killed = archived.cluster.nodes[at].status().await.unwrap().id;
         archived.cluster.nodes[at].kill();
         let before = archived.until("another archives", |info| info.active.is_some_and(|id| id != killed)).await;
-        archived.until("it goes on", |info| info.archived_index > before.archived_index).await;
+        archived.until("archiving resumes", |info| info.archived_index > before.archived_index).await;
         archived.cluster.nodes[at].start();
         archived.cluster.nodes[at].ready().await;
     }
-    let told = load.stop().await;
-    archived.check(&told, &Identities::default()).await;
+    let outcomes = load.stop().await;
+    archived.check(&outcomes, &Identities::default()).await;
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_goes_on_after_all_nodes_were_killed() {
+async fn archiving_resumes_after_all_nodes_were_killed() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
-    // Killed before that, two nodes may begin the archive at once, each with a snapshot of its own.
-    archived.until("it has begun", |info| info.full.is_some()).await;
-    let mut all = Told::default();
+    // After an earlier kill, two nodes might start the archive at once, each with its own snapshot.
+    archived.until("the archive exists", |info| info.full.is_some()).await;
+    let mut all = Outcomes::default();
     for _ in 0..3 {
         let mut load = Load::start(&archived.cluster.endpoints(), 3);
         load.acknowledged(200).await;
@@ -288,7 +288,7 @@ async fn an_archive_goes_on_after_all_nodes_were_killed() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_write_that_asks_for_it_is_answered_only_once_it_is_off_site() {
+async fn an_offsite_write_is_acknowledged_only_after_it_is_archived() {
     let archived = Archived::start("flush_interval = '1h'", &[]).await;
     archived.until("a node archives", |info| info.active.is_some() && info.full.is_some()).await;
     let mut took = Duration::ZERO;
@@ -300,10 +300,10 @@ async fn a_write_that_asks_for_it_is_answered_only_once_it_is_off_site() {
         assert_eq!(status, 201, "{body}");
         let machine = archived.replayed(&Identities::default()).await;
         let found = machine.reader().view().get(&Key::new(key.clone()).unwrap()).unwrap();
-        assert!(found.is_some(), "{key} was told to be off-site");
+        assert!(found.is_some(), "{key} was acknowledged as off-site");
     }
     println!("{:?} each", took / 30);
-    // Nobody waits for the others.
+    // Ordinary writes do not wait for the archive.
     let asked = http().put(archived.cluster.nodes[0].url("/v1/kv/plain")).body("value").send().await.unwrap();
     assert_eq!(asked.status(), 201);
     let wrong =
@@ -312,11 +312,11 @@ async fn a_write_that_asks_for_it_is_answered_only_once_it_is_off_site() {
 }
 
 #[apply(concurrent_test!)]
-async fn without_the_store_writes_go_on_an_alarm_stands_and_the_truth_is_told() {
+async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
-    archived.until("it is well", |info| info.active.is_some() && info.troubles.is_empty() && info.full.is_some()).await;
+    archived.until("the target is healthy", |info| info.active.is_some() && info.troubles.is_empty() && info.full.is_some()).await;
     assert_eq!(alarms(&archived.cluster.nodes[0]).await, Vec::<String>::new());
-    let away = Away::begin(&archived.folder);
+    let outage = StoreOutage::begin(&archived.folder);
     let mut load = Load::start(&archived.cluster.endpoints(), 2);
     load.acknowledged(300).await;
     let deadline = Instant::now() + PATIENCE;
@@ -329,26 +329,26 @@ async fn without_the_store_writes_go_on_an_alarm_stands_and_the_truth_is_told() 
     assert_eq!((status, problem.code.as_str(), problem.retryable), (504, "not_offsite", false));
     assert_eq!(problem.outcome, OutcomeKind::Applied);
     let read = http().get(archived.cluster.nodes[0].url("/v1/kv/late")).send().await.unwrap();
-    assert_eq!(read.status(), 200, "it was done");
+    assert_eq!(read.status(), 200, "the write was committed");
     load.acknowledged(300).await;
-    away.end();
+    outage.end();
     let (status, body) = put_offsite(&archived.cluster.nodes[2], "again", "40s").await;
     assert_eq!(status, 201, "{body}");
     while !alarms(&archived.cluster.nodes[1]).await.is_empty() {
         assert!(Instant::now() < deadline + PATIENCE, "the alarm stays");
         sleep(POLL).await;
     }
-    let told = load.stop().await;
-    archived.check(&told, &Identities::default()).await;
+    let outcomes = load.stop().await;
+    archived.check(&outcomes, &Identities::default()).await;
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_that_is_emptied_is_an_alarm_and_counts_for_nothing_until_it_is_begun_anew() {
+async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_recreated() {
     let archived = Archived::start("flush_interval = '1h'", &[]).await;
-    archived.until("it is well", |info| info.active.is_some() && info.full.is_some()).await;
+    archived.until("the target is healthy", |info| info.active.is_some() && info.full.is_some()).await;
     let (status, body) = put_offsite(&archived.cluster.nodes[0], "before", "40s").await;
     assert_eq!(status, 201, "{body}");
-    // All of it, the marker included, as somebody does who takes it for another folder.
+    // Delete everything, including the marker, as an operator might by mistake.
     std::fs::remove_dir_all(&archived.folder).unwrap();
     std::fs::create_dir(&archived.folder).unwrap();
     for number in 0..5 {
@@ -357,7 +357,7 @@ async fn an_archive_that_is_emptied_is_an_alarm_and_counts_for_nothing_until_it_
         if status == 201 {
             let machine = archived.replayed(&Identities::default()).await;
             let found = machine.reader().view().get(&Key::new(key.clone()).unwrap()).unwrap();
-            assert!(found.is_some(), "{key} was told to be off-site");
+            assert!(found.is_some(), "{key} was acknowledged as off-site");
         } else {
             assert!(body.contains("not_offsite"), "{body}");
         }
@@ -368,17 +368,17 @@ async fn an_archive_that_is_emptied_is_an_alarm_and_counts_for_nothing_until_it_
     for key in ["before", "behind/0", "last"] {
         assert!(machine.reader().view().get(&Key::new(key.to_owned()).unwrap()).unwrap().is_some(), "{key}");
     }
-    let told = alarms(&archived.cluster.nodes[2]).await;
-    assert!(told.contains(&"backup_lost".to_owned()), "it stands though a new archive was begun: {told:?}");
+    let active = alarms(&archived.cluster.nodes[2]).await;
+    assert!(active.contains(&"backup_lost".to_owned()), "the alarm must outlast the start of a new archive: {active:?}");
 }
 
 #[apply(concurrent_test!)]
-async fn a_log_removed_before_it_was_archived_is_bridged_and_told() {
+async fn a_log_purged_before_archiving_is_bridged_by_a_full_snapshot_and_raises_an_alarm() {
     let archived = Archived::start("flush_interval = '100ms'", &["--snapshot-log-bytes", "64KiB"]).await;
-    archived.until("it is well", |info| info.active.is_some() && info.full.is_some()).await;
+    archived.until("the target is healthy", |info| info.active.is_some() && info.full.is_some()).await;
     let before = archived.archived(1).await.archived_index;
-    let away = Away::begin(&archived.folder);
-    // Far more than is held for the archive on any node.
+    let outage = StoreOutage::begin(&archived.folder);
+    // Write far more than any node retains for the archive.
     let deadline = Instant::now() + PATIENCE;
     loop {
         let mut behind = true;
@@ -389,11 +389,11 @@ async fn a_log_removed_before_it_was_archived_is_bridged_and_told() {
             break;
         }
         assert!(Instant::now() < deadline, "the log is not removed");
-        // They take room in the log, and none in the snapshot, whose size makes the next one due.
+        // Overwrites grow the log but not the snapshot, whose size sets the threshold for the next snapshot.
         let put = http().put(archived.cluster.nodes[0].url("/v1/kv/large")).body(vec![b'='; 64 * 1024]);
         assert!(put.send().await.unwrap().status().is_success());
     }
-    away.end();
+    outage.end();
     let status = archived.cluster.converged().await;
     archived.archived(status.applied_index.unwrap()).await;
     assert!(alarms(&archived.cluster.nodes[0]).await.contains(&"backup_gap".to_owned()));
@@ -467,7 +467,7 @@ async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_re
         assert_eq!(leases, [now[0].lease; 3], "keys that shared a lease still share one");
     };
 
-    // What a run leaves that is interrupted after its first transaction.
+    // Simulate a restore that was interrupted after its first transaction.
     client.delete_range(&KeyRange::new("p/1023", Some("p0".into())).unwrap(), options).await.unwrap();
     let (code, result, errors) = restore(&[]);
     assert_eq!((code, &result["already_restored"]), (Some(0), &1_023.into()), "{result} {errors}");

@@ -54,7 +54,7 @@ impl Pending {
     }
 
     /// Sends the head of an anonymous request that creates an administrator, and no body. Returns the status that refuses it.
-    async fn refusal_of_stranger(node: &Member) -> u16 {
+    async fn anonymous_status(node: &Member) -> u16 {
         let admin = json!({ "roles": ["admin"], "password": "long enough" });
         match Self::open(node, "", "PUT /v1/auth/users/x", &admin).await {
             // A node also asks for a body that it is going to discard.
@@ -82,7 +82,7 @@ async fn ask(node: &Member, authorization: &str, line: &str, body: Value) -> (u1
     (response.status().as_u16(), response.json().await.unwrap_or_default())
 }
 
-async fn done(node: &Member, authorization: &str, line: &str, body: Value) -> Value {
+async fn request_ok(node: &Member, authorization: &str, line: &str, body: Value) -> Value {
     let (status, reply) = ask(node, authorization, line, body).await;
     assert!(status < 300, "{line}: {reply}");
     reply
@@ -93,13 +93,13 @@ fn bearer(reply: &Value) -> String {
 }
 
 async fn enable(node: &Member) -> String {
-    bearer(&done(node, "", "POST /v1/auth/enable", json!({ "user": "root" })).await)
+    bearer(&request_ok(node, "", "POST /v1/auth/enable", json!({ "user": "root" })).await)
 }
 
 /// Creates the administrator `eve`, and returns her new token.
 async fn second_admin(node: &Member, root: &str) -> Value {
-    done(node, root, "PUT /v1/auth/users/eve", json!({ "roles": ["admin"] })).await;
-    done(node, root, "POST /v1/auth/tokens", json!({ "user": "eve" })).await
+    request_ok(node, root, "PUT /v1/auth/users/eve", json!({ "roles": ["admin"] })).await;
+    request_ok(node, root, "POST /v1/auth/tokens", json!({ "user": "eve" })).await
 }
 
 /// One running node, below the level at which `apply` checks credentials or at the newest.
@@ -113,7 +113,7 @@ async fn single(is_old: bool, flags: &[&str]) -> Cluster {
     }
     cluster.start_all().await;
     if !is_old {
-        done(&cluster.nodes[0], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
+        request_ok(&cluster.nodes[0], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
     }
     cluster
 }
@@ -158,29 +158,29 @@ async fn a_pending_request_is_authorized_when_its_body_arrives() {
     for is_old in [true, false] {
         let cluster = single(is_old, &[]).await;
         let node = &cluster.nodes[0];
-        let of_stranger = pending_changes(node, "").await;
+        let anonymous = pending_changes(node, "").await;
         let second_enable = Pending::open(node, "", "POST /v1/auth/enable", &json!({ "user": "eve" })).await.unwrap();
         let root = enable(node).await;
-        all_end_with(of_stranger, 401).await;
+        all_end_with(anonymous, 401).await;
         second_enable.ends_with(409).await;
 
         let revoke = |token: &Value| format!("DELETE /v1/auth/tokens/{}", token["id"].as_str().unwrap());
         let token = second_admin(node, &root).await;
         let pending = pending_changes(node, &bearer(&token)).await;
-        done(node, &root, &revoke(&token), Value::Null).await;
+        request_ok(node, &root, &revoke(&token), Value::Null).await;
         all_end_with(pending, 401).await;
 
         let pending = pending_changes(node, &bearer(&second_admin(node, &root).await)).await;
-        done(node, &root, "PUT /v1/auth/users/eve", json!({ "roles": [] })).await;
+        request_ok(node, &root, "PUT /v1/auth/users/eve", json!({ "roles": [] })).await;
         all_end_with(pending, 403).await;
 
         let pending = pending_changes(node, &bearer(&second_admin(node, &root).await)).await;
-        done(node, &root, "DELETE /v1/auth/users/eve", Value::Null).await;
+        request_ok(node, &root, "DELETE /v1/auth/users/eve", Value::Null).await;
         all_end_with(pending, 401).await;
 
         assert_eq!(ask(node, &root, "GET /v1/auth/users/eve", Value::Null).await.0, 404);
         assert_eq!(ask(node, &root, "GET /v1/kv/late", Value::Null).await.0, 404);
-        let level = done(node, &root, "GET /v1/status", Value::Null).await["format"]["level"].as_u64().unwrap();
+        let level = request_ok(node, &root, "GET /v1/status", Value::Null).await["format"]["level"].as_u64().unwrap();
         assert_eq!(level < u64::from(Level::CHECKED_APPLY.get()), is_old);
         // A caller that keeps its permission is served, however late its body is.
         Pending::open(node, &root, "PUT /v1/kv/late", &json!("v")).await.unwrap().ends_with(201).await;
@@ -197,10 +197,10 @@ async fn a_pending_request_fails_once_its_password_is_changed_or_its_jwt_has_exp
         let cluster = single(is_old, &flags).await;
         let node = &cluster.nodes[0];
         let root = enable(node).await;
-        done(node, &root, "PUT /v1/auth/users/eve", json!({ "roles": ["admin"], "password": "password" })).await;
+        request_ok(node, &root, "PUT /v1/auth/users/eve", json!({ "roles": ["admin"], "password": "password" })).await;
         // eve:password
         let pending = pending_changes(node, "Basic ZXZlOnBhc3N3b3Jk").await;
-        done(node, &root, "PUT /v1/auth/users/eve", json!({ "password": "another one" })).await;
+        request_ok(node, &root, "PUT /v1/auth/users/eve", json!({ "password": "another one" })).await;
         all_end_with(pending, 401).await;
 
         let (jwt, pending) = loop {
@@ -228,8 +228,8 @@ async fn a_node_that_has_not_joined_refuses_all_but_probes_and_monitoring() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
     node.start();
-    crate::recovering::says(node, "starting").await;
-    assert_eq!(Pending::refusal_of_stranger(node).await, 503);
+    crate::recovering::await_log(node, "starting").await;
+    assert_eq!(Pending::anonymous_status(node).await, 503);
     for path in ["/v1/auth", "/v1/auth/users", "/v1/auth/tokens", "/v1/syncs", "/v1/kv/a?consistency=stale"] {
         assert_eq!(ask(node, "", &format!("GET {path}"), Value::Null).await.0, 503, "{path}");
     }
@@ -239,12 +239,12 @@ async fn a_node_that_has_not_joined_refuses_all_but_probes_and_monitoring() {
 }
 
 /// Starts a node, and sends anonymous requests from its first moment until it answers that authentication is required.
-async fn serves_no_stranger_from_its_start(node: &mut Member, is_alone: bool) {
+async fn assert_rejects_anonymous_from_start(node: &mut Member, is_alone: bool) {
     node.start();
     let deadline = Instant::now() + PATIENCE;
     loop {
         assert!(Instant::now() < deadline, "{} does not start", node.name);
-        let put = Pending::refusal_of_stranger(node).await;
+        let put = Pending::anonymous_status(node).await;
         assert!(matches!(put, 0 | 401 | 503), "{}: {put}", node.name);
         if put == 0 {
             sleep(POLL / 10).await;
@@ -260,34 +260,34 @@ async fn serves_no_stranger_from_its_start(node: &mut Member, is_alone: bool) {
 }
 
 #[apply(concurrent_test!)]
-async fn no_member_serves_a_stranger_after_a_kill_right_after_authentication_was_enabled() {
+async fn no_member_serves_anonymous_requests_after_a_kill_right_after_authentication_was_enabled() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let (follower, absent) = ((leader + 1) % 3, (leader + 2) % 3);
     // The level can't be raised once a member is down.
-    done(&cluster.nodes[leader], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
-    done(&cluster.nodes[leader], "", "PUT /v1/kv/secret", json!("v")).await;
-    done(&cluster.nodes[absent], "", "GET /v1/kv/secret", Value::Null).await;
+    request_ok(&cluster.nodes[leader], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
+    request_ok(&cluster.nodes[leader], "", "PUT /v1/kv/secret", json!("v")).await;
+    request_ok(&cluster.nodes[absent], "", "GET /v1/kv/secret", Value::Null).await;
     cluster.nodes[absent].terminate().await;
     enable(&cluster.nodes[follower]).await;
     cluster.nodes[follower].kill();
     cluster.nodes[leader].kill();
     for at in [follower, leader] {
-        serves_no_stranger_from_its_start(&mut cluster.nodes[at], true).await;
+        assert_rejects_anonymous_from_start(&mut cluster.nodes[at], true).await;
         cluster.nodes[at].kill();
     }
     cluster.nodes[follower].start();
     cluster.nodes[leader].start();
     cluster.nodes[follower].ready().await;
     // This member has no trace of the entry, so it must ask the others first.
-    serves_no_stranger_from_its_start(&mut cluster.nodes[absent], false).await;
+    assert_rejects_anonymous_from_start(&mut cluster.nodes[absent], false).await;
 }
 
 #[apply(concurrent_test!)]
 async fn a_member_that_restarts_without_a_quorum_serves_stale_reads_if_authentication_was_never_enabled() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    done(&cluster.nodes[0], "", "PUT /v1/kv/a", json!("v")).await;
-    done(&cluster.nodes[0], "", "GET /v1/kv/a", Value::Null).await;
+    request_ok(&cluster.nodes[0], "", "PUT /v1/kv/a", json!("v")).await;
+    request_ok(&cluster.nodes[0], "", "GET /v1/kv/a", Value::Null).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let node = &mut cluster.nodes[0];
@@ -315,7 +315,7 @@ async fn another_cluster_with_authentication_at_a_members_address_does_not_stop_
     for _ in 0..40 {
         crate::catch_up::put(other, "key", Vec::new()).await;
     }
-    done(other, "", "POST /v1/auth/enable", json!({ "user": "root" })).await;
+    request_ok(other, "", "POST /v1/auth/enable", json!({ "user": "root" })).await;
     other.kill();
     crate::alarms::reaches(own, reachable, 0.0).await;
     other.peer_addr = taken;

@@ -1,4 +1,4 @@
-//! A member that is too far behind for the log, while links break and processes are killed.
+//! Catch-up by snapshot of a member that lags behind the purged log, while links break and processes are killed.
 
 use std::time::Duration;
 
@@ -10,24 +10,24 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http, wit
 /// The limit makes a transfer last long enough to be cut several times.
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--catchup-limit", "1MiB/s"];
 
-/// A part at that limit, in bytes: the smallest there is.
+/// The size of a transfer part at that limit, which is the minimum size.
 const PART_BYTES: u64 = 64 * 1024;
 
-/// Values that can't be compressed: what the snapshot will take.
+/// Incompressible values, which determine the size of the snapshot.
 const NOISE_VALUES: u64 = 8;
 const NOISE_BYTES: usize = 512 * 1024;
 
-/// Values that can: they take room in the log, and none in the snapshot.
+/// Compressible values, which grow the log but not the snapshot.
 const PLAIN_BYTES: usize = 1024 * 1024;
 
-/// A log no larger than this is kept for who needs it: four times the snapshot, whose size makes one due here. Puts that
-/// outrun the snapshots leave a larger one.
+/// A log up to this size is retained for lagging members: four times the snapshot, whose size is the snapshot threshold
+/// here. Puts that outrun the snapshots leave a larger log.
 const LOG_BYTES_HELD: u64 = 4 * NOISE_VALUES * NOISE_BYTES as u64;
 
 /// How much is sent between two cuts, in bytes: no multiple of a part.
 const BETWEEN_CUTS: u64 = 700_001;
 
-/// The same bytes each time, without a pattern (splitmix64).
+/// Deterministic pseudo-random bytes (splitmix64).
 fn noise(seed: u64) -> Vec<u8> {
     (0..(NOISE_BYTES / 8) as u64)
         .flat_map(|i| {
@@ -74,7 +74,7 @@ async fn reached(node: &Member, name: &str, least: u64) -> u64 {
     largest_part
 }
 
-/// Has a follower fall behind the log of the others; returns leader and follower, which does not run.
+/// Kills a follower and writes until the others have purged the entries it needs. Returns the leader and the follower.
 async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
     let leader = cluster.leader().await;
     let behind = (leader + 1) % cluster.nodes.len();
@@ -83,17 +83,17 @@ async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
     for number in 0..NOISE_VALUES {
         put(&cluster.nodes[leader], &format!("noise/{number}"), noise(number)).await;
     }
-    // A snapshot that was made before would not have all of it.
+    // An earlier snapshot would lack some of the values.
     let needed = cluster.nodes[leader].status().await.unwrap().applied_index;
     let deadline = Instant::now() + PATIENCE;
-    // Everywhere: whoever leads next has not got the log either.
+    // Purge on all members, so that a new leader would not have the entries either.
     for at in (0..cluster.nodes.len()).filter(|at| *at != behind) {
         while cluster.nodes[at].status().await.is_none_or(|status| status.purged_index < needed) {
             assert!(Instant::now() < deadline, "the log is not purged: {:?}", cluster.nodes[at].status().await);
             put(&cluster.nodes[leader], "plain", vec![b'='; PLAIN_BYTES]).await;
         }
     }
-    // What is removed still because of its size would be removed under the transfer.
+    // An oversized log would be purged further during the transfer.
     while cluster.nodes[leader].status().await.is_none_or(|status| status.sizes.log_bytes > LOG_BYTES_HELD) {
         assert!(Instant::now() < deadline, "the log stays large: {:?}", cluster.nodes[leader].status().await);
         sleep(POLL).await;
@@ -115,7 +115,7 @@ async fn a_transfer_is_cut() -> Result<(), String> {
     let (mut cuts, mut one_part_each) = (0, 0);
     for killed in [false, false, true, false] {
         one_part_each += reached(&cluster.nodes[leader], "catchup_sent_bytes", (cuts + 1) * BETWEEN_CUTS).await;
-        // The wait for the limit takes most of the time; in the middle of it nothing is under way.
+        // Vary the moment of the cut: the sender mostly waits for the rate limit, with nothing in flight.
         sleep(Duration::from_millis(7 * cuts)).await;
         if killed {
             cluster.nodes[behind].kill();
@@ -129,7 +129,7 @@ async fn a_transfer_is_cut() -> Result<(), String> {
     cluster.nodes[behind].ready().await;
     let status = cluster.converged().await;
     if status.term != term {
-        // Another leader has another file.
+        // A new leader would send a different snapshot file.
         return Err(format!("a transfer is no reason for an election: term {}, which was {term}", status.term));
     }
 
@@ -144,10 +144,10 @@ async fn a_transfer_is_cut() -> Result<(), String> {
     Ok(())
 }
 
-/// Whoever leads next has files of its own. With the same leader and the same file the transfer goes on where it was;
-/// otherwise what had come was in vain, and both sides can tell how much that is.
+/// The transfer resumes only with the same leader and the same file. Otherwise the bytes received so far are wasted,
+/// which the counters of both sides show.
 #[apply(concurrent_test!)]
-async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_member() {
+async fn a_member_catches_up_although_the_leader_restarts_during_the_transfer() {
     let mut cluster = Cluster::start(&Settings::flags(&FLAGS)).await;
     let (leader, behind) = one_behind(&mut cluster).await;
     cluster.nodes[behind].start();
@@ -169,9 +169,9 @@ async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_me
     let once = NOISE_VALUES * NOISE_BYTES as u64;
     println!("{had} bytes had come before, {sent} were sent after it, {again} of them again");
     assert_eq!(ended, 1, "one transfer came to its end");
-    assert!(had >= BETWEEN_CUTS && had < once, "it was killed in the middle, not behind {had} bytes");
+    assert!(had >= BETWEEN_CUTS && had < once, "the kill must come during the transfer, but came after {had} bytes");
     assert!(received >= once && received - had <= sent - again, "{received} bytes were kept of {had} and {sent}");
-    assert!(again <= PART_BYTES, "{again} bytes were sent again in one life");
+    assert!(again <= PART_BYTES, "{again} bytes were sent again by one process");
     let snapshots = cluster.nodes[behind].dir.join("snapshots");
     let is_confirmed = async || (!snapshots.join("copy.unconfirmed").exists()).then_some(());
     crate::verification::until("the confirmation of the copy", is_confirmed).await;
@@ -179,9 +179,9 @@ async fn a_leader_that_restarts_in_the_middle_of_a_transfer_leaves_a_complete_me
     assert!(left.iter().all(|path| path.extension().is_some_and(|extension| extension == "snapshot")), "{left:?}");
 }
 
-/// A transfer that was given up, because the member has caught up by the log: nobody goes on with it.
+/// The transfer was abandoned because the member caught up from the log.
 #[apply(concurrent_test!)]
-async fn what_is_left_of_a_transfer_goes_once_the_member_follows_the_log() {
+async fn a_partial_snapshot_is_deleted_once_the_member_catches_up_from_the_log() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let (leader, behind) = (cluster.leader().await, cluster.follower().await);
     cluster.nodes[behind].terminate().await;
@@ -198,11 +198,11 @@ async fn what_is_left_of_a_transfer_goes_once_the_member_follows_the_log() {
     cluster.converged().await;
 }
 
-/// A person is called for a line at level ERROR.
+/// A line at level ERROR pages an operator.
 #[apply(concurrent_test!)]
-async fn taking_in_a_snapshot_and_stopping_are_no_errors() {
+async fn installing_a_snapshot_and_shutting_down_log_no_errors() {
     let mut settings = Settings::flags(&FLAGS[..2]);
-    // What is logged by default.
+    // Use the default log filter.
     settings.env.push(("RUST_LOG".into(), String::new()));
     let mut cluster = Cluster::start(&settings).await;
     let (leader, behind) = one_behind(&mut cluster).await;
@@ -210,7 +210,7 @@ async fn taking_in_a_snapshot_and_stopping_are_no_errors() {
     cluster.nodes[behind].ready().await;
     cluster.converged().await;
     assert!(cluster.nodes[behind].said().contains("installing a snapshot from the leader"));
-    // The leader last, which calls those that stop.
+    // Stop the leader last, so that it calls members that have stopped.
     let count = cluster.nodes.len();
     for after in 1..=count {
         assert!(cluster.nodes[(leader + after) % count].terminate().await.success());

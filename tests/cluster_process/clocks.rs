@@ -1,4 +1,4 @@
-//! A node whose wall clock is wrong: what is written through it can still be restored by the time at which it was written.
+//! Writes through a node with a wrong wall clock can still be restored by their true time.
 
 use std::process::{Command as Process, Stdio};
 
@@ -19,7 +19,7 @@ async fn ask<T: serde::de::DeserializeOwned>(node: &Member, path: &str) -> T {
     http().get(node.url(path)).timeout(PATIENCE).send().await.unwrap().json().await.unwrap()
 }
 
-/// Asks until what comes back will do.
+/// Polls `path` until the response satisfies `holds`.
 async fn until<T: serde::de::DeserializeOwned + std::fmt::Debug>(
     node: &Member,
     path: &str,
@@ -37,7 +37,7 @@ async fn until<T: serde::de::DeserializeOwned + std::fmt::Debug>(
 }
 
 #[apply(concurrent_test!)]
-async fn a_leader_whose_clock_runs_ahead_is_told_and_stamps_by_those_of_the_others() {
+async fn a_leader_whose_clock_runs_ahead_raises_an_alarm_and_uses_the_time_of_the_others() {
     let mut cluster = Cluster::prepare(&Settings::flags(&[])).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
@@ -51,13 +51,13 @@ async fn a_leader_whose_clock_runs_ahead_is_told_and_stamps_by_those_of_the_othe
     assert_eq!(declared.status(), 201);
 
     disks[leader].set(Fault::ClockAhead(AHEAD));
-    let is_told = |reply: &AlarmsReply| {
+    let has_alarm = |reply: &AlarmsReply| {
         reply.alarms.iter().any(|alarm| alarm.name == "clock_differs" && alarm.subject == node.name)
     };
-    // By one other clock alone nobody can tell which is right.
+    // It takes both other clocks to show which one is wrong.
     let is_outvoted =
         |reply: &AlarmsReply| reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"));
-    until(other, "/v1/alarms", |reply| is_told(reply) && is_outvoted(reply)).await;
+    until(other, "/v1/alarms", |reply| has_alarm(reply) && is_outvoted(reply)).await;
     let put = http().put(node.url("/v1/kv/k")).body("v").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(put.status(), 201);
     let applied = node.status().await.unwrap().applied_index;
@@ -72,5 +72,5 @@ async fn a_leader_whose_clock_runs_ahead_is_told_and_stamps_by_those_of_the_othe
     assert!(plan["archived_at"].as_str().unwrap() < soon.as_str(), "{plan}");
 
     disks[leader].clear(Fault::ClockAhead(AHEAD));
-    until(other, "/v1/alarms", |reply: &AlarmsReply| !is_told(reply)).await;
+    until(other, "/v1/alarms", |reply: &AlarmsReply| !has_alarm(reply)).await;
 }

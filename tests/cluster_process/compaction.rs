@@ -1,4 +1,5 @@
-//! History that was given up: gone on every node, over restarts and in snapshots, and nothing else is. What is kept takes no memory.
+//! Compaction removes exactly the old history, on every node, across restarts and in snapshots. Retained history takes
+//! no memory.
 
 use quorate::api::model::{CompactReply, Listing, Problem};
 use serde_json::json;
@@ -31,7 +32,7 @@ async fn begins_at(cluster: &Cluster, oldest: u64) {
 }
 
 #[apply(concurrent_test!)]
-async fn history_that_was_given_up_is_gone_everywhere_and_for_good() {
+async fn compacted_history_stays_gone_on_every_node() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     for version in 1..=VERSIONS {
         let put = http().put(cluster.nodes[0].url("/v1/kv/k")).body(format!("v{version}"));
@@ -48,7 +49,7 @@ async fn history_that_was_given_up_is_gone_everywhere_and_for_good() {
     assert_eq!(status, 200, "{body}");
     assert_eq!(serde_json::from_str::<CompactReply>(&body).unwrap(), CompactReply { compacted_revision: 40 });
     begins_at(&cluster, 40).await;
-    // One loses what it had, and gets a snapshot or the log; all are killed.
+    // Kill all nodes. One loses its state and has to rebuild it from a snapshot or the log.
     cluster.nodes.iter_mut().for_each(Member::kill);
     std::fs::remove_dir_all(cluster.nodes[2].dir.join("state")).unwrap();
     cluster.start_all().await;
@@ -70,7 +71,7 @@ async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, value
 }
 
 #[apply(concurrent_test!)]
-async fn a_compaction_on_command_ends_the_pages_and_streams_below_it_on_every_node() {
+async fn a_manual_compaction_ends_older_paged_and_streamed_listings_on_every_node() {
     let cluster = Cluster::start(&Settings::default()).await;
     // More than the sockets hold for a client that does not read.
     for prefix in 0..10 {
@@ -110,7 +111,7 @@ async fn memory_does_not_grow_with_ten_times_the_history() {
     let mut cluster = Cluster::prepare_behind(&settings, &peers, &peers).await;
     cluster.start_all().await;
     let (client, node) = (http(), &cluster.nodes[0]);
-    // They take next to nothing on disk, and all their length in memory.
+    // These values compress well on disk, but take their full length in memory.
     let values = vec!["x".repeat(860); 100];
     let mut least = [u64::MAX; 10];
     for least in &mut least {
@@ -120,7 +121,8 @@ async fn memory_does_not_grow_with_ten_times_the_history() {
         }
     }
     println!("MiB: {least:?}");
-    // The engine lets go of what it has written in steps of 64 MiB, so the lows count. History has grown by 130 MiB between them.
+    // The engine frees written data in steps of 64 MiB, so compare the minima. History has grown by 130 MiB between
+    // them.
     assert!(least[9] < least[1] + 120);
     let first = http().get(node.url("/v1/kv/0/0?revision=1")).send().await.unwrap();
     assert_eq!(first.text().await.unwrap(), values[0]);

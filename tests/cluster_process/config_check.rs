@@ -72,7 +72,7 @@ async fn the_check_rejects_what_serve_rejects() {
 }
 
 #[apply(concurrent_test!)]
-async fn the_check_passes_beside_a_running_node_and_knows_whose_data_it_is() {
+async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory() {
     let key = format!("command:echo {}", "5e".repeat(32));
     let mut cluster = alone(&["--encryption-key-from", &key]).await;
     cluster.start_all().await;

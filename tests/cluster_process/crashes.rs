@@ -1,4 +1,4 @@
-//! Nodes that are killed, stopped or told to end while clients write and read.
+//! Nodes that are killed, paused or shut down while clients write and read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub(crate) const WRITERS: usize = 12;
 /// The promise: writes resume within three election timeouts, of 1 s each by default.
 pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(3);
 
-/// What a busy test machine may add to it: less than the deadline of the writes that a fault holds up. `scripts/faults` holds
-/// the promise against less.
+/// Allowance for a busy test machine; less than the deadline of the writes that a fault blocks. `scripts/faults` allows
+/// less.
 pub(crate) const RESUME_SLACK: Duration = Duration::from_secs(5);
 
 #[apply(concurrent_test!)]
@@ -37,30 +37,30 @@ async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
         cluster.nodes[leader].ready().await;
     }
     load.acknowledged(300).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.converged().await;
-    told.check(&cluster).await;
-    println!("writes resumed within {longest:?} of the kill; {} acknowledged", told.acknowledged.len());
+    outcomes.check(&cluster).await;
+    println!("writes resumed within {longest:?} of the kill; {} acknowledged", outcomes.acknowledged.len());
     assert!(longest <= RESUME_WITHIN + RESUME_SLACK, "writes resumed after {longest:?}, not {RESUME_WITHIN:?}");
 }
 
 #[apply(concurrent_test!)]
 async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let mut told = crate::load::Told::default();
+    let mut outcomes = crate::load::Outcomes::default();
     for _ in 0..3 {
         let mut load = Load::start(&cluster.endpoints(), WRITERS);
         load.acknowledged(400).await;
         cluster.nodes.iter_mut().for_each(Member::kill);
-        told.merge(load.stop().await);
+        outcomes.merge(load.stop().await);
         cluster.start_all().await;
         cluster.converged().await;
-        told.check(&cluster).await;
+        outcomes.check(&cluster).await;
     }
 }
 
 #[apply(concurrent_test!)]
-async fn a_node_that_is_told_to_end_does_so_cleanly_under_load() {
+async fn sigterm_shuts_a_node_down_cleanly_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(200).await;
@@ -73,24 +73,24 @@ async fn a_node_that_is_told_to_end_does_so_cleanly_under_load() {
         cluster.nodes[at].ready().await;
     }
     load.acknowledged(200).await;
-    // All at once, with writers still at work: those who wait last have no quorum any more.
+    // Stop all nodes at once under load: the last pending writes have no quorum.
     cluster.nodes.iter_mut().for_each(|node| node.signal("TERM"));
     for node in &mut cluster.nodes {
         let status = node.ended().await;
         assert_eq!(status.code(), Some(0), "{}", node.said());
         assert!(!node.said().contains("panicked"), "{}", node.said());
     }
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.start_all().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// The key of the readers, with its newest acknowledged value.
+/// The key that the writer updates and the readers check.
 const REGISTER: &str = "register";
 
-/// Who was turned away rests this long, so that it does not spin.
-const REST: Duration = Duration::from_millis(10);
+/// Backoff after a failed request.
+const BACKOFF: Duration = Duration::from_millis(10);
 
 /// How long a paused leader sleeps: well beyond an election timeout.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -106,7 +106,7 @@ async fn a_leader_that_was_paused_serves_no_stale_linearizable_read() {
         cluster.nodes[leader].signal("STOP");
         // The pause itself is the fault.
         sleep(PAUSE).await;
-        // A few: whatever is sent to the paused node takes its time.
+        // Only a few writes, because each one sent to the paused node runs into its timeout.
         register.acknowledged(4).await;
         cluster.nodes[leader].signal("CONT");
         register.acknowledged(50).await;
@@ -117,9 +117,9 @@ async fn a_leader_that_was_paused_serves_no_stale_linearizable_read() {
     cluster.converged().await;
 }
 
-/// One writer that numbers its writes to a register, and readers at each node which check that no read is older than what
-/// was acknowledged before it began. Age is told by revisions: a write whose outcome was unknown may still be done later,
-/// and then a lower number is newer.
+/// One writer that numbers its writes to a register, and readers at each node. No read may be older than a write that
+/// was acknowledged before it began. Age is compared by revision: a write of unknown outcome may commit late, so a
+/// lower number can be newer.
 struct Register {
     acknowledged: watch::Receiver<Acknowledged>,
     stop: watch::Sender<bool>,
@@ -130,16 +130,16 @@ struct Register {
 #[derive(Clone, Copy, Default)]
 struct Acknowledged {
     count: u64,
-    /// The revision of the newest.
+    /// The revision of the newest acknowledged write.
     revision: u64,
 }
 
 impl Register {
     fn start(endpoints: &[String]) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let (news, acknowledged) = watch::channel(Acknowledged::default());
+        let (progress, acknowledged) = watch::channel(Acknowledged::default());
         let (mut writer, mut readers) = (JoinSet::new(), JoinSet::new());
-        writer.spawn(write(endpoints.to_vec(), news, stopped.clone()));
+        writer.spawn(write(endpoints.to_vec(), progress, stopped.clone()));
         for endpoint in endpoints {
             for _ in 0..2 {
                 readers.spawn(read(endpoint.clone(), acknowledged.clone(), stopped.clone()));
@@ -148,15 +148,15 @@ impl Register {
         Self { acknowledged, stop, writer, readers }
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `more` further writes are acknowledged.
     async fn acknowledged(&self, more: u64) {
         let wanted = self.acknowledged.borrow().count + more;
-        let mut news = self.acknowledged.clone();
-        let reached = news.wait_for(|news| news.count >= wanted);
+        let mut progress = self.acknowledged.clone();
+        let reached = progress.wait_for(|progress| progress.count >= wanted);
         tokio::time::timeout(PATIENCE, reached).await.expect("in time").expect("the writer runs");
     }
 
-    /// Ends it; how many reads each reader got an answer to.
+    /// Stops the clients. Returns each reader's number of successful reads.
     async fn stop(mut self) -> Vec<usize> {
         self.stop.send_replace(true);
         let refused = self.writer.join_next().await.expect("there is one writer").unwrap();
@@ -179,7 +179,7 @@ fn client() -> reqwest::Client {
 /// Writes until stopped; the numbers of the writes that were refused.
 async fn write(
     endpoints: Vec<String>,
-    news: watch::Sender<Acknowledged>,
+    progress: watch::Sender<Acknowledged>,
     stopped: watch::Receiver<bool>,
 ) -> BTreeSet<u64> {
     let (client, mut refused) = (client(), BTreeSet::new());
@@ -193,15 +193,15 @@ async fn write(
         match answer {
             Ok(answer) if answer.status().is_success() => {
                 let Ok(reply) = answer.json::<PutReply>().await else { continue };
-                news.send_modify(|news| {
-                    *news = Acknowledged { count: news.count + 1, revision: reply.mod_revision };
+                progress.send_modify(|progress| {
+                    *progress = Acknowledged { count: progress.count + 1, revision: reply.mod_revision };
                 });
                 continue;
             }
             Ok(answer) if answer.status() == 503 => drop(refused.insert(number)),
             Ok(_) | Err(_) => {}
         }
-        sleep(REST).await;
+        sleep(BACKOFF).await;
     }
     refused
 }
@@ -218,7 +218,7 @@ async fn read(
         // Longer than the pause: a read that was waiting in the paused process comes back when it wakes up.
         let request = client.get(format!("{endpoint}/v1/kv/{REGISTER}")).timeout(PAUSE * 3);
         let Ok(answer) = request.header("quorate-timeout", "1s").send().await else {
-            sleep(REST).await;
+            sleep(BACKOFF).await;
             continue;
         };
         match answer.status().as_u16() {
@@ -230,7 +230,7 @@ async fn read(
                 seen.push(text.parse().unwrap());
             }
             404 => assert_eq!(least, 0, "{endpoint} knows no key after revision {least} was acknowledged"),
-            503 => sleep(REST).await,
+            503 => sleep(BACKOFF).await,
             other => panic!("{endpoint} answered a read with {other}"),
         }
     }

@@ -109,7 +109,7 @@ async fn requests_in_flight_to_a_leader_that_is_cut_off_end_long_before_their_de
 
 /// The hard case: this follower still reaches its leader, and gets a heartbeat from it now and then.
 #[apply(concurrent_test!)]
-async fn a_follower_in_a_minority_with_its_leader_lets_no_request_wait() {
+async fn a_follower_in_a_minority_with_its_leader_rejects_requests_before_their_deadline() {
     let (mut cluster, links) = Links::start_far(&Settings::default(), 5, Duration::ZERO).await;
     let client = client(&cluster, 0);
     let (holder, waiter) = (grant(&client, 600).await, grant(&client, 600).await);

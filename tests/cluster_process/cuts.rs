@@ -6,17 +6,17 @@ use tokio::time::Instant;
 
 use crate::crashes::{RESUME_SLACK, RESUME_WITHIN, WRITERS};
 use crate::links::Links;
-use crate::load::{Load, Told, put};
+use crate::load::{Load, Outcomes, put};
 use crate::process::{Cluster, PATIENCE, POLL, Settings, http, without_elections};
 use crate::recorder::Answer;
 
-/// The greatest time beyond its deadline that an answer may take on a busy machine: without a deadline of its own it would be 5 s.
+/// How far a response may exceed its deadline on a busy machine. The sum stays below the default deadline of 5 s.
 const DEADLINE_SLACK: Duration = Duration::from_millis(3_500);
 
-/// The deadline of what is asked of a node that is cut off.
+/// The deadline of requests to a node that is cut off.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// Waits until another node than this one leads and serves.
+/// Waits until a node other than `than` leads and is ready.
 async fn other_leader(cluster: &mut Cluster, than: usize) -> usize {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -33,8 +33,8 @@ async fn other_leader(cluster: &mut Cluster, than: usize) -> usize {
     }
 }
 
-/// What a node that is cut off may say to a linearizable read and to a write; each within its deadline.
-async fn refuses(cluster: &Cluster, at: usize, key: &str, told: &mut Told) {
+/// Checks that a node that is cut off fails a linearizable read and a write, each within its deadline.
+async fn refuses(cluster: &Cluster, at: usize, key: &str, outcomes: &mut Outcomes) {
     let (url, client) = (cluster.nodes[at].url(""), http());
     let asked_at = Instant::now();
     let request = client.get(format!("{url}/v1/kv/register")).header("quorate-timeout", "1s");
@@ -43,8 +43,8 @@ async fn refuses(cluster: &Cluster, at: usize, key: &str, told: &mut Told) {
     assert!(asked_at.elapsed() < DEADLINE + DEADLINE_SLACK, "{:?}", asked_at.elapsed());
     let asked_at = Instant::now();
     match put(&client, &url, key, DEADLINE).await {
-        Answer::Refused => drop(told.refused.insert(key.into())),
-        Answer::Unknown => drop(told.unknown.insert(key.into())),
+        Answer::Refused => drop(outcomes.refused.insert(key.into())),
+        Answer::Unknown => drop(outcomes.unknown.insert(key.into())),
         other => panic!("a node that is cut off answered a write with {other:?}"),
     }
     assert!(asked_at.elapsed() < DEADLINE + DEADLINE_SLACK, "{:?}", asked_at.elapsed());
@@ -65,7 +65,7 @@ async fn get(cluster: &Cluster, at: usize) -> String {
 #[apply(concurrent_test!)]
 async fn a_leader_that_is_cut_off_serves_no_stale_read_and_follows_when_healed() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     let old = cluster.leader().await;
     set(&cluster, old, "old").await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
@@ -73,16 +73,16 @@ async fn a_leader_that_is_cut_off_serves_no_stale_read_and_follows_when_healed()
 
     let cut_at = Instant::now();
     links.isolate(old, 3);
-    // Sent at once, while it still takes itself for the leader.
-    write_at_the_cut(&cluster, old, &mut told).await;
+    // Sent at once, while the node still believes that it leads.
+    write_at_the_cut(&cluster, old, &mut outcomes).await;
     let new = other_leader(&mut cluster, old).await;
     let resumed = load.resumed_after(cut_at).await;
     println!("writes resumed {resumed:?} after the cut");
-    // Writes that were on their way to the old leader must not hold up those behind them.
+    // Writes in flight to the old leader must not block later writes.
     assert!(resumed <= RESUME_WITHIN + RESUME_SLACK, "writes resumed after {resumed:?}, not {RESUME_WITHIN:?}");
     set(&cluster, new, "new").await;
     for number in 0..3 {
-        refuses(&cluster, old, &format!("load/cut-{number}"), &mut told).await;
+        refuses(&cluster, old, &format!("load/cut-{number}"), &mut outcomes).await;
     }
     assert_eq!(get(&cluster, new).await, "new");
     load.acknowledged(200).await;
@@ -91,18 +91,18 @@ async fn a_leader_that_is_cut_off_serves_no_stale_read_and_follows_when_healed()
     cluster.nodes[old].ready().await;
     assert_eq!(get(&cluster, old).await, "new");
     load.acknowledged(200).await;
-    told.merge(load.stop().await);
+    outcomes.merge(load.stop().await);
     cluster.converged().await;
-    println!("{} writes had an unknown outcome, {} were refused", told.unknown.len(), told.refused.len());
-    told.check(&cluster).await;
+    println!("{} writes had an unknown outcome, {} were refused", outcomes.unknown.len(), outcomes.refused.len());
+    outcomes.check(&cluster).await;
 }
 
-/// A write that reaches the leader at the moment of the cut: its outcome is unknown, and said to be.
-async fn write_at_the_cut(cluster: &Cluster, at: usize, told: &mut Told) {
+/// Sends a write to the leader right after the cut. The outcome must be unknown or rejected.
+async fn write_at_the_cut(cluster: &Cluster, at: usize, outcomes: &mut Outcomes) {
     let (key, started) = ("load/at-the-cut", Instant::now());
     match put(&http(), &cluster.nodes[at].url(""), key, DEADLINE).await {
-        Answer::Unknown => drop(told.unknown.insert(key.into())),
-        Answer::Refused => drop(told.refused.insert(key.into())),
+        Answer::Unknown => drop(outcomes.unknown.insert(key.into())),
+        Answer::Refused => drop(outcomes.refused.insert(key.into())),
         other => panic!("a leader without followers answered a write with {other:?}"),
     }
     assert!(started.elapsed() < DEADLINE + DEADLINE_SLACK, "{:?}", started.elapsed());
@@ -111,25 +111,25 @@ async fn write_at_the_cut(cluster: &Cluster, at: usize, told: &mut Told) {
 /// The hardest cut: the leader's heartbeats still arrive, so that its followers see no reason to elect, but no answer
 /// comes back to it (openraft issue 2080).
 #[apply(concurrent_test!)]
-async fn a_leader_that_hears_nobody_gives_way() {
+async fn a_leader_that_receives_no_responses_is_replaced() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     let old = cluster.leader().await;
     set(&cluster, old, "old").await;
     let others: Vec<_> = (0..3).filter(|at| *at != old).collect();
     let cut_at = Instant::now();
     links.cut(&[(others[0], old), (others[1], old)]);
-    // It still takes itself for the leader and sends the write out, but never hears what became of it.
-    write_at_the_cut(&cluster, old, &mut told).await;
+    // The old leader still replicates the write, but receives no acknowledgement.
+    write_at_the_cut(&cluster, old, &mut outcomes).await;
     let new = other_leader(&mut cluster, old).await;
     set(&cluster, new, "new").await;
     println!("the others elected and wrote {:?} after the cut", cut_at.elapsed());
-    refuses(&cluster, old, "load/deaf", &mut told).await;
+    refuses(&cluster, old, "load/deaf", &mut outcomes).await;
     links.heal();
     cluster.nodes[old].ready().await;
     assert_eq!(get(&cluster, old).await, "new");
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
 /// With pre-vote, a follower that comes back does not disturb the leader it could not hear.
@@ -141,25 +141,25 @@ async fn a_follower_that_is_cut_off_comes_back_without_an_election() {
 async fn a_follower_is_cut_off() -> Result<(), String> {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     set(&cluster, leader, "old").await;
     let mut load = Load::start(&[cluster.nodes[leader].url("")], WRITERS);
     links.isolate(follower, 3);
-    refuses(&cluster, follower, "load/lonely", &mut told).await;
+    refuses(&cluster, follower, "load/lonely", &mut outcomes).await;
     load.acknowledged(500).await;
     let term = cluster.nodes[leader].status().await.unwrap().term;
     links.heal();
     cluster.nodes[follower].ready().await;
-    told.merge(load.stop().await);
+    outcomes.merge(load.stop().await);
     let status = cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
     if status.term == term { Ok(()) } else { Err(format!("the leader of term {term} was disturbed: {}", status.term)) }
 }
 
-/// The leader's entries still arrive at the follower, but no proof of how fresh it is: what was proven before a read waited
-/// for its revision says nothing about what it found behind the wait.
+/// The follower still receives entries, but can't confirm its freshness. A confirmation from before the wait for
+/// `min_revision` says nothing about the state after the wait.
 #[apply(concurrent_test!)]
-async fn a_bounded_read_that_waited_for_a_revision_proves_its_age_behind_the_wait() {
+async fn a_bounded_read_checks_staleness_after_waiting_for_its_revision() {
     let (cluster, links) = Links::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % cluster.nodes.len();
@@ -171,22 +171,22 @@ async fn a_bounded_read_that_waited_for_a_revision_proves_its_age_behind_the_wai
         async move { request.timeout(PATIENCE).send().await.unwrap() }
     };
     let deadline = Instant::now() + PATIENCE;
-    // Until the moment of the cut there is a proof.
+    // Before the cut, the follower can confirm its freshness.
     while bounded(url.clone()).await.status() != 200 {
-        assert!(Instant::now() < deadline, "nothing is proven by a follower that reaches everybody");
+        assert!(Instant::now() < deadline, "a connected follower serves no bounded read");
         tokio::time::sleep(POLL).await;
     }
     links.cut_calls(&[(follower, leader)]);
     let waits = tokio::spawn(bounded(format!("{url}&min_revision={next}")));
     while bounded(url.clone()).await.status() != 503 {
-        assert!(Instant::now() < deadline, "a follower that can't ask the leader proves that it is fresh");
+        assert!(Instant::now() < deadline, "a follower that can't call the leader serves bounded reads");
         tokio::time::sleep(POLL).await;
     }
     set(&cluster, leader, "new").await;
     let answer = waits.await.unwrap();
     let (status, body) = (answer.status(), answer.text().await.unwrap());
     assert!(status == 503 && body.contains("stale_beyond_bound"), "{status} {body}");
-    // It was the age that was refused, and not the revision.
+    // The read failed because of staleness; the revision has arrived.
     let stale = cluster.nodes[follower].url(&format!("/v1/kv/register?consistency=stale&min_revision={next}"));
     assert_eq!(bounded(stale).await.text().await.unwrap(), "new");
     links.heal();

@@ -1,8 +1,8 @@
-//! What stands between the nodes and their disks, and their clocks: a preloaded library that notes what they do to their files,
-//! and spoils it where a test asks for it. `shim.c` says how.
+//! Disk and clock fault injection: a preloaded library (`shim.c`) traces the nodes' file operations and fails them on
+//! request.
 //!
-//! Guarantees: a call is noted before the node hears that it succeeded; a fault that was set or cleared holds from the next
-//! call on. Leaves out: what the notes prove (`trace`), and files that are mapped or written without the C library.
+//! A call is traced before it returns to the node. Setting or clearing a fault takes effect from the next call. Files
+//! that are mapped, or written without the C library, are not traced. `trace` analyses the result.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,24 +16,24 @@ use crate::trace::Trace;
 /// Preloaded into each node; built by the C compiler.
 const SHIM: &str = include_str!("shim.c");
 
-/// What can be wrong with a disk, and with a clock.
+/// A disk or clock fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// Syncs of log files fail.
+    /// Fsyncs of log files fail.
     SyncFails,
-    /// Syncs of log files are not done, but said to be.
+    /// Fsyncs of log files are skipped, but report success.
     SyncFakes,
-    /// Syncs of log files take longer by so many milliseconds.
+    /// Fsyncs of log files take this many milliseconds longer.
     SyncDelay(u64),
-    /// Syncs of log files do not end.
-    SyncHolds,
-    /// There is no room for snapshot files.
+    /// Fsyncs of log files hang.
+    SyncHangs,
+    /// There is no disk space for snapshot files.
     SnapshotsFull,
-    /// There is room for so many bytes.
-    Room(u64),
-    /// The process is killed behind so many calls that change something.
-    EndsBehind(u64),
-    /// The wall clock is ahead by so many seconds.
+    /// The disk has this many free bytes.
+    FreeBytes(u64),
+    /// The process is killed after this many modifying calls.
+    KillAfter(u64),
+    /// The wall clock is ahead by this many seconds.
     ClockAhead(u64),
 }
 
@@ -43,10 +43,10 @@ impl Fault {
             Self::SyncFails => "sync-fails",
             Self::SyncFakes => "sync-fakes",
             Self::SyncDelay(_) => "sync-delay",
-            Self::SyncHolds => "sync-holds",
+            Self::SyncHangs => "sync-holds",
             Self::SnapshotsFull => "snapshots-full",
-            Self::Room(_) => "room",
-            Self::EndsBehind(_) => "ends-behind",
+            Self::FreeBytes(_) => "room",
+            Self::KillAfter(_) => "ends-behind",
             Self::ClockAhead(_) => "clock-ahead",
         }
     }
@@ -59,9 +59,9 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Puts the library under all nodes of a cluster that was not started yet.
+    /// Preloads the library into all nodes of a cluster that has not been started yet.
     pub(crate) fn under(cluster: &mut Cluster) -> Vec<Self> {
-        // The library compares paths, and sees open files by their real ones.
+        // The library compares paths, and sees the canonical paths of open files.
         let dir = cluster.dir.path().canonicalize().unwrap();
         let disk = |node: &mut crate::process::Member| {
             node.dir = dir.join(&node.name);
@@ -72,7 +72,7 @@ impl Disk {
         cluster.nodes.iter_mut().map(disk).collect()
     }
 
-    /// What lies under a directory, whose path must be a real one: of any process with the variables [`Self::env`].
+    /// The disk of the directory `data`, a canonical path, for any process started with [`Self::env`].
     pub(crate) fn of(data: &Path) -> Self {
         let mut control = data.as_os_str().to_owned();
         control.push("-disk");
@@ -81,34 +81,32 @@ impl Disk {
         disk
     }
 
-    /// The environment of a process that is to use it.
+    /// The environment variables that make a process use this disk.
     pub(crate) fn env(&self) -> [(String, String); 3] {
         let show = |path: &Path| path.to_string_lossy().into_owned();
-        let library = build(self.data.parent().expect("it lies in a folder of the test"));
+        let library = build(self.data.parent().expect("the data directory has a parent"));
         [("LD_PRELOAD", &library), ("DISK_DATA", &self.data), ("DISK_CONTROL", &self.control)]
             .map(|(name, path)| (name.to_owned(), show(path)))
     }
 
-    /// Begins a fault.
     pub(crate) fn set(&self, fault: Fault) {
         let contents = match fault {
-            Fault::SyncDelay(number) | Fault::Room(number) | Fault::EndsBehind(number) | Fault::ClockAhead(number) => {
+            Fault::SyncDelay(number) | Fault::FreeBytes(number) | Fault::KillAfter(number) | Fault::ClockAhead(number) => {
                 number.to_string()
             }
             _ => String::new(),
         };
-        // Complete when it appears.
+        // Rename, so that the library never sees a partial file.
         let beside = self.control.join("new");
         fs::write(&beside, contents).unwrap();
         fs::rename(beside, self.control.join(fault.file())).unwrap();
     }
 
-    /// Ends a fault.
     pub(crate) fn clear(&self, fault: Fault) {
         fs::remove_file(self.control.join(fault.file())).unwrap();
     }
 
-    /// What the node did to its files up to now, in all its lives.
+    /// The node's file operations so far, across restarts.
     pub(crate) fn trace(&self) -> Trace {
         Trace::parse(&self.data, &fs::read_to_string(self.control.join("trace")).unwrap())
     }
@@ -127,7 +125,7 @@ fn build(dir: &Path) -> PathBuf {
     library
 }
 
-/// The clock of the notes, in nanoseconds.
+/// The time on the trace's clock, in nanoseconds.
 pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     u64::try_from(time.tv_sec).unwrap() * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap()

@@ -1,4 +1,4 @@
-//! A log that can no longer be written ends the process: an acknowledgement it could not keep would be worse.
+//! A node exits when it can't write its log, rather than acknowledge writes that it may lose.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use crate::disk::{Disk, Fault};
 use crate::load::Load;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
-/// The process must have ended for its disk's sake.
-async fn ended_by_its_disk(node: &mut Member) {
+/// Checks that the process exits because of a log I/O failure.
+async fn assert_exits_on_log_failure(node: &mut Member) {
     let status = node.ended().await;
     let said = node.said();
     let last = said.lines().last().unwrap_or_default();
@@ -29,17 +29,17 @@ async fn a_failed_sync_of_the_log_ends_the_process() {
     load.acknowledged(100).await;
     for at in [cluster.follower().await, cluster.leader().await] {
         disks[at].set(Fault::SyncFails);
-        ended_by_its_disk(&mut cluster.nodes[at]).await;
-        // The others go on.
+        assert_exits_on_log_failure(&mut cluster.nodes[at]).await;
+        // The other nodes keep accepting writes.
         load.acknowledged(100).await;
         disks[at].clear(Fault::SyncFails);
         cluster.nodes[at].start();
         cluster.nodes[at].ready().await;
     }
     load.acknowledged(100).await;
-    // All of them: what they acknowledged before is there afterwards, and nothing was acknowledged in between.
+    // Fail all disks. Every acknowledged write must still be there after the restart.
     disks.iter().for_each(|disk| disk.set(Fault::SyncFails));
-    // The last one has no quorum, so nothing to write either; it would wait for ever.
+    // The last node has no quorum and thus nothing to write, so it may never exit.
     let deadline = Instant::now() + PATIENCE;
     while cluster.nodes.iter_mut().map(Member::is_running).filter(|running| *running).count() > 1 {
         assert!(Instant::now() < deadline, "two nodes of three go on without a disk");
@@ -49,17 +49,17 @@ async fn a_failed_sync_of_the_log_ends_the_process() {
         if node.is_running() {
             node.kill();
         } else {
-            ended_by_its_disk(node).await;
+            assert_exits_on_log_failure(node).await;
         }
     }
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     disks.iter().for_each(|disk| disk.clear(Fault::SyncFails));
     cluster.start_all().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// A disk without room, as far as a process without rights can have one: no file may grow beyond a megabyte or two.
+/// Simulates a full disk without privileges: no file may grow beyond a megabyte or two.
 const FULL_DISK: &str = "trap '' XFSZ; ulimit -f 2048";
 
 #[apply(concurrent_test!)]
@@ -84,7 +84,7 @@ async fn a_failed_write_of_the_log_ends_the_process() {
             acknowledged.push(key);
         }
     }
-    ended_by_its_disk(&mut cluster.nodes[at]).await;
+    assert_exits_on_log_failure(&mut cluster.nodes[at]).await;
     assert!(!acknowledged.is_empty());
     cluster.nodes[at].settings.prelude = None;
     cluster.nodes[at].start();

@@ -1,8 +1,8 @@
-//! Every acknowledged write is on the disks of a quorum before its client hears of it, by what the nodes did to their files.
+//! Traces of file operations show that every write is on the disks of a quorum before it is acknowledged.
 //!
-//! Each write carries a mark that is found again in what the logs wrote. It is proven on a node if a sync of that file
-//! began after the mark was written and ended before the answer arrived, and if the names of the file and its folders were
-//! synced too. Leaves out: disks that lie themselves, and snapshots (`snapshot_order`).
+//! Each write carries a mark that the trace finds in the log. The write is proven durable on a node if an fsync of that
+//! file began after the mark was written and ended before the response arrived, and the directory entries of the file
+//! and its parents were synced too. Not covered: disks that ignore fsync, and snapshots (`snapshot_order`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,6 @@ use crate::trace::Trace;
 /// The most entries that a leader has in flight, as `OWN_ROUNDS_MAX` in `src/raft/proposer/` says.
 const ENTRIES_IN_FLIGHT: usize = 2;
 
-/// Nodes of a cluster, and how many of them are a quorum of it.
 const NODES: usize = 3;
 const QUORUM: usize = 2;
 
@@ -32,7 +31,7 @@ const LOAD: Duration = Duration::from_secs(2);
 /// How much longer a slow disk takes, in milliseconds.
 const DELAY_MS: u64 = 300;
 
-/// For how long nobody may be elected whose vote is not on a disk: several times the time in which somebody would be.
+/// How long the test checks that an unsynced vote elects no leader: several election timeouts.
 const WITHOUT_VOTES: Duration = Duration::from_secs(3);
 
 /// Each write has a mark of its own.
@@ -50,7 +49,7 @@ async fn put(client: &reqwest::Client, endpoint: &str, deadline: Duration) -> Op
     let mark = MARKS.fetch_add(1, Ordering::Relaxed);
     let request = client.put(format!("{endpoint}/v1/kv/durable/{mark}"));
     let request = request.header("quorate-timeout", format!("{}ms", deadline.as_millis()));
-    // At the end of the value, so that most of the entry is written where it is found.
+    // The mark ends the value, so most of the entry has been written when the trace finds it.
     let request = request.body(format!("{:.<200}~mark:{mark}~", "")).timeout(deadline + PATIENCE);
     let sent = now();
     let answer = request.send().await.unwrap();
@@ -78,8 +77,8 @@ async fn start_with(flags: &[&str]) -> (Cluster, Vec<Disk>) {
     (cluster, disks)
 }
 
-/// How many of these writes survive on fewer nodes than a quorum, with what one of them lacks. Everything about them was
-/// noted before they were answered.
+/// Counts the writes that are not durable on a quorum, and describes one. The traces are complete, because calls are
+/// traced before the response is sent.
 fn unproven(disks: &[Disk], writes: &[Acknowledged]) -> (usize, String) {
     let traces: Vec<Trace> = disks.iter().map(Disk::trace).collect();
     let (mut count, mut example) = (0, String::new());
@@ -105,14 +104,14 @@ async fn each_acknowledged_write_was_synced_by_a_quorum_between_request_and_answ
     let from = now();
     let mut writes = Vec::new();
     for at in 0..SEQUENTIAL {
-        // Also through those that pass it on.
+        // Include the followers, which forward the write.
         writes.push(acknowledged(&client, &endpoints[at as usize % NODES]).await);
     }
     let until = now();
     assert_proven(&disks, &writes);
     let syncs: Vec<usize> = disks.iter().map(|disk| disk.trace().log_syncs(from, until)).collect();
     println!("{SEQUENTIAL} writes one after the other: {syncs:?} syncs of the log");
-    // Each write has a quorum of its own, and any two nodes have one of them among theirs.
+    // Each write needs its own fsyncs on a quorum, and any two nodes include a member of that quorum.
     assert!(syncs.iter().sum::<usize>() >= QUORUM * SEQUENTIAL as usize, "{syncs:?}");
     for without in 0..NODES {
         let of_pair = syncs.iter().sum::<usize>() - syncs[without];
@@ -120,7 +119,7 @@ async fn each_acknowledged_write_was_synced_by_a_quorum_between_request_and_answ
     }
 }
 
-/// Has clients write until a moment.
+/// Runs concurrent writers until `until`.
 async fn load(endpoints: &[String], until: Instant) -> Vec<Acknowledged> {
     let (mut clients, shared) = (JoinSet::new(), Arc::new(client()));
     for number in 0..CLIENTS {
@@ -138,13 +137,13 @@ async fn load(endpoints: &[String], until: Instant) -> Vec<Acknowledged> {
 
 #[apply(concurrent_test!)]
 async fn under_load_no_round_is_acknowledged_without_syncs_of_its_own() {
-    // A log of many small files, whose names must survive, too.
+    // Use many small log files, whose directory entries must be durable too.
     let (cluster, disks) = start_with(&["--snapshot-log-bytes", "512KiB"]).await;
-    // From every node: what each of them answered was on two disks.
+    // Write through every node.
     let writes = load(&cluster.endpoints(), Instant::now() + LOAD / 2).await;
     assert_proven(&disks, &writes);
 
-    // From the leader alone, which has so many entries in flight: one sync of a node can take no more of them along.
+    // Write through the leader only. One fsync can then cover at most `ENTRIES_IN_FLIGHT` entries.
     cluster.converged().await;
     let leader = cluster.leader().await;
     let last = async || cluster.nodes[leader].status().await.unwrap().last_log_index.unwrap();
@@ -166,7 +165,7 @@ async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
     let (client, leader) = (client(), cluster.leader().await);
     let endpoint = cluster.nodes[leader].url("");
     let (one, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
-    // Two slow disks: every answer takes as long.
+    // Two slow disks delay every response.
     for slow in [[one, other], [leader, one]] {
         slow.iter().for_each(|at| disks[*at].set(Fault::SyncDelay(DELAY_MS)));
         for _ in 0..4 {
@@ -176,21 +175,21 @@ async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
         }
         slow.iter().for_each(|at| disks[*at].clear(Fault::SyncDelay(DELAY_MS)));
     }
-    // One that never ends: nobody waits for it.
-    disks[one].set(Fault::SyncHolds);
+    // One hanging disk blocks no write.
+    disks[one].set(Fault::SyncHangs);
     let mut writes = Vec::new();
     for _ in 0..20 {
         writes.push(acknowledged(&client, &endpoint).await);
     }
     assert_proven(&disks, &writes);
-    // Two of them: no answer.
-    disks[other].set(Fault::SyncHolds);
+    // With two hanging disks, no write is acknowledged.
+    disks[other].set(Fault::SyncHangs);
     let answer = put(&client, &endpoint, Duration::from_secs(1)).await;
     assert!(answer.is_none(), "a write was acknowledged that was on one disk");
     for at in [one, other] {
-        disks[at].clear(Fault::SyncHolds);
+        disks[at].clear(Fault::SyncHangs);
     }
-    // A leader that heard nobody for so long refuses at once until it hears them again.
+    // A leader that has lost contact with its quorum rejects writes until the followers respond again.
     let serves_again = async {
         loop {
             if let Some(write) = put(&client, &endpoint, PATIENCE).await {
@@ -204,9 +203,9 @@ async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
     cluster.converged().await;
 }
 
-/// What shows that the proof can fail: disks that say they have synced and have not.
+/// Shows that the durability check can fail.
 #[apply(concurrent_test!)]
-async fn syncs_that_are_only_said_to_be_done_are_noticed() {
+async fn the_durability_check_detects_skipped_fsyncs() {
     let (cluster, disks) = start().await;
     let (client, leader) = (client(), cluster.leader().await);
     let endpoint = cluster.nodes[leader].url("");
@@ -229,12 +228,12 @@ async fn syncs_that_are_only_said_to_be_done_are_noticed() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_vote_counts_for_nobody_before_it_is_on_the_disk() {
+async fn a_vote_counts_only_once_it_is_on_disk() {
     let (mut cluster, disks) = start().await;
     let old = cluster.leader().await;
     let (one, other) = ((old + 1) % NODES, (old + 2) % NODES);
     let term = cluster.nodes[old].status().await.unwrap().term;
-    disks[one].set(Fault::SyncHolds);
+    disks[one].set(Fault::SyncHangs);
     cluster.nodes[old].kill();
     // The two that are left need each other's vote, whichever of them asks for it.
     let until = Instant::now() + WITHOUT_VOTES;
@@ -248,7 +247,7 @@ async fn a_vote_counts_for_nobody_before_it_is_on_the_disk() {
         assert!(elected.is_none(), "elected by a vote that is not on the disk: {elected:?}");
         sleep(POLL).await;
     }
-    disks[one].clear(Fault::SyncHolds);
+    disks[one].clear(Fault::SyncHangs);
     cluster.nodes[old].start();
     cluster.ready().await;
     let writes = [acknowledged(&client(), &cluster.nodes[other].url("")).await];

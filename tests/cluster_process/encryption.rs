@@ -1,4 +1,4 @@
-//! Encryption at rest: no file tells a key or a value, whichever way data came there, and a missing key costs no data.
+//! Encryption at rest: no file reveals a key or a value, however the data arrived, and a missing key loses no data.
 
 use std::fs;
 use std::io::Write as _;
@@ -17,22 +17,22 @@ use crate::crashes::WRITERS;
 use crate::load::Load;
 use crate::membership::order;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{recover, says};
+use crate::recovering::{recover, await_log};
 use crate::returning::returned;
 
 const FLAG: &str = "--encryption-key-from";
 
-/// In names and values. It has nothing that compression would shorten.
+/// Used in keys and values. It is incompressible, so that a search finds it in compressed files too.
 const SECRET: &str = "Zq7xW2pKv9Lm";
 
-/// What stays of a member that is to be encrypted, as docs/operate/security.md has it.
+/// The files to keep when a member is converted to encryption, as in docs/security.md.
 const KEPT: [&str; 3] = ["members", "audit", "sync-files"];
 
 fn key(byte: u8) -> String {
     hex::encode([byte; 32])
 }
 
-/// For the flag.
+/// A value for `FLAG`.
 pub(crate) fn source(byte: u8) -> String {
     format!("command:echo {}", key(byte))
 }
@@ -56,7 +56,7 @@ fn assert_private(dir: &Path) {
     }
 }
 
-/// Runs a command at a terminal, and says no to it.
+/// Runs a command in a terminal, and answers its prompt with "no".
 fn decline(command: &mut Command) {
     let mut keyboard = fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
     grantpt(&keyboard).and_then(|()| unlockpt(&keyboard)).unwrap();
@@ -72,7 +72,7 @@ async fn get(node: &Member, path: &str) -> bytes::Bytes {
     answer.error_for_status().unwrap().bytes().await.unwrap()
 }
 
-/// A value that stands in its record, and one that stands in a file.
+/// Writes one value that is stored inline and one that is stored in a value file.
 async fn put_secrets(node: &Member) {
     for times in [1, 1_000] {
         put(node, &format!("s/{SECRET}/{times}"), SECRET.repeat(times).into()).await;
@@ -86,7 +86,7 @@ async fn assert_secrets(node: &Member) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_value() {
+async fn a_cluster_is_encrypted_member_by_member_and_no_file_reveals_a_key_or_a_value() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     order(&cluster.nodes[0], "PUT", "/v1/quotas/s/", r#"{"limit_bytes":100000}"#).await;
     put_secrets(&cluster.nodes[0]).await;
@@ -104,7 +104,7 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
         let node = &mut cluster.nodes[at];
         let old = node.status().await.unwrap().id;
         node.terminate().await;
-        assert!(readable(&node.dir).contains(&"state".to_owned()), "the search finds nothing in the clear");
+        assert!(readable(&node.dir).contains(&"state".to_owned()), "the search finds no plaintext");
         encrypt(node, &source(at as u8));
         let (code, said) = node.refusal().await;
         assert!(code == Some(2) && said.contains("only be enabled on an empty directory"), "{said}");
@@ -113,13 +113,13 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
                 fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).unwrap();
             }
         }
-        // It finds the others by what it has kept.
+        // The node finds its peers in the `members` file.
         node.initial_cluster = None;
         node.start();
         returned(&cluster, at, old).await;
         cluster.ready().await;
         assert!(counter(&cluster.nodes[at], "catchup_received_bytes").await > 0);
-        // What a value in a file frees must not depend on whether a member encrypts it.
+        // The quota freed by overwriting a long value must not depend on whether a member encrypts it.
         put_secrets(&cluster.nodes[at]).await;
         let quota: Value = serde_json::from_slice(&get(&cluster.nodes[at], "/v1/quotas/s/").await).unwrap();
         assert_eq!(quota["used_bytes"], 16 + 12 + 19 + 12_000);
@@ -137,26 +137,26 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_tells_a_key_or_a_va
 }
 
 #[apply(concurrent_test!)]
-async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing() {
+async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_changes_nothing() {
     let mut cluster = Cluster::prepare(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let file = cluster.dir.path().join("key");
     fs::write(&file, key(1)).unwrap();
     cluster.nodes.iter_mut().for_each(|node| encrypt(node, file.to_str().unwrap()));
     cluster.start_all().await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
-    for (keys, told) in
+    for (keys, message) in
         [(key(2), "is required at the next start"), (format!("{}\n{}", key(2), key(1)), "encryption key rotated")]
     {
         fs::write(&file, keys).unwrap();
         for node in &cluster.nodes {
-            says(node, told).await;
+            await_log(node, message).await;
         }
         load.acknowledged(50).await;
     }
     let metrics = String::from_utf8(get(&cluster.nodes[0], "/metrics").await.into()).unwrap();
     assert!(metrics.contains("quorate_encryption_key_available{fingerprint=\"75877bb41d393b5f\"} 1\n"), "{metrics}");
     cluster.nodes.iter_mut().for_each(Member::kill);
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
 
     let node = &mut cluster.nodes[0];
     assert!(!node.said().contains(&key(1)) && !node.said().contains(&key(2)));
@@ -181,7 +181,7 @@ async fn a_key_is_changed_under_load_and_a_missing_or_wrong_one_changes_nothing(
     fs::write(&file, key(2)).unwrap();
     cluster.start_all().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
 #[apply(concurrent_test!)]
@@ -196,7 +196,7 @@ async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_arc
     assert!(code == Some(2) && said.contains("is encrypted"), "{said}");
     let snapshot = recover(&survivor, &[FLAG, &source(1)]).unwrap()["snapshot"].as_str().unwrap().to_owned();
     let mut nodes = Vec::new();
-    // An archive owes nothing to the key of the nodes.
+    // An archive does not depend on the nodes' encryption key.
     for (from, byte) in [(snapshot, 1), (archived.url(), 2)] {
         let mut node = survivor.beside(&format!("restored{byte}"));
         let mut restore = Command::new(env!("CARGO_BIN_EXE_quorate"));

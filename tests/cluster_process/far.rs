@@ -1,8 +1,8 @@
-//! Members that are far from each other: 40 ms each way between any two, unless it says otherwise.
+//! A WAN cluster, with a delay of 40 ms each way between any two members.
 //!
-//! `FAR_CLUSTER_SECONDS` sets how long the cluster must be without an election, 20 where it is missing; a release is tried
-//! with 600, on a machine that does nothing else, where the promised times are held to as well. Without it they have some
-//! room for what else the machine does: less than a round trip, so that one too many is still found.
+//! `FAR_CLUSTER_SECONDS` sets how long the cluster must run without an election (default 20). Release testing uses 600
+//! on an idle machine, and setting it also enforces the promised latencies exactly. Otherwise the limits allow for a
+//! busy machine, but by less than a round trip, so that an extra round trip is still detected.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::load::Load;
 use crate::process::{Cluster, PATIENCE, POLL, Settings, client_builder, without_elections};
 use crate::registers::Registers;
 
-/// One way.
+/// The one-way delay.
 pub(crate) const DELAY: Duration = Duration::from_millis(40);
 
 pub(crate) const RTT: Duration = Duration::from_millis(80);
 
-/// The promise: a put takes no longer than this many times round trip and fsync.
+/// The promised put latency, as a multiple of one round trip plus one fsync.
 const PUT_FACTOR: f64 = 1.2;
 
-/// What a machine may add that runs other tests, and builds.
+/// Allowance for a machine that also runs other tests or builds.
 const BUSY_SLACK: Duration = Duration::from_millis(40);
 
-/// Operations of each kind whose median counts.
+/// The number of requests per measurement.
 const SAMPLES: usize = 25;
 
 pub(crate) fn settings() -> Settings {
@@ -88,19 +88,19 @@ async fn fsync(cluster: &Cluster, at: usize) -> Duration {
     Duration::from_secs_f64(micros / 1e6)
 }
 
-/// How long there must be no election, if it was said.
+/// `FAR_CLUSTER_SECONDS`, if it is set.
 fn trial_seconds() -> Option<u64> {
     std::env::var("FAR_CLUSTER_SECONDS").ok().map(|text| text.parse().unwrap())
 }
 
-/// What a put may take: one round trip and one fsync, and a fifth more.
+/// The latency limit for a request that needs `round_trips` round trips and one fsync.
 fn allowed(round_trips: u32, fsync: Duration) -> Duration {
     let promised = (RTT * round_trips + fsync).mul_f64(PUT_FACTOR);
     if trial_seconds().is_some() { promised } else { promised + BUSY_SLACK }
 }
 
 #[apply(concurrent_test!)]
-async fn a_put_takes_one_round_trip_and_a_read_at_a_follower_as_well() {
+async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let client = client();
@@ -114,7 +114,7 @@ async fn a_put_takes_one_round_trip_and_a_read_at_a_follower_as_well() {
         let client = &client;
         move |_: usize| client.get(&url)
     };
-    // Connections are opened by the first.
+    // Warm up the connections.
     for at in [leader, follower] {
         median(3, put(at)).await;
         median(3, get(at, "")).await;
@@ -139,7 +139,6 @@ async fn a_put_takes_one_round_trip_and_a_read_at_a_follower_as_well() {
     assert!(stale < RTT / 8 && bounded < RTT / 8, "stale {stale:?}, bounded {bounded:?}");
 }
 
-/// The same holds when many write at once: nobody waits for the end of another's round trip.
 #[apply(concurrent_test!)]
 async fn many_writers_do_not_wait_for_each_others_round_trips() {
     let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
@@ -151,7 +150,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
         writers.spawn(async move {
             let client = client();
             median(2, |number| client.put(&url).body(number.to_string())).await;
-            // Out of step with each other.
+            // Stagger the writers.
             sleep(RTT * writer / 8).await;
             least_median(SAMPLES, allowed(1, Duration::ZERO), |number| client.put(&url).body(number.to_string())).await
         });
@@ -167,7 +166,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_far_cluster_elects_nobody_without_need() {
+async fn a_far_cluster_has_no_spurious_elections() {
     without_elections(trial_seconds().map(|_| 1), idle_loaded_and_lossy).await;
 }
 
@@ -193,10 +192,10 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
         sleep(POLL).await;
     }
     links.heal();
-    let told = load.stop().await;
-    assert!(told.refused.is_empty() && told.unknown.is_empty(), "{:?} {:?}", told.refused, told.unknown);
+    let outcomes = load.stop().await;
+    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
     Ok(())
 }
 
@@ -204,7 +203,7 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
 const FAR_RESUME_WITHIN: Duration = Duration::from_millis(4_800);
 
 #[apply(concurrent_test!)]
-async fn a_far_cluster_survives_a_leader_that_is_killed_or_hears_nobody() {
+async fn a_far_cluster_survives_a_leader_that_is_killed_or_receives_nothing() {
     let (mut cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let mut registers = Registers::start(&cluster.endpoints());
     registers.acknowledged(60).await;

@@ -1,4 +1,4 @@
-//! How a cluster comes to be: once, in any order, and never beside another.
+//! Bootstrap happens once, in any start order, and never creates a second cluster.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn cluster_ids(cluster: &Cluster) -> Vec<u64> {
     all.into_iter().map(|status| status.unwrap().cluster_id).collect()
 }
 
-/// The process must refuse to run, in one line.
+/// Checks that the process refuses to start, with a one-line error.
 async fn refused(node: &mut Member, expected: &str) {
     let (code, said) = node.refusal().await;
     assert_eq!((code, said.lines().count()), (Some(2), 1), "{said}");
@@ -35,7 +35,7 @@ async fn refused(node: &mut Member, expected: &str) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_cluster_forms_in_any_order_and_only_once() {
+async fn a_cluster_bootstraps_in_any_order_and_only_once() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     for at in [2, 0, 1] {
         cluster.nodes[at].start();
@@ -48,7 +48,7 @@ async fn a_cluster_forms_in_any_order_and_only_once() {
     let ids = cluster_ids(&cluster).await;
     assert!(ids[0] != 0 && ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 
-    // Again with the list, then without.
+    // Restart with `--initial-cluster`, then without it.
     for _ in 0..2 {
         for node in &mut cluster.nodes {
             assert_eq!(node.terminate().await.code(), Some(0), "{}", node.said());
@@ -60,14 +60,14 @@ async fn a_cluster_forms_in_any_order_and_only_once() {
     cluster.converged().await;
 }
 
-/// A crash at any point of the forming is continued at the next start.
+/// A bootstrap that crashes at any point resumes at the next start.
 #[apply(concurrent_test!)]
-async fn a_forming_that_is_killed_again_and_again_ends_in_one_cluster() {
+async fn a_bootstrap_that_is_killed_repeatedly_yields_one_cluster() {
     for _ in 0..3 {
         let mut cluster = Cluster::prepare(&Settings::default()).await;
         for _ in 0..6 {
             cluster.nodes.iter_mut().for_each(Member::start);
-            // Not a wait for something: the moment of the kill itself is what is drawn.
+            // Kill at a random moment.
             sleep(Duration::from_millis(rand::random_range(20..400))).await;
             cluster.nodes.iter_mut().for_each(Member::kill);
         }
@@ -79,7 +79,7 @@ async fn a_forming_that_is_killed_again_and_again_ends_in_one_cluster() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_node_with_another_list_is_refused() {
+async fn a_node_with_a_different_initial_cluster_is_refused() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let right = cluster.nodes[2].initial_cluster.clone().unwrap();
     let wrong = format!("{right},n4={}", address());
@@ -88,7 +88,8 @@ async fn a_node_with_another_list_is_refused() {
     alive(&mut cluster.nodes[0]).await;
     refused(&mut cluster.nodes[2], "another --initial-cluster").await;
 
-    // Mended, it forms. Who had seen the other list has ended as well: nobody can tell which of the two is right.
+    // With the corrected list, bootstrap succeeds. The first node exits too if it saw the other list, because it can't
+    // know which is right.
     cluster.nodes[2].initial_cluster = Some(right);
     if cluster.nodes[0].is_running() {
         cluster.nodes[0].kill();
@@ -103,9 +104,9 @@ async fn a_node_with_another_list_is_refused() {
 async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let ids = cluster_ids(&cluster).await;
-    // Otherwise it would come back as a new member where the others are a quorum.
+    // Otherwise the node would rejoin as a new member while the others have a quorum.
     cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push("--rejoin=false".into()));
-    // The first of the list hands out identities, the others take them.
+    // Test both roles: the first node of the list assigns identities, and the others receive them.
     for emptied in [1, 0] {
         let (alone, down) = ((emptied + 1) % 3, (emptied + 2) % 3);
         let kept = cluster.nodes[emptied].dir.with_file_name("kept");
@@ -113,7 +114,7 @@ async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
         fs::rename(&cluster.nodes[emptied].dir, &kept).unwrap();
         refused(&mut cluster.nodes[emptied], "its directory is empty").await;
 
-        // Where its vote would make a quorum, there is none.
+        // The emptied node must not complete a quorum.
         for at in [alone, down] {
             cluster.nodes[at].kill();
         }
@@ -122,7 +123,7 @@ async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
         refused(&mut cluster.nodes[emptied], "its directory is empty").await;
         assert_eq!(readiness(&cluster.nodes[alone]).await, 503, "one node of three serves");
         let status = cluster.nodes[alone].status().await.unwrap();
-        // Whom it takes for the leader may be a memory of the last one it voted for.
+        // Check the role: the `leader` field may still name the node's last vote.
         assert_ne!(status.role, NodeRole::Leader, "one node of three leads");
 
         fs::remove_dir_all(&cluster.nodes[emptied].dir).unwrap();
@@ -135,9 +136,9 @@ async fn a_member_whose_directory_was_emptied_neither_joins_nor_votes() {
     }
 }
 
-/// The same list, empty directories, other ports to listen on, while the cluster of that list runs.
+/// Starts nodes with the running cluster's `--initial-cluster`, empty directories and other ports.
 #[apply(concurrent_test!)]
-async fn a_second_cluster_is_never_formed_beside_the_first() {
+async fn a_second_cluster_is_never_bootstrapped_beside_the_first() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let ids = cluster_ids(&cluster).await;
     let mut second: Vec<_> = cluster.nodes.iter().map(|node| node.beside(&format!("second-{}", node.name))).collect();

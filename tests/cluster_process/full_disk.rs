@@ -279,7 +279,7 @@ async fn stale_read(node: &Member) -> u16 {
 }
 
 #[apply(concurrent_test!)]
-async fn a_member_that_has_no_space_for_the_entry_that_enables_authentication_stops_serving_strangers() {
+async fn a_member_without_space_for_the_entry_that_enables_authentication_stops_serving_anonymous_reads() {
     let mut cluster = start(1).await;
     // The first user raises the format level, which needs all members.
     let admin = json!({ "roles": ["admin"], "password": "long enough" });

@@ -1,20 +1,20 @@
-//! Planned restarts: a leader that is told to end hands over, and nobody notices at the other nodes.
+//! Planned restarts: a leader transfers leadership on SIGTERM, and clients of the other nodes see no failure.
 
 use quorate::api::model::LeaderReply;
 
 use crate::crashes::WRITERS;
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::process::{Cluster, PATIENCE, Settings, http, without_elections};
 
-/// Nobody tries again here: each write has one answer, and it must be that it was done.
+/// The clients do not retry: each write must succeed at the first attempt.
 #[apply(concurrent_test!)]
-async fn a_leader_that_is_told_to_end_costs_no_failed_write_at_the_others() {
-    without_elections(None, leaders_are_told_to_end).await;
+async fn shutting_down_the_leader_fails_no_write_at_the_other_members() {
+    without_elections(None, shut_down_leaders).await;
 }
 
-async fn leaders_are_told_to_end() -> Result<(), String> {
+async fn shut_down_leaders() -> Result<(), String> {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let mut all = Told::default();
+    let mut all = Outcomes::default();
     for _ in 0..4 {
         let leader = cluster.leader().await;
         let term = cluster.nodes[leader].status().await.unwrap().term;
@@ -22,25 +22,25 @@ async fn leaders_are_told_to_end() -> Result<(), String> {
             cluster.endpoints().into_iter().enumerate().partition(|(at, _)| *at == leader);
         let urls: Vec<String> = others.into_iter().map(|(_, url)| url).collect();
         let mut load = Load::start(&urls, WRITERS);
-        // Those of the node that goes may be told to turn elsewhere, and are.
+        // Clients of the stopping node may be rejected, and then move to another node.
         theirs.extend(urls.iter().cloned().map(|url| (0, url)));
-        let homeless = Load::start(&theirs.into_iter().map(|(_, url)| url).collect::<Vec<_>>(), 2);
+        let leader_load = Load::start(&theirs.into_iter().map(|(_, url)| url).collect::<Vec<_>>(), 2);
         load.acknowledged(300).await;
         let status = cluster.nodes[leader].terminate().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].said());
         assert!(cluster.nodes[leader].said().contains("leadership transferred"));
         load.acknowledged(300).await;
-        let told = load.stop().await;
-        // The hand-over is one election; what comes of another one is not asked here.
+        let outcomes = load.stop().await;
+        // The transfer is one election. A further election may fail writes, so it voids this attempt.
         let next = cluster.leader().await;
         let elections = cluster.nodes[next].status().await.unwrap().term - term;
         if elections > 1 {
-            return Err(format!("{elections} elections in one hand-over"));
+            return Err(format!("{elections} elections in one transfer"));
         }
-        assert!(told.refused.is_empty(), "refused at the others: {:?}", told.refused);
-        assert!(told.unknown.is_empty(), "unknown at the others: {:?}", told.unknown);
-        all.merge(told);
-        all.merge(homeless.stop().await);
+        assert!(outcomes.refused.is_empty(), "refused at the others: {:?}", outcomes.refused);
+        assert!(outcomes.unknown.is_empty(), "unknown at the others: {:?}", outcomes.unknown);
+        all.merge(outcomes);
+        all.merge(leader_load.stop().await);
         cluster.nodes[leader].start();
         cluster.nodes[leader].ready().await;
     }
@@ -51,10 +51,10 @@ async fn leaders_are_told_to_end() -> Result<(), String> {
 
 #[apply(concurrent_test!)]
 async fn the_leadership_moves_on_request_under_load_and_no_write_fails() {
-    without_elections(None, leaderships_move).await;
+    without_elections(None, transfer_leadership_repeatedly).await;
 }
 
-async fn leaderships_move() -> Result<(), String> {
+async fn transfer_leadership_repeatedly() -> Result<(), String> {
     let cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[leader].status().await.unwrap().term;
@@ -82,17 +82,17 @@ async fn leaderships_move() -> Result<(), String> {
         let leader = cluster.leader().await;
         let elections = cluster.nodes[leader].status().await.unwrap().term - reply.term;
         if elections > 0 {
-            return Err(format!("{elections} elections right behind a move"));
+            return Err(format!("{elections} elections right after a transfer"));
         }
         assert_eq!(leader, target);
     }
     load.acknowledged(150).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     let elections = cluster.converged().await.term - term;
     if elections > 4 {
         return Err(format!("{elections} elections in 4 moves"));
     }
-    assert!(told.refused.is_empty() && told.unknown.is_empty(), "{:?} {:?}", told.refused, told.unknown);
-    told.check(&cluster).await;
+    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
+    outcomes.check(&cluster).await;
     Ok(())
 }

@@ -1,10 +1,12 @@
-//! The network between the members: a relay in front of each, whose links can be long, lossy, or cut one way.
+//! The network between members: a TCP relay in front of each member can delay, stall or cut links, also one way.
 //!
-//! All members call one address, so the relay tells callers apart by the process that owns the calling socket. Guarantees:
-//! what is sent over a link arrives in its order and as much later as the link is long; opening a connection takes a round
-//! trip; what is sent over a cut link is held back, as by a network that drops packets, and arrives after healing; a lost
-//! packet is a stall of its connection, as TCP makes it one; a severed connection ends wherever it stands. Leaves out:
-//! bandwidth.
+//! All members call the same address, so the relay identifies a caller by the process that owns the socket.
+//!
+//! - Data arrives in order, after the link's delay. Opening a connection takes a round trip.
+//! - Data on a cut link is held back and arrives after healing, as when a network drops packets.
+//! - Packet loss stalls the connection, as in TCP.
+//! - A severed connection closes at any byte.
+//! - Bandwidth is not modelled.
 
 use std::collections::HashMap;
 use std::fs;
@@ -20,27 +22,25 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::process::{Cluster, Settings, address};
 
-/// The most chunks of one connection that are on their way in one direction.
+/// The maximum number of chunks in flight per connection and direction.
 const CHUNKS_MAX: usize = 4_096;
 
-/// The most bytes of one.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
-/// What is wrong with the network.
+/// The current delay and faults of the network.
 #[derive(Clone, Debug, Default)]
-struct Weather {
+struct Conditions {
     /// Links that are cut, as (from, to): nothing gets through.
     links: Vec<(usize, usize)>,
-    /// Connections that are cut, as (caller, callee), both ways; those that the callee makes to the caller are not
-    /// concerned.
+    /// Connections that are cut both ways, as (caller, callee). Connections opened by the callee are unaffected.
     calls: Vec<(usize, usize)>,
-    /// How long everything takes one way.
+    /// The one-way delay.
     delay: Duration,
-    /// Each so many chunks of a connection, one way, the next is held up for so long, and all behind it.
+    /// `(n, stall)`: every nth chunk in each direction of a connection is stalled, which also delays later chunks.
     stalls: Option<(usize, Duration)>,
 }
 
-impl Weather {
+impl Conditions {
     fn cuts(&self, link: (usize, usize), call: (usize, usize)) -> bool {
         self.links.contains(&link) || self.calls.contains(&call)
     }
@@ -48,8 +48,8 @@ impl Weather {
 
 /// Relays for all members.
 pub(crate) struct Links {
-    weather: watch::Sender<Weather>,
-    /// Whose connections were severed last, as (caller, callee).
+    conditions: watch::Sender<Conditions>,
+    /// The pair whose connections were severed last, as (caller, callee).
     severed: watch::Sender<(usize, usize)>,
     /// Process ids of the members, as they change.
     pids: Arc<Mutex<Vec<Option<u32>>>>,
@@ -62,7 +62,7 @@ impl Links {
         Self::start_far(settings, 3, Duration::ZERO).await
     }
 
-    /// So many nodes, with links that take so long one way.
+    /// Starts `nodes` nodes whose links have this one-way delay.
     pub(crate) async fn start_far(settings: &Settings, nodes: usize, delay: Duration) -> (Cluster, Self) {
         let (mut listeners, mut listen, mut advertised) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..nodes {
@@ -72,15 +72,15 @@ impl Links {
             listeners.push(relay);
         }
         let mut cluster = Cluster::prepare_behind(settings, &listen, &advertised).await;
-        let (weather, watched) = watch::channel(Weather { delay, ..Weather::default() });
+        let (conditions, watched) = watch::channel(Conditions { delay, ..Conditions::default() });
         let (severed, watched_severed) = watch::channel((usize::MAX, usize::MAX));
         let pids = Arc::new(Mutex::new(vec![None; listen.len()]));
         let mut relays = JoinSet::new();
         for (callee, (listener, target)) in listeners.into_iter().zip(listen).enumerate() {
-            let news = News { weather: watched.clone(), severed: watched_severed.clone() };
-            relays.spawn(relay(listener, target, callee, pids.clone(), news));
+            let faults = FaultReceivers { conditions: watched.clone(), severed: watched_severed.clone() };
+            relays.spawn(relay(listener, target, callee, pids.clone(), faults));
         }
-        let links = Self { weather, severed, pids, _relays: relays };
+        let links = Self { conditions, severed, pids, _relays: relays };
         for node in &mut cluster.nodes {
             node.start();
         }
@@ -89,20 +89,19 @@ impl Links {
         (cluster, links)
     }
 
-    /// Takes note of the processes; to be called after each start of one.
+    /// Records the members' process ids. Call it after starting any member.
     pub(crate) fn know(&self, cluster: &Cluster) {
         *self.pids.lock().unwrap() = cluster.nodes.iter().map(crate::process::Member::pid).collect();
     }
 
     /// Cuts these links, as (from, to), and no others.
     pub(crate) fn cut(&self, links: &[(usize, usize)]) {
-        self.weather.send_modify(|weather| (weather.links, weather.calls) = (links.to_vec(), Vec::new()));
+        self.conditions.send_modify(|conditions| (conditions.links, conditions.calls) = (links.to_vec(), Vec::new()));
     }
 
-    /// Cuts what these call each other for, as (caller, callee), and nothing else: a caller goes without answers, but is
-    /// still called and answers.
+    /// Cuts exactly these connections, as (caller, callee). The caller gets no responses, but can still be called.
     pub(crate) fn cut_calls(&self, calls: &[(usize, usize)]) {
-        self.weather.send_modify(|weather| (weather.links, weather.calls) = (Vec::new(), calls.to_vec()));
+        self.conditions.send_modify(|conditions| (conditions.links, conditions.calls) = (Vec::new(), calls.to_vec()));
     }
 
     /// Cuts every link between two groups, both ways.
@@ -111,7 +110,7 @@ impl Links {
         self.cut(&pairs.collect::<Vec<_>>());
     }
 
-    /// Breaks the connections that stand from a caller to a callee, in the middle of what they carry. New ones can be made.
+    /// Closes the open connections from `caller` to `callee` in mid-stream. New connections still work.
     pub(crate) fn sever(&self, caller: usize, callee: usize) {
         self.severed.send_replace((caller, callee));
     }
@@ -121,26 +120,26 @@ impl Links {
         self.part(&[node], &(0..nodes).filter(|other| *other != node).collect::<Vec<_>>());
     }
 
-    /// From now on each so many chunks the next one of a connection is held up for so long, with all behind it.
+    /// Simulates packet loss: one in `each` chunks stalls its connection for `stall`.
     pub(crate) fn lose(&self, each: usize, stall: Duration) {
-        self.weather.send_modify(|weather| weather.stalls = Some((each, stall)));
+        self.conditions.send_modify(|conditions| conditions.stalls = Some((each, stall)));
     }
 
-    /// Mends all cuts and losses; the way stays as long as it is.
+    /// Ends all cuts and packet loss. The delay stays.
     pub(crate) fn heal(&self) {
-        self.weather.send_modify(|weather| *weather = Weather { delay: weather.delay, ..Weather::default() });
+        self.conditions.send_modify(|conditions| *conditions = Conditions { delay: conditions.delay, ..Conditions::default() });
     }
 }
 
-/// What happens to connections.
+/// A relay's subscription to network faults.
 #[derive(Clone)]
-struct News {
-    weather: watch::Receiver<Weather>,
+struct FaultReceivers {
+    conditions: watch::Receiver<Conditions>,
     severed: watch::Receiver<(usize, usize)>,
 }
 
-impl News {
-    /// Returns once the connections of this call are severed from now on.
+impl FaultReceivers {
+    /// Waits until the connections of this (caller, callee) pair are next severed.
     async fn severed(&mut self, call: (usize, usize)) {
         self.severed.mark_unchanged();
         while self.severed.changed().await.is_ok() {
@@ -151,39 +150,39 @@ impl News {
     }
 }
 
-async fn relay(listener: TcpListener, target: String, callee: usize, pids: Arc<Mutex<Vec<Option<u32>>>>, news: News) {
+async fn relay(listener: TcpListener, target: String, callee: usize, pids: Arc<Mutex<Vec<Option<u32>>>>, faults: FaultReceivers) {
     let mut connections = JoinSet::new();
     while let Ok((inbound, from)) = listener.accept().await {
-        let (target, mut news, pids) = (target.clone(), news.clone(), pids.lock().unwrap().clone());
-        let weather = news.weather.clone();
+        let (target, mut faults, pids) = (target.clone(), faults.clone(), pids.lock().unwrap().clone());
+        let conditions = faults.conditions.clone();
         connections.spawn(async move {
             let to = inbound.local_addr().unwrap();
             let asked_at = Instant::now();
             let caller = owner(from, to, pids).await;
-            // A caller that has gone already, or one that is no member: nothing to relay.
+            // The caller has exited, or is not a member.
             let Some(caller) = caller else { return };
             let (call, back) = ((caller, callee), (callee, caller));
             // A connection can be made only where both directions work, and takes a round trip.
-            if !open(&mut weather.clone(), call, call).await || !open(&mut weather.clone(), back, call).await {
+            if !open(&mut conditions.clone(), call, call).await || !open(&mut conditions.clone(), back, call).await {
                 return;
             }
-            let round_trip = weather.borrow().delay * 2;
+            let round_trip = conditions.borrow().delay * 2;
             sleep_until(asked_at + round_trip).await;
             let Ok(outbound) = TcpStream::connect(target).await else { return };
             let (_, _) = (inbound.set_nodelay(true), outbound.set_nodelay(true));
             let ((in_read, in_write), (out_read, out_write)) = (inbound.into_split(), outbound.into_split());
             tokio::select! {
-                () = pump(in_read, out_write, call, call, weather.clone()) => {}
-                () = pump(out_read, in_write, back, call, weather) => {}
-                () = news.severed(call) => {}
+                () = pump(in_read, out_write, call, call, conditions.clone()) => {}
+                () = pump(out_read, in_write, back, call, conditions) => {}
+                () = faults.severed(call) => {}
             }
         });
     }
 }
 
 /// Waits until a link is open for a connection; false if the test is over.
-async fn open(weather: &mut watch::Receiver<Weather>, link: (usize, usize), call: (usize, usize)) -> bool {
-    weather.wait_for(|weather| !weather.cuts(link, call)).await.is_ok()
+async fn open(conditions: &mut watch::Receiver<Conditions>, link: (usize, usize), call: (usize, usize)) -> bool {
+    conditions.wait_for(|conditions| !conditions.cuts(link, call)).await.is_ok()
 }
 
 /// Carries one direction of a connection.
@@ -192,10 +191,10 @@ async fn pump(
     mut to: impl AsyncWrite + Unpin,
     link: (usize, usize),
     call: (usize, usize),
-    mut weather: watch::Receiver<Weather>,
+    mut conditions: watch::Receiver<Conditions>,
 ) {
-    let (queue, mut on_the_way) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
-    let seen = weather.clone();
+    let (queue, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
+    let seen = conditions.clone();
     let reading = async move {
         let mut buffer = vec![0; CHUNK_BYTES_MAX];
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
@@ -209,14 +208,14 @@ async fn pump(
     };
     let writing = async move {
         let mut count = 0;
-        while let Some((due, chunk)) = on_the_way.recv().await {
+        while let Some((due, chunk)) = in_flight.recv().await {
             sleep_until(due).await;
             count += 1;
-            let stall = weather.borrow().stalls.filter(|(each, _)| count % each == 0);
+            let stall = conditions.borrow().stalls.filter(|(each, _)| count % each == 0);
             if let Some((_, stall)) = stall {
                 sleep(stall).await;
             }
-            if !open(&mut weather, link, call).await || to.write_all(&chunk).await.is_err() {
+            if !open(&mut conditions, link, call).await || to.write_all(&chunk).await.is_err() {
                 return;
             }
         }

@@ -1,7 +1,7 @@
-//! Writers that remember what they were told, and the comparison of that with what every node holds.
+//! Writers that record the outcome of each write, and the check of those outcomes against every node.
 //!
-//! Each write has a key of its own, so that each answer can be held against the data: acknowledged means there, refused
-//! means not there, unknown may be either. Leaves out: order and reads.
+//! Each write has its own key. An acknowledged key must exist, a rejected key must not, and a key of unknown outcome
+//! may. Ordering and reads are checked in `registers`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,56 +11,56 @@ use quorate::api::model::Record;
 use tokio::time::{Instant, sleep};
 
 use crate::process::{Cluster, Member, PATIENCE, client_builder, http};
-use crate::recorder::{self, Answer, Clients, Desk};
+use crate::recorder::{self, Answer, Clients, ClientHandle};
 
-/// The deadline that the writers give the nodes: long, so that one lost write must not hold up the others.
+/// Long, so that the tests notice if one lost write blocks the others.
 const WRITE_DEADLINE: Duration = Duration::from_secs(20);
 
-/// A writer that was turned away rests this long, so that it does not spin.
-const REST: Duration = Duration::from_millis(10);
+/// Backoff after a failed write.
+const BACKOFF: Duration = Duration::from_millis(10);
 
 /// Each run of writers has keys of its own.
 static RUNS: AtomicU64 = AtomicU64::new(0);
 
-/// What clients were told.
+/// The outcomes of writes, as reported to the clients.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct Outcomes {
     /// Key to the revision of its acknowledgement.
     pub(crate) acknowledged: BTreeMap<String, u64>,
     pub(crate) refused: BTreeSet<String>,
     pub(crate) unknown: BTreeSet<String>,
-    /// Answers that no client should see.
-    pub(crate) odd: Vec<String>,
+    /// Responses that no client should see.
+    pub(crate) unexpected: Vec<String>,
 }
 
-impl Told {
+impl Outcomes {
     pub(crate) fn merge(&mut self, other: Self) {
         self.acknowledged.extend(other.acknowledged);
         self.refused.extend(other.refused);
         self.unknown.extend(other.unknown);
-        self.odd.extend(other.odd);
+        self.unexpected.extend(other.unexpected);
     }
 
-    /// Holds it against what every running node has.
+    /// Checks the outcomes against the data of every node.
     pub(crate) async fn check(&self, cluster: &Cluster) {
         for node in &cluster.nodes {
             self.check_on(node).await;
         }
     }
 
-    /// Holds it against what one running node has.
+    /// Checks the outcomes against the data of one node.
     pub(crate) async fn check_on(&self, node: &Member) {
-        assert!(self.odd.is_empty(), "{:#?}", self.odd);
-        let held = held(node).await;
-        let lost: Vec<_> = self.acknowledged.iter().filter(|(key, at)| held.get(*key) != Some(at)).collect();
+        assert!(self.unexpected.is_empty(), "{:#?}", self.unexpected);
+        let stored = stored(node).await;
+        let lost: Vec<_> = self.acknowledged.iter().filter(|(key, at)| stored.get(*key) != Some(at)).collect();
         assert!(lost.is_empty(), "{}: {} acknowledged writes are lost, as {:?}", node.name, lost.len(), lost[0]);
-        let ghosts: Vec<_> = self.refused.iter().filter(|key| held.contains_key(*key)).collect();
+        let ghosts: Vec<_> = self.refused.iter().filter(|key| stored.contains_key(*key)).collect();
         assert!(ghosts.is_empty(), "{}: {} refused writes are there: {ghosts:?}", node.name, ghosts.len());
     }
 }
 
-/// What one node itself holds of the writers' keys, with their revisions. Every value must be the one that was written.
-async fn held(node: &Member) -> BTreeMap<String, u64> {
+/// The writers' keys in one node's local state, with their revisions. Also checks their values.
+async fn stored(node: &Member) -> BTreeMap<String, u64> {
     let asked = http()
         .get(node.url("/v1/kv?prefix=load/&consistency=stale"))
         .header("accept", "application/x-ndjson")
@@ -81,27 +81,27 @@ async fn held(node: &Member) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The value of a key: follows from it, and is as long as values usually are.
+/// A value of typical length, derived from the key.
 fn value_of(key: &str) -> String {
     format!("{key:=<256}")
 }
 
 /// Running writers.
-pub(crate) struct Load(Clients<Told>);
+pub(crate) struct Load(Clients<Outcomes>);
 
 impl Load {
-    /// Starts writers that begin at different nodes and go on to the next whenever one does not serve.
+    /// Starts writers at different nodes. A writer moves to the next node after each failure.
     pub(crate) fn start(endpoints: &[String], writers: usize) -> Self {
         let run = RUNS.fetch_add(1, Ordering::Relaxed);
         let mut clients = Clients::new();
         for writer in 0..writers {
             let endpoints = endpoints.to_vec();
-            clients.join(|desk| write(format!("load/{run}-{writer}"), endpoints, writer, desk));
+            clients.join(|handle| write(format!("load/{run}-{writer}"), endpoints, writer, handle));
         }
         Self(clients)
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `more` further writes are acknowledged.
     pub(crate) async fn acknowledged(&mut self, more: u64) {
         self.0.acknowledged(more).await;
     }
@@ -111,40 +111,40 @@ impl Load {
         self.0.resumed_after(moment).await
     }
 
-    /// Ends the writers; what they were told.
-    pub(crate) async fn stop(self) -> Told {
-        let mut all = Told::default();
-        self.0.stop().await.into_iter().for_each(|told| all.merge(told));
+    /// Stops the writers and returns their outcomes.
+    pub(crate) async fn stop(self) -> Outcomes {
+        let mut all = Outcomes::default();
+        self.0.stop().await.into_iter().for_each(|outcomes| all.merge(outcomes));
         assert!(!all.acknowledged.is_empty(), "nothing was acknowledged");
         all
     }
 }
 
-async fn write(prefix: String, endpoints: Vec<String>, first: usize, desk: Desk) -> Told {
+async fn write(prefix: String, endpoints: Vec<String>, first: usize, handle: ClientHandle) -> Outcomes {
     let client = client_builder().build().unwrap();
-    let (mut told, mut endpoint) = (Told::default(), first);
+    let (mut outcomes, mut endpoint) = (Outcomes::default(), first);
     for number in 0_u64.. {
-        if !desk.is_open() {
+        if !handle.is_open() {
             break;
         }
         let key = format!("{prefix}-{number}");
         let sent = Instant::now();
         match put(&client, &endpoints[endpoint % endpoints.len()], &key, WRITE_DEADLINE).await {
-            // Nobody else writes it.
-            Answer::Done(reply) if reply.version != 1 => told.odd.push(format!("{key}: {reply:?}")),
+            // Each key is written only once.
+            Answer::Done(reply) if reply.version != 1 => outcomes.unexpected.push(format!("{key}: {reply:?}")),
             Answer::Done(reply) => {
-                told.acknowledged.insert(key, reply.mod_revision);
-                desk.acknowledged(sent);
+                outcomes.acknowledged.insert(key, reply.mod_revision);
+                handle.acknowledged(sent);
                 continue;
             }
-            Answer::Refused => drop(told.refused.insert(key)),
-            Answer::Unknown => drop(told.unknown.insert(key)),
-            Answer::Odd(what) => told.odd.push(what),
+            Answer::Refused => drop(outcomes.refused.insert(key)),
+            Answer::Unknown => drop(outcomes.unknown.insert(key)),
+            Answer::Unexpected(what) => outcomes.unexpected.push(what),
         }
         endpoint += 1;
-        sleep(REST).await;
+        sleep(BACKOFF).await;
     }
-    told
+    outcomes
 }
 
 /// Writes one of the load's keys.

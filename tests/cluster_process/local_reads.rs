@@ -1,4 +1,4 @@
-//! A learner in another data centre, 40 ms away from the voters: reads that ask for less than the newest cost no way.
+//! A learner in another data centre, 40 ms from the voters, serves stale and bounded reads locally.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, client_builder, http};
 /// Reads of each kind whose median counts.
 const SAMPLES: usize = 200;
 
-/// Four nodes, one of them a learner in a data centre of its own; its place.
+/// Starts four nodes and makes one a learner in its own zone. Also returns the learner's index.
 async fn with_a_learner() -> (Cluster, Links, usize) {
     let (cluster, links) = Links::start_far(&settings(), 4, DELAY).await;
     let learner = (cluster.leader().await + 1) % 4;
@@ -23,8 +23,8 @@ async fn with_a_learner() -> (Cluster, Links, usize) {
     for change in [r#"{"role":"learner"}"#, r#"{"zone":"dc2"}"#] {
         order(any, "PATCH", &path, change).await;
     }
-    let is_so = |members: &[_]| votes(members, &name) == Some(false);
-    let members = await_members(&cluster.nodes[learner], "a learner", is_so).await;
+    let is_learner = |members: &[_]| votes(members, &name) == Some(false);
+    let members = await_members(&cluster.nodes[learner], "a learner", is_learner).await;
     assert!(members.iter().any(|member| member.name == name && member.zone == "dc2"), "{members:?}");
     (cluster, links, learner)
 }
@@ -34,14 +34,14 @@ async fn set(node: &Member, value: &'static str) {
     assert!(answer.status().is_success(), "{}", answer.text().await.unwrap());
 }
 
-/// A read at the learner, which may not ask anybody if it is `local`.
+/// Reads the register. With `local`, the node must not contact another member.
 async fn read(node: &Member, query: &str, local: bool) -> Response {
     let request = http().get(node.url(&format!("/v1/kv/register{query}"))).header("quorate-details", "1");
     let request = if local { request.header("prefer", "local") } else { request };
     request.header("quorate-timeout", "1s").timeout(PATIENCE).send().await.unwrap()
 }
 
-/// Waits for an answer of this status to such a read.
+/// Repeats [`read`] until the response has this status.
 async fn read_until(node: &Member, query: &str, local: bool, status: u16) -> Response {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -69,7 +69,7 @@ async fn refused(answer: Response, code: &str) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_learner_far_away_serves_stale_and_bounded_reads_at_once() {
+async fn a_distant_learner_serves_stale_and_bounded_reads_without_asking_another_member() {
     let (cluster, _links, learner) = with_a_learner().await;
     let node = &cluster.nodes[learner];
     set(&cluster.nodes[(learner + 1) % 4], "old").await;
@@ -87,7 +87,7 @@ async fn a_learner_far_away_serves_stale_and_bounded_reads_at_once() {
     // How far below a millisecond depends on what else the machine does.
     assert!(stale < RTT / 8 && bounded < RTT / 8, "stale {stale:?}, bounded {bounded:?}");
     assert!(newest >= RTT, "nobody was asked for a linearizable read: {newest:?}");
-    // What can't be proven here is asked of the leader, and not made up.
+    // A bound that the learner can't confirm locally takes a round trip to the leader.
     let asked_at = Instant::now();
     let answer = read(node, "?consistency=bounded&max_staleness=1ms", false).await;
     served(answer, node, "old", Duration::ZERO).await;
@@ -95,7 +95,7 @@ async fn a_learner_far_away_serves_stale_and_bounded_reads_at_once() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_learner_without_a_way_to_the_leader_answers_within_the_bound_and_refuses_beyond() {
+async fn an_isolated_learner_serves_reads_within_the_staleness_bound_and_rejects_others() {
     let (cluster, links, learner) = with_a_learner().await;
     let (node, other) = (&cluster.nodes[learner], &cluster.nodes[(learner + 1) % 4]);
     set(other, "old").await;
@@ -110,7 +110,7 @@ async fn a_learner_without_a_way_to_the_leader_answers_within_the_bound_and_refu
             served(read(node, query, local).await, node, "old", Duration::from_secs(60)).await;
         }
     }
-    // The second passes, and nobody can say any more what happened in it.
+    // After one second without contact, the narrow bound can't be confirmed.
     refused(read_until(node, narrow, true, 503).await, "stale_beyond_bound").await;
     refused(read(node, narrow, false).await, "stale_beyond_bound").await;
     assert_eq!(read(node, "", false).await.status(), 503, "a linearizable read without the leader");

@@ -1,4 +1,4 @@
-//! Long values that stand once for log and state: kills, and the loss or damage of either, cost none of them.
+//! Long values in files shared by log and state survive kills, and the loss or corruption of either.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +15,7 @@ fn value(number: usize) -> String {
     format!("{number:09} ").repeat(30_000)
 }
 
-/// The files of values that the log has written and that have so many names: two while it has them itself.
+/// The value files that originate from the log and have `names` hard links: two until the log purges its own.
 fn linked(node: &Member, names: u64) -> Vec<PathBuf> {
     let heads = files(&node.dir.join("state")).into_iter().filter(|file| file.extension() == Some("heads".as_ref()));
     let chunks = heads.map(|heads| heads.with_extension(""));
@@ -46,20 +46,20 @@ async fn check(cluster: &Cluster, written: usize) {
 }
 
 #[apply(concurrent_test!)]
-async fn values_that_stand_once_outlast_kills_the_log_a_deleted_state_and_damage() {
+async fn shared_value_files_survive_kills_log_purges_state_loss_and_corruption() {
     let (mut cluster, mut written) = (Cluster::start(&Settings::flags(&SMALL)).await, 0);
-    let mut is_spoilt = false;
-    while !is_spoilt {
+    let mut is_corrupted = false;
+    while !is_corrupted {
         let has_both = |node: &Member| !linked(node, 1).is_empty() && !linked(node, 2).is_empty();
         let writing = put_until(&cluster, &mut written, has_both);
         tokio::time::timeout(3 * PATIENCE, writing).await.expect("chunks are linked, and purged");
         let old = cluster.nodes[2].status().await.unwrap().id;
         cluster.nodes.iter_mut().for_each(Member::kill);
         fs::remove_dir_all(cluster.nodes[1].dir.join("state")).unwrap();
-        // It is the log's as well, unless that was purged just now.
-        is_spoilt = linked(&cluster.nodes[2], 2).last().map(|shared| flip(shared)).is_some();
+        // This corrupts the log too, unless it has just purged the file.
+        is_corrupted = linked(&cluster.nodes[2], 2).last().map(|shared| flip(shared)).is_some();
         cluster.start_all().await;
-        if is_spoilt {
+        if is_corrupted {
             returned(&cluster, 2, old).await;
         }
         check(&cluster, written).await;

@@ -1,5 +1,5 @@
-//! Members that come and go while writers write: nothing acknowledged is lost, nothing refused is there, and all members end
-//! with the same state.
+//! Membership changes under load: no acknowledged write is lost, no rejected write is applied, and all members
+//! converge.
 
 use quorate::api::model::{ClusterReply, MemberInfo, MemberRole, NodeRole};
 use quorate::workload::history::ViolationKind;
@@ -19,15 +19,15 @@ pub(crate) async fn cluster_of(node: &Member) -> ClusterReply {
     answer.json().await.unwrap()
 }
 
-/// Waits until the members, as one node sees them, are as they shall be.
-pub(crate) async fn await_members(at: &Member, what: &str, is_so: impl Fn(&[MemberInfo]) -> bool) -> Vec<MemberInfo> {
+/// Waits until the member list at node `at` satisfies `holds` and no change is pending.
+pub(crate) async fn await_members(at: &Member, what: &str, holds: impl Fn(&[MemberInfo]) -> bool) -> Vec<MemberInfo> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let members = cluster_of(at).await.members;
-        if is_so(&members) && members.iter().all(|member| member.pending.is_none()) {
+        if holds(&members) && members.iter().all(|member| member.pending.is_none()) {
             return members;
         }
-        assert!(Instant::now() < deadline, "in vain waited for {what}: {members:?}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}: {members:?}");
         sleep(POLL).await;
     }
 }
@@ -37,7 +37,7 @@ pub(crate) fn votes(members: &[MemberInfo], name: &str) -> Option<bool> {
     Some(member.role == MemberRole::Voter)
 }
 
-/// An order through one node; it must succeed.
+/// Sends an admin request, which must succeed.
 pub(crate) async fn order(at: &Member, method: &str, path: &str, body: &str) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -47,7 +47,7 @@ pub(crate) async fn order(at: &Member, method: &str, path: &str, body: &str) {
         if status.is_success() {
             return;
         }
-        // What the leader does by itself is a change, too, and may not have come to its end.
+        // A membership change that the leader started itself may still be in progress.
         let busy = text.contains("\"membership_busy\"") && Instant::now() < deadline;
         assert!(busy, "{method} {path}: {status} {text}");
         sleep(POLL).await;
@@ -60,7 +60,7 @@ async fn members_come_and_go_under_load_and_nothing_is_lost() {
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(200).await;
 
-    // A later member catches up and votes by itself.
+    // A joining member catches up and is promoted automatically.
     let mut later = cluster.later("n4", &["--zone", "dc2"]);
     later.start();
     later.ready().await;
@@ -74,11 +74,11 @@ async fn members_come_and_go_under_load_and_nothing_is_lost() {
     order(&later, "PATCH", &path, r#"{"role":"voter"}"#).await;
     await_members(&later, "n4 to vote again", |members| votes(members, "n4") == Some(true)).await;
 
-    // The leader goes: it hands over first, and says afterwards that it is out.
+    // Remove the leader. It transfers leadership first, and then reports that it was removed.
     let leader = cluster.leader().await;
-    let gone = cluster.nodes[leader].status().await.unwrap();
-    order(&later, "DELETE", &format!("/v1/cluster/members/{}", gone.id), "").await;
-    await_members(&later, "the leader to be out", |members| votes(members, &gone.name).is_none()).await;
+    let removed = cluster.nodes[leader].status().await.unwrap();
+    order(&later, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
+    await_members(&later, "the leader to be out", |members| votes(members, &removed.name).is_none()).await;
     load.acknowledged(200).await;
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -87,17 +87,17 @@ async fn members_come_and_go_under_load_and_nothing_is_lost() {
             assert!(status.not_ready_reason.unwrap().contains("it was removed from cluster"));
             break;
         }
-        assert!(Instant::now() < deadline, "it does not learn that it is out: {status:?}");
+        assert!(Instant::now() < deadline, "the node does not learn of its removal: {status:?}");
         sleep(POLL).await;
     }
-    let told = load.stop().await;
-    assert!(told.unknown.is_empty(), "nothing was killed: {:?}", told.unknown);
+    let outcomes = load.stop().await;
+    assert!(outcomes.unknown.is_empty(), "nothing was killed: {:?}", outcomes.unknown);
 
-    // What is left is one group with one state.
+    // The remaining members converge.
     cluster.nodes[leader].kill();
     cluster.nodes[leader] = later;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
 #[apply(concurrent_test!)]
@@ -115,34 +115,35 @@ async fn a_member_whose_disk_is_gone_is_replaced_by_another_in_one_change() {
     let others = &cluster.nodes[(lost + 1) % 3];
     let members = await_members(others, "n9 to vote", |members| votes(members, "n9") == Some(true)).await;
     assert_eq!((members.len(), votes(&members, &name)), (3, None));
-    // Started again with nothing but its directory, it is who it was.
+    // After a restart without the join flags, it keeps its identity.
     other.terminate().await;
     other.settings = cluster.nodes[lost].settings.clone();
     other.start();
     other.ready().await;
     load.acknowledged(200).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.nodes[lost] = other;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// A group whose members change, with clients at every node that is or was one: they are to see what a single copy shows.
-struct Scene {
+/// A cluster whose membership changes, with clients at all current and former members. The history must be
+/// linearizable.
+struct Scenario {
     cluster: Cluster,
-    /// Nodes that were taken out, and run on: whatever they still answer is judged as well.
-    gone: Vec<Member>,
+    /// Removed nodes that keep running. Their responses are checked too.
+    removed: Vec<Member>,
     registers: Registers,
     load: Load,
 }
 
-impl Scene {
+impl Scenario {
     async fn start() -> Self {
         let cluster = Cluster::start(&Settings::default()).await;
         let mut registers = Registers::start(&cluster.endpoints());
         let load = Load::start(&cluster.endpoints(), WRITERS);
         registers.acknowledged(PUTS).await;
-        Self { cluster, gone: Vec::new(), registers, load }
+        Self { cluster, removed: Vec::new(), registers, load }
     }
 
     fn node(&self, name: &str) -> &Member {
@@ -158,7 +159,7 @@ impl Scene {
         members.iter().find(|member| member.name == name).unwrap().id
     }
 
-    /// Starts a later node, at which clients read and write from the first moment on, and waits until it votes.
+    /// Starts a joining node, with clients from its first moment, and waits until it is a voter.
     async fn join(&mut self, name: &str, flags: &[&str]) {
         let mut later = self.cluster.later(name, flags);
         later.start();
@@ -169,17 +170,17 @@ impl Scene {
         self.registers.acknowledged(PUTS).await;
     }
 
-    /// Gives a member a vote, or takes it.
+    /// Makes a member a voter or a learner.
     async fn set_vote(&mut self, name: &str, vote: bool) {
         let (path, role) =
             (format!("/v1/cluster/members/{}", self.id(name).await), if vote { "voter" } else { "learner" });
-        // Through itself: an order is passed on by any member.
+        // Send it to the member itself: any member forwards admin requests.
         order(self.node(name), "PATCH", &path, &format!(r#"{{"role":"{role}"}}"#)).await;
         await_members(&self.cluster.nodes[0], role, |members| votes(members, name) == Some(vote)).await;
         self.registers.acknowledged(PUTS).await;
     }
 
-    /// Moves the leadership.
+    /// Transfers leadership to `name`.
     async fn lead(&mut self, name: &str) {
         let body = format!(r#"{{"to":{}}}"#, self.id(name).await);
         order(&self.cluster.nodes[0], "POST", "/v1/cluster/leader", &body).await;
@@ -188,77 +189,77 @@ impl Scene {
         self.registers.acknowledged(PUTS).await;
     }
 
-    /// The node is no member any more, and runs on.
-    async fn is_gone(&mut self, name: &str) {
+    /// Waits until the node has been removed. It keeps running.
+    async fn await_removal(&mut self, name: &str) {
         let at = self.cluster.nodes.iter().position(|node| node.name == name).unwrap();
-        self.gone.push(self.cluster.nodes.remove(at));
+        self.removed.push(self.cluster.nodes.remove(at));
         await_members(&self.cluster.nodes[0], "it to be out", |members| votes(members, name).is_none()).await;
         self.registers.acknowledged(PUTS).await;
     }
 
-    /// Ends the clients and judges all they were told.
+    /// Stops the clients and checks their history.
     async fn judge(self, killed: bool) {
-        let told = self.load.stop().await;
-        assert!(killed || told.unknown.is_empty(), "nothing was killed: {:?}", told.unknown);
+        let outcomes = self.load.stop().await;
+        assert!(killed || outcomes.unknown.is_empty(), "nothing was killed: {:?}", outcomes.unknown);
         self.registers.judge(&self.cluster).await;
         self.cluster.converged().await;
-        told.check(&self.cluster).await;
+        outcomes.check(&self.cluster).await;
     }
 }
 
 #[apply(concurrent_test!)]
-async fn members_that_change_under_load_leave_a_history_of_a_single_copy() {
-    let mut scene = Scene::start().await;
-    scene.join("n4", &[]).await;
-    scene.set_vote("n4", false).await;
-    scene.set_vote("n4", true).await;
-    let follower = scene.cluster.follower().await;
-    let follower = scene.name(follower);
-    scene.set_vote(&follower, false).await;
-    scene.set_vote(&follower, true).await;
-    scene.lead("n4").await;
-    // The leader goes: it hands over first. What it answers from then on must still be no stale read.
-    let path = format!("/v1/cluster/members/{}", scene.id("n4").await);
-    order(scene.node("n1"), "DELETE", &path, "").await;
-    scene.is_gone("n4").await;
-    // A member that is well is replaced by another, in one change.
-    scene.join("n5", &["--replaces", "n2"]).await;
-    scene.is_gone("n2").await;
-    scene.lead("n5").await;
-    let members = cluster_of(scene.node("n1")).await.members;
+async fn the_history_is_linearizable_while_members_change_under_load() {
+    let mut scenario = Scenario::start().await;
+    scenario.join("n4", &[]).await;
+    scenario.set_vote("n4", false).await;
+    scenario.set_vote("n4", true).await;
+    let follower = scenario.cluster.follower().await;
+    let follower = scenario.name(follower);
+    scenario.set_vote(&follower, false).await;
+    scenario.set_vote(&follower, true).await;
+    scenario.lead("n4").await;
+    // Remove the leader, which transfers leadership first. It must serve no stale read afterwards.
+    let path = format!("/v1/cluster/members/{}", scenario.id("n4").await);
+    order(scenario.node("n1"), "DELETE", &path, "").await;
+    scenario.await_removal("n4").await;
+    // Replace a healthy member in one change.
+    scenario.join("n5", &["--replaces", "n2"]).await;
+    scenario.await_removal("n2").await;
+    scenario.lead("n5").await;
+    let members = cluster_of(scenario.node("n1")).await.members;
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
     assert_eq!(names, ["n1", "n3", "n5"]);
-    scene.judge(false).await;
+    scenario.judge(false).await;
 }
 
-/// Whatever becomes of a change whose leader is killed: it is made or not made, and one history explains what clients saw.
+/// The change may or may not take effect.
 #[apply(concurrent_test!)]
-async fn changes_whose_leader_is_killed_leave_a_history_of_a_single_copy() {
-    let mut scene = Scene::start().await;
+async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membership_change() {
+    let mut scenario = Scenario::start().await;
     for vote in [false, true, false] {
-        let leader = scene.cluster.leader().await;
+        let leader = scenario.cluster.leader().await;
         let [target, asked] = [1, 2].map(|step| (leader + step) % 3);
-        let path = format!("/v1/cluster/members/{}", scene.id(&scene.name(target)).await);
+        let path = format!("/v1/cluster/members/{}", scenario.id(&scenario.name(target)).await);
         let body = format!(r#"{{"role":"{}"}}"#, if vote { "voter" } else { "learner" });
-        let request = http().patch(scene.cluster.nodes[asked].url(&path)).body(body);
+        let request = http().patch(scenario.cluster.nodes[asked].url(&path)).body(body);
         let answer = tokio::spawn(request.header("quorate-timeout", "5s").timeout(PATIENCE).send());
-        // Two puts later the order has reached the leader, as a rule.
-        scene.registers.acknowledged(2).await;
-        scene.cluster.nodes[leader].kill();
-        scene.cluster.nodes[leader].start();
+        // After two puts, the request has usually reached the leader.
+        scenario.registers.acknowledged(2).await;
+        scenario.cluster.nodes[leader].kill();
+        scenario.cluster.nodes[leader].start();
         let answer = answer.await.unwrap().unwrap();
         println!("vote {vote}: {} {}", answer.status(), answer.text().await.unwrap());
-        scene.cluster.ready().await;
-        scene.registers.acknowledged(PUTS).await;
+        scenario.cluster.ready().await;
+        scenario.registers.acknowledged(PUTS).await;
     }
     for name in ["n1", "n2", "n3"] {
-        scene.set_vote(name, true).await;
+        scenario.set_vote(name, true).await;
     }
-    scene.judge(true).await;
+    scenario.judge(true).await;
 }
 
-/// The judge is only worth something if what is recorded can fail before it.
+/// Shows that the checker can fail a recorded history.
 #[apply(concurrent_test!)]
 async fn a_stale_read_in_a_recorded_history_is_found() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
@@ -267,7 +268,7 @@ async fn a_stale_read_in_a_recorded_history_is_found() {
     registers.acknowledged(PUTS).await;
     links.isolate(follower, cluster.nodes.len());
     registers.acknowledged(PUTS * 4).await;
-    // What a node that is cut off says where it is not asked for the newest.
+    // Record a stale read at the isolated node as if it were linearizable.
     registers.pass_off_as_linearizable(&cluster.nodes[follower].url(""), "?consistency=stale").await;
     links.heal();
     cluster.ready().await;
@@ -277,7 +278,7 @@ async fn a_stale_read_in_a_recorded_history_is_found() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_history_taken_at_full_speed_is_that_of_one_copy() {
+async fn a_history_recorded_at_full_speed_is_linearizable() {
     let (cluster, _links) = Links::start(&Settings::default()).await;
     let mut registers = Registers::at_full_speed(&cluster.endpoints());
     registers.acknowledged(2_000).await;

@@ -1,4 +1,4 @@
-//! Members that are started under other addresses than before: the others know it soon, whoever moved and however many.
+//! Members that restart with new addresses announce them to the cluster, however many move at once.
 
 use std::process::{Command, Stdio};
 
@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep};
 use crate::membership::{await_members, cluster_of, order};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
 
-/// Waits until a node has noted where it was started: what comes after counts as a move.
-async fn noted(node: &Member) {
+/// Waits until a node has stored its advertised addresses. Only then does it detect a change.
+async fn await_stored_addresses(node: &Member) {
     let deadline = Instant::now() + PATIENCE;
     while !node.dir.join("whereabouts").exists() {
-        assert!(Instant::now() < deadline, "{} notes nothing:\n{}", node.name, node.said());
+        assert!(Instant::now() < deadline, "{} does not store its addresses:\n{}", node.name, node.said());
         sleep(POLL).await;
     }
 }
@@ -20,7 +20,7 @@ async fn noted(node: &Member) {
 async fn started() -> Cluster {
     let cluster = Cluster::start(&Settings::default()).await;
     for node in &cluster.nodes {
-        noted(node).await;
+        await_stored_addresses(node).await;
     }
     cluster
 }
@@ -40,20 +40,20 @@ fn is_known(members: &[MemberInfo], node: &Member) -> bool {
     (&member.peer_addr, &member.client_url) == (&node.advertised, &node.url(""))
 }
 
-/// Waits until all nodes serve, and are known where they are.
-async fn all_known(cluster: &mut Cluster) {
+/// Waits until all nodes are ready and every member list has their current addresses.
+async fn await_current_addresses(cluster: &mut Cluster) {
     cluster.ready().await;
     for at in &cluster.nodes {
         let known = |members: &[MemberInfo]| cluster.nodes.iter().all(|node| is_known(members, node));
-        await_members(at, "all to be known where they are", known).await;
+        await_members(at, "the current addresses", known).await;
     }
     cluster.converged().await;
 }
 
 #[apply(concurrent_test!)]
-async fn a_member_that_is_started_elsewhere_is_known_there_soon() {
+async fn a_member_that_restarts_with_new_addresses_updates_the_member_list() {
     let mut cluster = started().await;
-    // A follower; then the leader, without a list, as it is not needed any more.
+    // First a follower; then the leader, without `--initial-cluster`, which is no longer needed.
     for listed in [true, false] {
         let leader = cluster.leader().await;
         let at = if listed { (leader + 1) % 3 } else { leader };
@@ -61,11 +61,11 @@ async fn a_member_that_is_started_elsewhere_is_known_there_soon() {
         move_to(&mut cluster.nodes[at], &address(), &address());
         cluster.nodes[at].initial_cluster.take_if(|_| !listed);
         cluster.nodes[at].start();
-        all_known(&mut cluster).await;
+        await_current_addresses(&mut cluster).await;
     }
 }
 
-/// No two of them find each other where they were.
+/// No member is reachable at its old address.
 #[apply(concurrent_test!)]
 async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
     let mut cluster = started().await;
@@ -78,7 +78,7 @@ async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
         node.initial_cluster = Some(list.join(","));
         node.start();
     }
-    all_known(&mut cluster).await;
+    await_current_addresses(&mut cluster).await;
 }
 
 #[apply(concurrent_test!)]
@@ -86,10 +86,10 @@ async fn two_members_can_take_each_others_address() {
     take_each_others_address(started().await).await;
 }
 
-/// Two members stop, start each where the other one was, and are known there.
+/// Restarts two members at each other's addresses, and waits for the member list to reflect that.
 pub(crate) async fn take_each_others_address(mut cluster: Cluster) {
     for node in &cluster.nodes {
-        noted(node).await;
+        await_stored_addresses(node).await;
     }
     let [one, other] = [0, 2].map(|at| (cluster.nodes[at].client_addr.clone(), cluster.nodes[at].advertised.clone()));
     for (at, (client_addr, peer_addr)) in [(0, other), (2, one)] {
@@ -99,11 +99,11 @@ pub(crate) async fn take_each_others_address(mut cluster: Cluster) {
     }
     cluster.nodes[0].start();
     cluster.nodes[2].start();
-    all_known(&mut cluster).await;
+    await_current_addresses(&mut cluster).await;
 }
 
-/// Waits until a node has said something in its present life.
-async fn says(node: &Member, what: &str) {
+/// Waits until the node's log contains `what`.
+async fn await_log(node: &Member, what: &str) {
     let deadline = Instant::now() + PATIENCE;
     while !node.said().contains(what) {
         assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.said());
@@ -123,14 +123,14 @@ async fn a_copy_of_a_directory_does_not_take_the_address_of_the_member() {
     cluster.ready().await;
     move_to(&mut copy, &address(), &address());
     copy.start();
-    says(&copy, "another process runs at").await;
+    await_log(&copy, "another process runs at").await;
     let members = cluster_of(&cluster.nodes[(at + 1) % 3]).await.members;
     assert!(cluster.nodes.iter().all(|node| is_known(&members, node)), "{members:?}");
 }
 
-/// What was set last counts: by the operator, or in the node's own settings.
+/// The latest change wins, whether the operator or the node's own settings made it.
 #[apply(concurrent_test!)]
-async fn what_an_operator_has_set_stands_until_the_nodes_own_settings_change() {
+async fn an_address_set_by_the_operator_holds_until_the_nodes_own_settings_change() {
     let mut cluster = started().await;
     let at = cluster.follower().await;
     let id = cluster.nodes[at].status().await.unwrap().id;
@@ -140,7 +140,7 @@ async fn what_an_operator_has_set_stands_until_the_nodes_own_settings_change() {
     cluster.nodes[at].terminate().await;
     cluster.nodes[at].start();
     let command = format!("quorate member set {} --client-url {}", cluster.nodes[at].name, cluster.nodes[at].url(""));
-    says(&cluster.nodes[at], &command).await;
+    await_log(&cluster.nodes[at], &command).await;
     let members = cluster_of(&cluster.nodes[at]).await.members;
     assert!(members.iter().any(|member| member.id == id && member.client_url == set), "{members:?}");
 
@@ -148,14 +148,14 @@ async fn what_an_operator_has_set_stands_until_the_nodes_own_settings_change() {
     cluster.nodes[at].client_addr = address();
     cluster.nodes[at].settings.flags.extend(["--zone".into(), "dc7".into()]);
     cluster.nodes[at].start();
-    all_known(&mut cluster).await;
+    await_current_addresses(&mut cluster).await;
     let members = cluster_of(&cluster.nodes[at]).await.members;
     assert!(members.iter().any(|member| member.id == id && member.zone == "dc7"), "{members:?}");
 }
 
-/// One that has no memory of its last start, as after an upgrade, does not move by itself.
+/// Without stored addresses from its last start, as after an upgrade, a node does not announce a move.
 #[apply(concurrent_test!)]
-async fn a_member_that_no_leader_reaches_names_the_command_that_mends_it() {
+async fn a_member_that_no_leader_reaches_names_the_command_that_fixes_its_address() {
     let mut cluster = started().await;
     let at = cluster.follower().await;
     cluster.nodes[at].terminate().await;
@@ -174,8 +174,8 @@ async fn a_member_that_no_leader_reaches_names_the_command_that_mends_it() {
         sleep(POLL).await;
     };
     assert_eq!(command, format!("member set {} --peer-addr {peer_addr}", cluster.nodes[at].name));
-    let mut mending = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    mending.args(command.split(' ')).env("QUORATE_ENDPOINT", cluster.nodes[(at + 1) % 3].url("")).stdout(Stdio::null());
-    assert!(mending.status().unwrap().success());
-    all_known(&mut cluster).await;
+    let mut fix = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    fix.args(command.split(' ')).env("QUORATE_ENDPOINT", cluster.nodes[(at + 1) % 3].url("")).stdout(Stdio::null());
+    assert!(fix.status().unwrap().success());
+    await_current_addresses(&mut cluster).await;
 }

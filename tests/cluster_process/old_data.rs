@@ -1,7 +1,7 @@
-//! What the first version stored, commit c32aca7, opens whole: a node's directory, an archive, a saved snapshot.
+//! Data stored by the first version (commit c32aca7) opens intact: a data directory, an archive and a saved snapshot.
 //!
-//! `tests/fixtures/cluster-c32aca7.tar.gz` was made by that very program: one member that wrote, was archived, made a snapshot,
-//! wrote on and was stopped. Leaves out: nodes of both versions in one cluster.
+//! That version made `tests/fixtures/cluster-c32aca7.tar.gz`: a single member wrote, archived, took a snapshot, wrote
+//! more and stopped. Mixed-version clusters are not covered.
 
 use std::fs;
 use std::path::Path;
@@ -47,7 +47,7 @@ async fn listed(node: &Member, query: &str) -> Value {
     answer["items"].as_array().unwrap_or_else(|| panic!("{answer}")).iter().map(item).collect()
 }
 
-/// A node that is not started, beside what the fixture holds.
+/// Unpacks the fixture, and prepares one node without starting it.
 async fn unpacked() -> Cluster {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let done = Command::new("tar").arg("-xzf").arg(FIXTURE).arg("-C").arg(cluster.dir.path()).status().unwrap();
@@ -76,14 +76,14 @@ async fn check_directory(without: &[&str]) {
     let declared: Value = declared.json().await.unwrap();
     assert_eq!(declared["backups"][0]["declared"]["name"], "copy", "without {without:?}");
     if without.is_empty() {
-        assert!(node.dir.join("state/1").exists(), "the state was built anew, where it is to be opened");
+        assert!(node.dir.join("state/1").exists(), "the state was rebuilt instead of opened");
     }
     let written = http().put(node.url("/v1/kv/new")).body("1").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(written.headers()["etag"], "\"12\"", "without {without:?}");
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_the_first_version_opens_whole() {
+async fn a_directory_of_the_first_version_opens_intact() {
     check_directory(&[]).await;
 }
 
@@ -93,7 +93,7 @@ async fn snapshot_and_log_of_the_first_version_give_its_state() {
     check_directory(&["state", "snapshots"]).await;
 }
 
-/// Restores from a part of the fixture; the values that the new cluster has.
+/// Restores from a part of the fixture. Returns the new cluster's keys and values.
 async fn restored(from: &dyn Fn(&Path) -> String) -> Vec<(Value, Value)> {
     let mut cluster = unpacked().await;
     let (from, key) = (from(cluster.dir.path()), cluster.dir.path().join("key.txt"));

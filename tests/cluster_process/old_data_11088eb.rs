@@ -136,7 +136,7 @@ fn includes(found: &Value, expected: &Value) -> bool {
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_each_level_opens_whole_and_goes_to_the_newest_level() {
+async fn a_directory_of_each_level_opens_intact_and_upgrades_to_the_newest_level() {
     for level in 2..=8 {
         let (mut fixture, answers) = Fixture::single(&format!("level-{level}")).await;
         assert_eq!(answers["/v1/status"]["format"]["level"], level);
@@ -154,13 +154,13 @@ async fn a_log_that_passes_through_all_levels_replays_to_the_same_state() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_member_that_the_key_of_a_mirror_has_crashed_starts_again() {
+async fn a_member_that_crashed_on_a_mirrored_key_starts_again() {
     let (mut fixture, answers) = Fixture::single("crashed").await;
     fixture.check_upgrade(answers).await;
 }
 
 #[apply(concurrent_test!)]
-async fn an_encrypted_cluster_with_every_feature_opens_whole_and_goes_to_the_newest_level() {
+async fn an_encrypted_cluster_with_every_feature_opens_intact_and_upgrades_to_the_newest_level() {
     let mut fixture = Fixture::unpack("cluster-11088eb", &[]).await;
     let key = format!("--encryption-key-from={}", fixture.dir.join("data.key").display());
     fixture.cluster.nodes.iter_mut().for_each(|node| node.settings.flags.push(key.clone()));

@@ -52,7 +52,7 @@ async fn check_refused(fixture: &Fixture) -> u64 {
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_level_9_opens_whole_and_goes_to_the_newest_level() {
+async fn a_directory_of_level_9_opens_intact_and_upgrades_to_the_newest_level() {
     let (mut fixture, answers) = unpack().await;
     fixture.check_upgrade(answers).await;
     assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state was rebuilt");

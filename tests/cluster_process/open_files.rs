@@ -1,6 +1,6 @@
-//! Nodes that may have few files open, and more clients than that: clients are turned away, and the store goes on.
+//! With more clients than the open file limit allows, a node rejects clients and keeps its storage working.
 //!
-//! Leaves out: a start for which there are not even files enough (`disk_failures`).
+//! `disk_failures` covers a limit that is too low to start.
 
 use std::collections::BTreeSet;
 
@@ -13,17 +13,17 @@ use tokio::net::TcpStream;
 
 use crate::process::{Cluster, Member, PATIENCE, Settings, files};
 
-/// As many as this process may have. It begins with too few for its data, as its surroundings may have it.
+/// The soft limit is too low for the node's data, so the node has to raise it to the hard limit.
 const FEW_FILES: &str = "ulimit -Sn 60; ulimit -Hn 256";
 
-/// More clients than there may be files.
+/// More clients than the hard limit.
 const CLIENTS: usize = 300;
 
-/// Each write is so long, and a file of the log 128 KiB.
+/// A quarter of a log file, which has 128 KiB here.
 const VALUE_BYTES: usize = 32 * 1024;
 const WRITES: usize = 60;
 
-/// What a client that asked how the node does is left with: a connection that stays open, or none.
+/// Requests `/healthz`. Returns the connection if the node keeps it open.
 async fn idle_client(node: &Member) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(&node.client_addr).await.ok()?;
     stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").await.ok()?;
@@ -46,7 +46,7 @@ async fn idle_clients_never_take_the_files_that_the_store_needs() {
     cluster.ready().await;
     assert!(cluster.nodes[0].said().contains("LimitNOFILE"), "{}", cluster.nodes[0].said());
 
-    // A client that works already keeps its place. On one connection: a pool may open another while it waits for the first.
+    // An established client keeps its connection slot. Use one raw connection, because a pool may open a second one.
     let stream = TcpStream::connect(&cluster.nodes[0].client_addr).await.unwrap();
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
@@ -76,7 +76,7 @@ async fn idle_clients_never_take_the_files_that_the_store_needs() {
     for (node, before) in cluster.nodes.iter().zip(before) {
         assert!(log_files(node).difference(&before).count() >= 4, "{} began few files", node.name);
     }
-    // Health checks get through the crowd.
+    // Health checks still get through.
     cluster.ready().await;
     drop(held);
     cluster.converged().await;

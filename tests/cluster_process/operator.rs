@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::encryption::source;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http, port};
-use crate::recovering::says;
+use crate::recovering::await_log;
 
 /// Runs the program with the words of `line`, under a permissive umask. Returns its output, or its exit code and error.
 pub(crate) fn quorate(node: &Member, token: &str, line: &str) -> Result<String, (i32, String)> {
@@ -114,18 +114,18 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     node.settings.tls = Some(ClientTls::new(Some(&dir.join("ca.crt")), None).unwrap());
     node.start();
     node.ready().await;
-    says(node, "SIGHUP received").await;
-    says(node, "certificate_expiring").await;
+    await_log(node, "SIGHUP received").await;
+    await_log(node, "certificate_expiring").await;
 
     // Only a requested reload reports a failure in these words.
     fs::write(dir.join("n1.pem"), "").unwrap();
     node.signal("HUP");
-    says(node, "the certificates can't be reloaded").await;
+    await_log(node, "the certificates can't be reloaded").await;
     node.ready().await;
     issue(200);
     node.signal("HUP");
-    says(node, "certificates reloaded").await;
-    says(node, "alarm cleared").await;
+    await_log(node, "certificates reloaded").await;
+    await_log(node, "alarm cleared").await;
 
     let metrics = node.http().get(node.url("/metrics")).send().await.unwrap().text().await.unwrap();
     let expires = metrics.lines().find_map(|line| line.strip_prefix("quorate_certificate_expires_timestamp_seconds "));
@@ -144,7 +144,7 @@ async fn sighup_does_not_end_a_development_cluster() {
     node.start();
     node.ready().await;
     node.signal("HUP");
-    says(node, "SIGHUP received").await;
+    await_log(node, "SIGHUP received").await;
     assert_eq!(http().get(node.url("/readyz")).send().await.unwrap().status(), 200);
     assert!(node.terminate().await.success());
 }

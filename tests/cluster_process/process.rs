@@ -1,7 +1,6 @@
-//! Starts, watches, signals and ends processes of `quorate serve`.
+//! Starts, monitors, signals and stops `quorate serve` processes.
 //!
-//! Guarantees: every process ends with its test, also with a failing one, whose logs are then shown; waiting is bounded by
-//! [`PATIENCE`]. Leaves out: load (`load`) and the network between them (`links`).
+//! Every process is killed when its test ends, and a failing test prints its log. Waits are bounded by [`PATIENCE`].
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,13 +17,13 @@ use tokio::time::{Instant, sleep};
 /// How long anything may take before a test fails.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often something is looked at that sends no news by itself.
+/// The polling interval.
 pub(crate) const POLL: Duration = Duration::from_millis(25);
 
-/// How long one look may take: a node that runs answers sooner, however busy the machine is.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one poll. A running node responds sooner, however busy the machine is.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ports lie below those that the system gives to outgoing connections, so that none is lost while its node is down.
+/// Below the ephemeral range, so that no outgoing connection takes a port while its node is down.
 const PORTS: std::ops::Range<u16> = 21_000..22_000;
 
 /// What the nodes log, unless `CLUSTER_PROCESS_LOG` says otherwise.
@@ -39,7 +38,7 @@ pub(crate) struct Settings {
     pub(crate) env: Vec<(String, String)>,
     /// Shell commands that run before the program, in its process.
     pub(crate) prelude: Option<String>,
-    /// Set where the nodes are asked over TLS.
+    /// Set if clients must use TLS.
     pub(crate) tls: Option<ClientTls>,
 }
 
@@ -65,7 +64,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// A node that lies beside this one: same name and addresses, but its own directory and log.
+    /// A node with the same name and addresses, but its own data directory and log.
     pub(crate) fn beside(&self, dir: &str) -> Self {
         Self {
             name: self.name.clone(),
@@ -118,7 +117,7 @@ impl Member {
         command
     }
 
-    /// Starts the process; what it says is added to its log.
+    /// Starts the process, and appends its standard error to its log.
     pub(crate) fn start(&mut self) {
         assert!(self.child.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
@@ -133,7 +132,7 @@ impl Member {
         self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the exit.
     pub(crate) fn kill(&mut self) {
         self.child().kill().unwrap();
         self.child().wait().unwrap();
@@ -164,7 +163,7 @@ impl Member {
         }
     }
 
-    /// Starts it where it must not come up; returns the exit code and all it said, without logs.
+    /// Starts a node that must refuse to run, with logging off. Returns its exit code and standard error.
     pub(crate) async fn refusal(&mut self) -> (Option<i32>, String) {
         std::fs::write(&self.log, "").unwrap();
         let before = std::mem::take(&mut self.settings.env);
@@ -175,20 +174,20 @@ impl Member {
         (status.code(), self.said())
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the exit.
     pub(crate) async fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.ended().await
     }
 
-    /// Everything it said on standard error, in all its lives.
+    /// The node's standard error, across restarts.
     pub(crate) fn said(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// What the node says of itself; `None` if it does not answer.
+    /// The node's status, or `None` if it does not respond.
     pub(crate) async fn status(&self) -> Option<StatusReply> {
-        let asked = self.http().get(self.url("/v1/status")).timeout(LOOK_TIMEOUT).send().await.ok()?;
+        let asked = self.http().get(self.url("/v1/status")).timeout(POLL_TIMEOUT).send().await.ok()?;
         asked.json().await.ok()
     }
 
@@ -196,7 +195,7 @@ impl Member {
     pub(crate) async fn ready(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let asked = self.http().get(self.url("/readyz")).timeout(LOOK_TIMEOUT).send().await;
+            let asked = self.http().get(self.url("/readyz")).timeout(POLL_TIMEOUT).send().await;
             if asked.is_ok_and(|answer| answer.status() == 200) {
                 return;
             }
@@ -216,38 +215,37 @@ impl Drop for Member {
         if std::thread::panicking() {
             let said = self.said();
             let lines: Vec<_> = said.lines().collect();
-            eprintln!("--- {} said last:\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
+            eprintln!("--- end of the log of {}:\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
         }
     }
 }
 
-/// How often a scenario is tried in which nobody must be elected.
+/// The default number of attempts of [`without_elections`].
 const ELECTION_TRIES: usize = 3;
 
-/// Runs a scenario anew if somebody was elected in it without need, which it tells as an error. A machine that keeps a leader
-/// from running for half a second does that now and then. What this finds is a fault that shows nearly each time: one that
-/// shows more rarely passes in one of the tries.
+/// Retries a scenario that returns an error because of an unexpected election. A busy machine causes one now and then,
+/// by stalling the leader for half a second. So this finds only bugs that cause an election in almost every run.
 pub(crate) async fn without_elections<F: Future<Output = Result<(), String>>>(
     tries: Option<usize>,
     scenario: impl Fn() -> F,
 ) {
-    let mut told = Vec::new();
+    let mut errors = Vec::new();
     for _ in 0..tries.unwrap_or(ELECTION_TRIES) {
         match scenario().await {
             Ok(()) => return,
-            Err(why) => told.push(why),
+            Err(why) => errors.push(why),
         }
     }
-    panic!("each time somebody was elected without need: {told:#?}");
+    panic!("every attempt had an unexpected election: {errors:#?}");
 }
 
-/// An HTTP client without a memory: no pool, no proxy, no redirects.
+/// An HTTP client without a connection pool or proxy.
 pub(crate) fn http() -> reqwest::Client {
     // A connection that was pooled before a node was killed would fail once for no fault of the node.
     client_builder().pool_max_idle_per_host(0).build().unwrap()
 }
 
-/// An HTTP client to be: without a proxy.
+/// A builder for an HTTP client without a proxy.
 pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     quorate::tls::install();
     reqwest::Client::builder().no_proxy()
@@ -256,7 +254,7 @@ pub(crate) fn client_builder() -> reqwest::ClientBuilder {
 /// A port that is free, and is not given to another test of this process.
 pub(crate) fn port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Another run at the same time begins elsewhere.
+    // Concurrent test processes start at different ports.
     let first = u16::try_from(std::process::id() % u32::from(PORTS.end - PORTS.start)).unwrap_or(0);
     for _ in PORTS {
         let at = (first + NEXT.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
@@ -275,7 +273,7 @@ pub(crate) fn address() -> String {
     format!("127.0.0.1:{}", port())
 }
 
-/// Nodes that were started with the same list, three as a rule.
+/// Nodes with the same `--initial-cluster`, usually three.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Member>,
     pub(crate) dir: TempDir,
@@ -289,7 +287,7 @@ impl Cluster {
         Self::prepare_behind(settings, &addresses, &advertised).await
     }
 
-    /// As [`Self::prepare`], with the addresses where the nodes listen for each other and those they are told of.
+    /// Like [`Self::prepare`], with separate listen and advertised peer addresses.
     pub(crate) async fn prepare_behind(settings: &Settings, listen: &[String], advertised: &[String]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let name = |at: usize| format!("n{}", at + 1);
@@ -310,7 +308,7 @@ impl Cluster {
         Self { nodes, dir }
     }
 
-    /// Three nodes that serve.
+    /// Starts three nodes and waits until they are ready.
     pub(crate) async fn start(settings: &Settings) -> Self {
         let mut cluster = Self::prepare(settings).await;
         cluster.start_all().await;
@@ -328,7 +326,7 @@ impl Cluster {
         }
     }
 
-    /// A further node, not started, that joins through the first ones. `flags` stand behind those of the cluster.
+    /// Prepares a node that joins through the existing ones. `flags` are appended to the cluster's flags.
     pub(crate) fn later(&self, name: &str, flags: &[&str]) -> Member {
         let peer_addr = address();
         let join: Vec<_> = self.nodes.iter().map(|node| node.advertised.clone()).collect();
@@ -353,7 +351,8 @@ impl Cluster {
         self.nodes.iter().map(|node| node.url("")).collect()
     }
 
-    /// Which node leads, once all those that answer agree and at least two do.
+    /// Waits until a node leads in the highest term and at least two nodes of that term know a leader. Returns its
+    /// index.
     pub(crate) async fn leader(&self) -> usize {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -373,7 +372,7 @@ impl Cluster {
         }
     }
 
-    /// A node that follows.
+    /// The index of a follower.
     pub(crate) async fn follower(&self) -> usize {
         (self.leader().await + 1) % self.nodes.len()
     }

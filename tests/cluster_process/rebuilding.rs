@@ -1,4 +1,4 @@
-//! Nodes that come back with less than they left with: a log that others have left behind, or damaged files.
+//! Nodes that restart with an outdated log, or with missing or corrupt files.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use tokio::time::{Instant, sleep};
 
 use crate::crashes::WRITERS;
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::process::{Cluster, PATIENCE, POLL, Settings, files, http};
 
-/// Snapshots as often as can be, and little log kept behind them.
+/// Snapshot as often as possible, and retain little log.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];
 
-/// Writes until a node's log begins behind `index`.
+/// Waits until a node has purged its log beyond `index`.
 async fn purged_beyond(cluster: &Cluster, at: usize, index: u64) {
     let deadline = Instant::now() + PATIENCE;
     while cluster.nodes[at].status().await.is_none_or(|status| status.purged_index <= Some(index)) {
@@ -23,7 +23,7 @@ async fn purged_beyond(cluster: &Cluster, at: usize, index: u64) {
     }
 }
 
-/// Waits until a node has written so many snapshots more.
+/// Waits until a node has written `more` further snapshots.
 async fn snapshots(cluster: &Cluster, at: usize, more: usize) {
     let deadline = Instant::now() + PATIENCE;
     let written = || cluster.nodes[at].said().matches("snapshot written and verified").count();
@@ -46,19 +46,19 @@ async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     cluster.nodes[away].start();
     cluster.nodes[away].ready().await;
     load.acknowledged(200).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
     let said = cluster.nodes[away].said();
     assert!(said.contains("installing a snapshot from the leader"), "{said}");
     assert!(cluster.nodes[away].status().await.unwrap().purged_index > Some(had), "its old log is still there");
 
-    // What was installed holds over a restart.
+    // The installed snapshot survives a restart.
     cluster.nodes[away].kill();
     cluster.nodes[away].start();
     cluster.ready().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
 /// Overwrites some bytes in the middle of a file.
@@ -84,10 +84,10 @@ fn garble(path: &Path) {
     fs::write(path, [0xA5, 0x00, 0xFF, 0x13].iter().cycle().take(length).copied().collect::<Vec<u8>>()).unwrap();
 }
 
-/// One way to spoil the state directory of a stopped node.
-type Damage = (&'static str, fn(&Path));
+/// One way to corrupt the state directory of a stopped node.
+type Corruption = (&'static str, fn(&Path));
 
-const DAMAGES: [Damage; 5] = [
+const CORRUPTIONS: [Corruption; 5] = [
     ("deleted", |state| fs::remove_dir_all(state).unwrap()),
     ("bits flipped", |state| files(state).iter().for_each(|file| flip(file))),
     ("cut in half", |state| files(state).iter().for_each(|file| halve(file))),
@@ -96,10 +96,10 @@ const DAMAGES: [Damage; 5] = [
 ];
 
 #[apply(concurrent_test!)]
-async fn a_state_that_is_deleted_or_damaged_is_rebuilt() {
+async fn a_deleted_or_corrupt_state_is_rebuilt() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
-    let mut told = Told::default();
-    for (number, (damage, spoil)) in DAMAGES.iter().enumerate() {
+    let mut outcomes = Outcomes::default();
+    for (number, (case, corrupt)) in CORRUPTIONS.iter().enumerate() {
         let mut load = Load::start(&cluster.endpoints(), WRITERS);
         let at = cluster.follower().await;
         snapshots(&cluster, at, 1).await;
@@ -109,21 +109,21 @@ async fn a_state_that_is_deleted_or_damaged_is_rebuilt() {
         } else {
             cluster.nodes[at].kill();
         }
-        spoil(&cluster.nodes[at].dir.join("state"));
+        corrupt(&cluster.nodes[at].dir.join("state"));
         load.acknowledged(50).await;
-        told.merge(load.stop().await);
+        outcomes.merge(load.stop().await);
         cluster.nodes[at].start();
         cluster.ready().await;
-        println!("{damage}: ready");
+        println!("{case}: ready");
         cluster.converged().await;
-        told.check(&cluster).await;
+        outcomes.check(&cluster).await;
     }
 }
 
 /// The snapshot files of a node, oldest first.
 fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = files(&dir.join("snapshots"));
-    // What was found damaged is kept under another name.
+    // Skip corrupt snapshots, which were quarantined under another extension.
     files.retain(|file| file.extension().is_some_and(|extension| extension == "snapshot"));
     files.sort_by_key(|file| {
         let name = file.file_stem().unwrap().to_string_lossy().into_owned();
@@ -133,9 +133,9 @@ fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[apply(concurrent_test!)]
-async fn a_damaged_snapshot_is_passed_over() {
+async fn a_corrupt_snapshot_is_skipped() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     let cases: [(&str, usize, bool); 4] = [
         ("the newest, with a state", 1, false),
         ("the newest, without a state", 1, true),
@@ -147,12 +147,12 @@ async fn a_damaged_snapshot_is_passed_over() {
         let at = cluster.follower().await;
         for _ in 0..2 {
             load.acknowledged(50).await;
-            // Asked for by a client: so the log stays whole.
+            // A snapshot that a client requests does not purge the log.
             let asked = http().get(cluster.nodes[at].url("/v1/snapshot")).send().await.unwrap();
             assert_eq!(asked.status(), 200);
         }
         load.acknowledged(50).await;
-        told.merge(load.stop().await);
+        outcomes.merge(load.stop().await);
         cluster.nodes[at].kill();
         let files = snapshot_files(&cluster.nodes[at].dir);
         assert_eq!(files.len(), 2, "{files:?}");
@@ -164,7 +164,7 @@ async fn a_damaged_snapshot_is_passed_over() {
         cluster.ready().await;
         println!("{case}: ready");
         cluster.converged().await;
-        told.check(&cluster).await;
+        outcomes.check(&cluster).await;
     }
 }
 
@@ -176,7 +176,7 @@ async fn a_node_that_can_not_be_rebuilt_says_so() {
     let at = cluster.follower().await;
     let oldest = files(&cluster.nodes[at].dir.join("log")).into_iter().find(|file| holds_log(file)).unwrap();
     purged_beyond(&cluster, at, 0).await;
-    // It knows of the purge before its disk does; what was purged is gone once the disk does.
+    // The status reports the purge before the file is deleted.
     let deadline = Instant::now() + PATIENCE;
     while oldest.exists() {
         assert!(Instant::now() < deadline, "{} is not removed", oldest.display());
@@ -203,14 +203,14 @@ fn holds_log(file: &Path) -> bool {
 }
 
 #[apply(concurrent_test!)]
-async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
+async fn a_torn_log_tail_is_repaired_and_a_corrupt_middle_is_refused() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(200).await;
-    let mut told = load.stop().await;
+    let mut outcomes = load.stop().await;
     let at = cluster.follower().await;
 
-    // What a crash leaves behind the last record: the head of another one, or zeros.
+    // A crash may leave a partial record or zeros after the last record.
     for zeros in [false, true] {
         cluster.nodes[at].kill();
         let mut file = File::options().read(true).append(true).open(chunk(&cluster.nodes[at].dir)).unwrap();
@@ -223,7 +223,7 @@ async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
         cluster.nodes[at].start();
         cluster.ready().await;
         cluster.converged().await;
-        told.check(&cluster).await;
+        outcomes.check(&cluster).await;
     }
 
     cluster.nodes[at].kill();
@@ -237,21 +237,21 @@ async fn a_torn_tail_of_the_log_is_mended_and_a_damaged_middle_is_refused() {
     assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
     assert_eq!(fs::read(&chunk).unwrap(), damaged, "a refused start has changed the log");
 
-    // The others go on without it; with its log back, so does this one.
+    // The others keep working without the node, and it starts again once its log is intact.
     let others: Vec<_> = (0..3).filter(|other| *other != at).map(|other| cluster.nodes[other].url("")).collect();
     let mut load = Load::start(&others, WRITERS);
     load.acknowledged(50).await;
-    told.merge(load.stop().await);
+    outcomes.merge(load.stop().await);
     fs::write(&chunk, whole).unwrap();
     cluster.nodes[at].start();
     cluster.ready().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// A leader that finds its snapshot damaged when it must send it makes a new one; it does not end for it.
+/// The leader takes a new snapshot instead of exiting.
 #[apply(concurrent_test!)]
-async fn a_leader_with_damaged_snapshots_still_brings_a_follower_up() {
+async fn a_leader_with_corrupt_snapshots_still_catches_a_follower_up() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
@@ -262,17 +262,17 @@ async fn a_leader_with_damaged_snapshots_still_brings_a_follower_up() {
     for other in &others {
         purged_beyond(&cluster, *other, had + 1).await;
     }
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     // A clean stop leaves a state beyond the snapshots, so that nothing needs them at the start.
     for other in &others {
         assert_eq!(cluster.nodes[*other].terminate().await.code(), Some(0));
         snapshot_files(&cluster.nodes[*other].dir).iter().for_each(|file| flip(file));
-        // None but the damaged ones, until one is needed.
+        // With the default settings, no new snapshot is taken until one is needed.
         cluster.nodes[*other].settings = Settings::default();
     }
     cluster.start_all().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
     assert!(cluster.nodes[away].said().contains("installing a snapshot from the leader"));
     assert!(others.iter().any(|other| cluster.nodes[*other].said().contains("skipping a corrupt snapshot")));
 }

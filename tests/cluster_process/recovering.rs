@@ -1,4 +1,4 @@
-//! A quorum that is lost for good: what one node still has becomes a cluster of its own, and all that is old stays out.
+//! Recovery from permanent quorum loss: one survivor becomes a new cluster, which rejects the old members.
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -9,12 +9,12 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::crashes::WRITERS;
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::membership::{await_members, votes};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 use crate::rebuilding::chunk;
 
-/// Snapshots often, so that the survivor has one, with a part of the log behind it.
+/// Snapshot often, so that the survivor has a snapshot and log entries after it.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];
 
 /// `quorate recover` on the directory of a stopped node.
@@ -24,7 +24,7 @@ fn recovery(node: &Member, flags: &[&str]) -> Command {
     command
 }
 
-/// Runs it; what it said on standard output, and its exit code with standard error if it refused.
+/// Runs `quorate recover`. Returns its JSON output, or its exit code and standard error.
 pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i32>, String)> {
     let output = recovery(node, flags).output().unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
@@ -35,8 +35,8 @@ pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i3
     Ok(serde_json::from_slice(&output.stdout).unwrap())
 }
 
-/// Waits until a node has said something.
-pub(crate) async fn says(node: &Member, what: &str) {
+/// Waits until the node's log contains `what`.
+pub(crate) async fn await_log(node: &Member, what: &str) {
     let deadline = Instant::now() + PATIENCE;
     while !node.said().contains(what) {
         assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.said());
@@ -50,19 +50,19 @@ fn last_log(facts: &Value) -> Vec<u64> {
 }
 
 /// Writes to some nodes for a while.
-async fn written(nodes: &[&Member], acknowledged: u64) -> Told {
+async fn written(nodes: &[&Member], acknowledged: u64) -> Outcomes {
     let mut load = Load::start(&nodes.iter().map(|node| node.url("")).collect::<Vec<_>>(), WRITERS);
     load.acknowledged(acknowledged).await;
     load.stop().await
 }
 
-/// Three nodes, of which the third was killed before the others took more writes, which only they have: all that all of
-/// them had, and what two of them had. Then these were killed, too, and the first has lost its data.
-async fn lost() -> (Cluster, Told, Told) {
+/// A stopped cluster whose third node missed the last writes, and whose first node has lost its data. Also returns the
+/// writes that all nodes had, and those that the third node missed.
+async fn lost() -> (Cluster, Outcomes, Outcomes) {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let all: Vec<&Member> = cluster.nodes.iter().collect();
     let mut kept = written(&all, 400).await;
-    says(&cluster.nodes[2], "snapshot written and verified").await;
+    await_log(&cluster.nodes[2], "snapshot written and verified").await;
     kept.merge(written(&all, 100).await);
     cluster.converged().await;
     cluster.nodes[2].kill();
@@ -74,10 +74,10 @@ async fn lost() -> (Cluster, Told, Told) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
+async fn a_recovered_survivor_serves_its_data_and_rejects_the_old_members() {
     let (mut cluster, kept, lost) = lost().await;
 
-    // Looking tells who has more, and changes nothing.
+    // A dry run shows which node has the longer log, and changes nothing.
     let (survivor, other) = (&cluster.nodes[2], &cluster.nodes[1]);
     let facts = recover(survivor, &[]).unwrap();
     assert!(last_log(&facts) < last_log(&recover(other, &[]).unwrap()), "{facts}");
@@ -89,8 +89,8 @@ async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
     assert!(code == Some(2) && refused.contains("--yes"), "{refused}");
     assert_eq!(recover(survivor, &[]).unwrap(), facts);
 
-    let founded = recover(survivor, &["--as-new-cluster", "--yes"]).unwrap();
-    assert_ne!(founded["new_cluster_id"], facts["cluster_id"]);
+    let recovered = recover(survivor, &["--as-new-cluster", "--yes"]).unwrap();
+    assert_ne!(recovered["new_cluster_id"], facts["cluster_id"]);
     let (code, refused) = recover(survivor, &["--as-new-cluster", "--yes"]).unwrap_err();
     assert!(code == Some(1) && refused.contains("only voter"), "{refused}");
 
@@ -99,19 +99,19 @@ async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
     let node = &cluster.nodes[2];
     kept.check_on(node).await;
     let status = node.status().await.unwrap();
-    assert_eq!((status.role, status.cluster_id), (NodeRole::Leader, founded["new_cluster_id"].as_u64().unwrap()));
-    // No revision is given twice, not even those of writes that are lost.
+    assert_eq!((status.role, status.cluster_id), (NodeRole::Leader, recovered["new_cluster_id"].as_u64().unwrap()));
+    // No revision is reused, not even those of lost writes.
     let more = written(&[node], 100).await;
     let (newest, oldest) = (lost.acknowledged.values().max().unwrap(), more.acknowledged.values().min().unwrap());
     assert!(newest < oldest, "revision {oldest} was given before");
     more.check_on(node).await;
     kept.check_on(node).await;
 
-    old_data_stays_out(&mut cluster, status.term).await;
+    assert_old_members_are_rejected(&mut cluster, status.term).await;
     more.check_on(&cluster.nodes[2]).await;
     kept.check_on(&cluster.nodes[2]).await;
 
-    // With nothing, and the flags of their first day, the others find their way into the new cluster.
+    // The others join the new cluster with empty directories and their original flags.
     fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
     cluster.nodes[0].start();
     cluster.nodes[1].start();
@@ -122,12 +122,13 @@ async fn a_survivor_serves_all_that_it_had_and_the_old_data_stays_out() {
     more.check_on(&cluster.nodes[0]).await;
 }
 
-/// One node of the old cluster comes back with its data, and one without: neither disturbs the new one, and both are told.
-async fn old_data_stays_out(cluster: &mut Cluster, term: u64) {
+/// Starts one old member with its data and one without. Neither disrupts the new cluster, and both report why they
+/// can't join.
+async fn assert_old_members_are_rejected(cluster: &mut Cluster, term: u64) {
     let load = Load::start(&[cluster.nodes[2].url("")], WRITERS);
     cluster.nodes[1].start();
-    says(&cluster.nodes[1], "a member rejects this node's messages").await;
-    says(&cluster.nodes[2], "rejected a message from a node of another cluster").await;
+    await_log(&cluster.nodes[1], "a member rejects this node's messages").await;
+    await_log(&cluster.nodes[2], "rejected a message from a node of another cluster").await;
     let old = cluster.nodes[1].status().await.unwrap();
     let reason = old.not_ready_reason.unwrap();
     assert!(reason.contains("member 3 rejects this node: the message is from cluster"), "{reason}");
@@ -138,14 +139,14 @@ async fn old_data_stays_out(cluster: &mut Cluster, term: u64) {
     let (code, refused) = cluster.nodes[0].refusal().await;
     assert!(code == Some(2) && refused.contains("its directory is empty"), "{refused}");
 
-    let told = load.stop().await;
-    assert!(told.refused.is_empty() && told.unknown.is_empty(), "{:?} {:?}", told.refused, told.unknown);
+    let outcomes = load.stop().await;
+    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
     let status = cluster.nodes[2].status().await.unwrap();
     assert_eq!((status.role, status.term), (NodeRole::Leader, term), "it was disturbed");
     cluster.nodes[1].kill();
 }
 
-/// Whatever the moment, the node is the old one or the command goes on where it was.
+/// After a kill at any moment, the node is either unchanged or the command resumes.
 #[apply(concurrent_test!)]
 async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     let (mut cluster, kept, _) = lost().await;
@@ -153,7 +154,7 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     for _ in 0..12 {
         let mut child = recovery(survivor, &["--as-new-cluster", "--yes"]);
         let mut child = child.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        // Not a wait for something: the moment of the kill itself is what is drawn.
+        // Kill at a random moment.
         sleep(Duration::from_millis(rand::random_range(10..300))).await;
         child.kill().unwrap();
         if child.wait().unwrap().success() {
@@ -161,8 +162,8 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
         }
     }
     match recover(survivor, &["--as-new-cluster", "--yes"]) {
-        Ok(founded) => assert!(founded["new_cluster_id"].is_u64(), "{founded}"),
-        // One of the others had come to its end.
+        Ok(recovered) => assert!(recovered["new_cluster_id"].is_u64(), "{recovered}"),
+        // An earlier run has finished.
         Err((code, refused)) => assert!(code == Some(1) && refused.contains("only voter"), "{refused}"),
     }
     cluster.nodes[2].start();
@@ -174,11 +175,11 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     kept.check_on(&cluster.nodes[2]).await;
 }
 
-/// Drives that lied about what they had written: all logs end before what was acknowledged, each somewhere else.
+/// Simulates disks that ignore fsync: each log loses a different amount of acknowledged data.
 #[apply(concurrent_test!)]
-async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_most() {
+async fn nodes_that_all_lost_their_log_tails_recover_from_the_longest_log() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let told = written(&cluster.nodes.iter().collect::<Vec<_>>(), 400).await;
+    let outcomes = written(&cluster.nodes.iter().collect::<Vec<_>>(), 400).await;
     cluster.converged().await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     for (node, bytes) in cluster.nodes.iter().zip([40_000, 10_000, 70_000]) {
@@ -198,13 +199,13 @@ async fn nodes_that_all_lost_the_end_of_their_logs_go_on_from_the_one_that_has_m
     let (code, refused) = recover(survivor, &["--as-new-cluster", "--yes"]).unwrap_err();
     assert!(code == Some(4) && refused.contains("continue with --accept-lost-end"), "{refused}");
     assert_eq!(last_log(&recover(survivor, &[]).unwrap()), last_log(&facts[most]));
-    let founded = recover(survivor, &["--as-new-cluster", "--accept-lost-end", "--yes"]).unwrap();
-    let revision = founded["revision_before"].as_u64().unwrap();
-    assert!(Some(revision) <= facts[most]["revision_max"].as_u64(), "{founded}");
+    let recovered = recover(survivor, &["--as-new-cluster", "--accept-lost-end", "--yes"]).unwrap();
+    let revision = recovered["revision_before"].as_u64().unwrap();
+    assert!(Some(revision) <= facts[most]["revision_max"].as_u64(), "{recovered}");
 
-    // All that it had up to there is there, once the others have joined with nothing and after another start.
-    let acknowledged = told.acknowledged.into_iter().filter(|(_, at)| *at <= revision).collect();
-    let mut kept = Told { acknowledged, ..Told::default() };
+    // All writes up to that revision survive, also after the others have joined empty and after a restart.
+    let acknowledged = outcomes.acknowledged.into_iter().filter(|(_, at)| *at <= revision).collect();
+    let mut kept = Outcomes { acknowledged, ..Outcomes::default() };
     assert!(kept.acknowledged.len() > 100, "only {} writes are left", kept.acknowledged.len());
     cluster.nodes[most].start();
     cluster.nodes[most].ready().await;
@@ -242,8 +243,8 @@ async fn a_saved_snapshot_becomes_a_cluster_in_a_new_directory() {
     let from = ["--from", file.to_str().unwrap(), "--name", "n1", "--peer-addr", &peer_addr];
     let (code, refused) = recover(&cluster.nodes[1], &from).unwrap_err();
     assert!(code == Some(2) && refused.contains("is not empty"), "{refused}");
-    let founded = recover(&restored, &[&from[..], &["--as-new-cluster", "--yes"]].concat()).unwrap();
-    assert_eq!((&founded["new_id"], &founded["old_data"]), (&1.into(), &Value::Null));
+    let recovered = recover(&restored, &[&from[..], &["--as-new-cluster", "--yes"]].concat()).unwrap();
+    assert_eq!((&recovered["new_id"], &recovered["old_data"]), (&1.into(), &Value::Null));
     restored.start();
     restored.ready().await;
     kept.check_on(&restored).await;

@@ -7,7 +7,7 @@ use quorate::codec::framed;
 
 use crate::process::{Cluster, Member, Settings, address, files, http};
 
-/// The process must not come up: the exit code and the only line it says.
+/// Checks that the process refuses to start, with this exit code and a one-line error.
 async fn refused(node: &mut Member, code: i32, expected: &str) {
     let (ended, said) = node.refusal().await;
     assert_eq!(ended, Some(code), "{said}");
@@ -17,9 +17,9 @@ async fn refused(node: &mut Member, code: i32, expected: &str) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_start_that_can_not_be_is_one_clear_line() {
+async fn a_refused_start_prints_one_clear_line() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    // While it runs.
+    // Conflicts with the running node.
     let mut twin = cluster.nodes[0].beside("n1");
     twin.log = twin.log.with_file_name("twin.log");
     (twin.client_addr, twin.peer_addr) = (address(), address());
@@ -65,19 +65,19 @@ async fn a_start_that_can_not_be_is_one_clear_line() {
     let after: Vec<_> = files(&node.dir).iter().map(|file| fs::read(file).unwrap()).collect();
     assert!(before == after, "a start that was refused has changed something");
 
-    // Nothing of it did harm.
+    // The node still starts after all these attempts.
     node.start();
     cluster.ready().await;
     cluster.converged().await;
 }
 
 #[apply(concurrent_test!)]
-async fn an_empty_directory_needs_a_list() {
+async fn an_empty_directory_needs_an_initial_cluster() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
     node.initial_cluster = None;
     refused(node, 2, "--initial-cluster").await;
-    // A directory that can't be one.
+    // A data directory that can't be created.
     node.dir = node.dir.with_file_name("file");
     fs::write(&node.dir, "").unwrap();
     refused(node, 2, "can't create").await;

@@ -1,8 +1,8 @@
-//! Clients that do a bit of everything to a few keys through all nodes, and the history of what they were told.
+//! Clients that run mixed operations on a few keys through all nodes, and record their history.
 //!
-//! Each client keeps to one node as a rule, also to one that is cut off: that is where a stale read would come from.
-//! Guarantees: the history ends with a linearizable read of every key at every node of the cluster, so that no lost write
-//! stays unseen. Leaves out: recording and judging (`quorate::workload`), and what each node holds (`load`).
+//! A client usually stays with one node, even an isolated one, because that is where a stale read would come from. The
+//! history ends with a linearizable read of every key at every node, so that no lost write goes unnoticed.
+//! `quorate::workload` does the recording and checking.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::process::{Cluster, PATIENCE, http};
 
-/// Keys at a time; few, so that clients meet on them.
+/// Few keys, so that clients contend for them.
 const KEYS: u64 = 4;
 
 /// Clients at each node.
@@ -23,16 +23,16 @@ const CLIENTS: usize = 2;
 /// The deadline that clients give the nodes.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// Who was turned away rests no longer than this: when writes resume is measured here.
-const REST_MAX: Duration = Duration::from_millis(40);
+/// The maximum backoff after a failure. It is short because the tests measure when writes resume.
+const BACKOFF_MAX: Duration = Duration::from_millis(40);
 
 /// Running clients.
 pub(crate) struct Registers {
     recording: Recording,
     news: watch::Receiver<News>,
     notes: JoinHandle<Vec<Operation>>,
-    /// What was noted beside them.
-    noted: Vec<Operation>,
+    /// Operations that the test recorded itself.
+    injected: Vec<Operation>,
 }
 
 impl Registers {
@@ -49,7 +49,7 @@ impl Registers {
         Self::start_as(protocol, Access::default(), endpoints, |config| config)
     }
 
-    /// A crowd that never rests: only then do rounds overlap, fill up, and tell each other's commits.
+    /// Many clients without pauses, so that rounds overlap, fill up, and carry each other's commit index.
     pub(crate) fn at_full_speed(endpoints: &[String]) -> Self {
         let crowd =
             |config| RecordingConfig { clients: 64, keys: 64, rate: Some(RATE_MAX), deadline: 10 * DEADLINE, ..config };
@@ -69,7 +69,7 @@ impl Registers {
             keys: KEYS,
             seed: rand::random(),
             deadline: DEADLINE,
-            rest_max: REST_MAX,
+            rest_max: BACKOFF_MAX,
             final_timeout: PATIENCE,
             ..RecordingConfig::default()
         };
@@ -81,7 +81,7 @@ impl Registers {
             }
             all
         });
-        Self { news: recording.news(), recording, notes, noted: Vec::new() }
+        Self { news: recording.news(), recording, notes, injected: Vec::new() }
     }
 
     /// More clients, at another node.
@@ -89,7 +89,7 @@ impl Registers {
         self.recording.join(endpoint, CLIENTS).unwrap();
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `more` further writes are acknowledged.
     pub(crate) async fn acknowledged(&mut self, more: u64) {
         let wanted = self.news.borrow().acknowledged + more;
         let reached = timeout(PATIENCE, self.news.wait_for(|news| news.acknowledged >= wanted)).await;
@@ -103,7 +103,7 @@ impl Registers {
         news.answered - moment
     }
 
-    /// Reads a key at one node, which must serve it, and notes it as a linearizable read, whatever `query` asks for.
+    /// Reads a key at one node and records the read as linearizable, whatever consistency `query` requests.
     pub(crate) async fn pass_off_as_linearizable(&mut self, endpoint: &str, query: &str) {
         let key = format!("{}000.00000/0", self.recording.head().prefix);
         let called = self.recording.elapsed();
@@ -122,8 +122,8 @@ impl Registers {
         });
         let value = answer.text().await.unwrap();
         let record = record.map(|record| history::Record { value, ..record });
-        self.noted.push(Operation {
-            id: u64::MAX - self.noted.len() as u64,
+        self.injected.push(Operation {
+            id: u64::MAX - self.injected.len() as u64,
             client: u32::MAX,
             node: 0,
             called,
@@ -133,12 +133,12 @@ impl Registers {
         });
     }
 
-    /// Ends the clients, reads every key at every node once more, and judges.
+    /// Stops the clients, reads every key at every node once more, and asserts that the history is linearizable.
     pub(crate) async fn judge(self, cluster: &Cluster) {
         self.judgement(cluster).await.unwrap();
     }
 
-    /// As [`Self::judge`], and tells what it comes to.
+    /// Like [`Self::judge`], but returns the checker's result.
     pub(crate) async fn judgement(self, cluster: &Cluster) -> Result<history::Summary, Violation> {
         let nodes = self.recording.head().nodes;
         let ended = self.recording.elapsed();
@@ -147,12 +147,12 @@ impl Registers {
         println!("{summary:?} {watches:?}");
         assert!(watches.violations.is_empty() && watches.lagging == 0, "{watches:?}");
         assert!(watches.events >= 50 * watches.watchers, "too few events to check: {watches:?}");
-        assert_eq!(summary.keys_without_final_read, 0, "keys that no node told at the end");
+        assert_eq!(summary.keys_without_final_read, 0, "keys without a final read");
         for endpoint in cluster.endpoints() {
             let node = nodes.iter().position(|node| *node == endpoint).unwrap() as u32;
             let served = |operation: &&Operation| operation.node == node && operation.called > ended;
             let served = operations.iter().filter(served).filter(|operation| operation.answer().is_some());
-            assert!(served.count() as u64 >= summary.keys, "{endpoint} did not tell every key at the end");
+            assert!(served.count() as u64 >= summary.keys, "{endpoint} did not serve every key at the end");
         }
         let is = |consistency| {
             move |operation: &&Operation| {
@@ -164,7 +164,7 @@ impl Registers {
         let (newest, stale) = (count(Consistency::Linearizable), count(Consistency::Stale));
         let writes = operations.iter().filter(|operation| operation.action.writes()).count();
         assert!(newest > 50 && stale > 0 && writes > 50, "too few operations to tell: {newest}, {stale}, {writes}");
-        operations.extend(self.noted);
+        operations.extend(self.injected);
         history::judge(&operations).into_result()
     }
 }

@@ -1,6 +1,6 @@
-//! All disks are gone, and there is an archive and a key: what was archived becomes a cluster again, to any of its points.
+//! After the loss of all disks, an archive and its key restore the cluster to any archived point.
 //!
-//! The archive is made here, by the functions that the nodes use: a snapshot of the live cluster, and entries behind it.
+//! The tests build the archive with the nodes' own functions, from a snapshot of a live cluster and later entries.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,27 +26,27 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::crashes::WRITERS;
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
-/// Entries behind the snapshot, of two writes each, and how many lie in one piece.
+/// The number of entries after the snapshot. Each has two writes.
 pub(crate) const ENTRIES: u64 = 30;
-const PIECE: usize = 10;
+const ENTRIES_PER_SEGMENT: usize = 10;
 
-/// What is left of a cluster: its archive, and the key.
-pub(crate) struct Left {
+/// A cluster that has lost all disks, with its archive and key.
+pub(crate) struct LostCluster {
     pub(crate) cluster: Cluster,
-    /// What the snapshot has.
-    pub(crate) kept: Told,
+    /// The writes in the snapshot.
+    pub(crate) kept: Outcomes,
     meta: SnapshotMeta,
     pub(crate) url: String,
     pub(crate) key: PathBuf,
-    /// When each entry behind the snapshot was proposed.
+    /// When each entry after the snapshot was proposed.
     times: BTreeMap<u64, WallTime>,
 }
 
-/// Three nodes write and are archived; then all their disks are gone.
-pub(crate) async fn lost() -> Left {
+/// Writes to three nodes, archives them, and deletes their data directories.
+pub(crate) async fn lost() -> LostCluster {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(300).await;
@@ -64,10 +64,10 @@ pub(crate) async fn lost() -> Left {
         node.kill();
         fs::remove_dir_all(&node.dir).unwrap();
     }
-    Left { cluster, kept, meta, url, key, times }
+    LostCluster { cluster, kept, meta, url, key, times }
 }
 
-/// Archives a snapshot file and entries behind it, as a node would.
+/// Archives a snapshot file and later entries, as a node would.
 pub(crate) async fn archive(
     url: &str,
     file: &Path,
@@ -90,7 +90,7 @@ pub(crate) async fn archive(
         machine.apply(position, &commands).unwrap();
         times.insert(position.index.get(), WallTime::new(now));
         entries.push(LogEntry { position, content: LogContent::Commands(Batch::encode(&commands)) });
-        if entries.len() == PIECE {
+        if entries.len() == ENTRIES_PER_SEGMENT {
             let begin = LogPosition { index: entries[0].position.index, ..previous };
             let before = LogPosition { index: LogIndex::new(begin.index.get() - 1), ..begin };
             let state = StateMark { revision: machine.applied().revision, hash: machine.applied().hash };
@@ -117,8 +117,8 @@ fn put(key: &str, proposed_at: WallTime) -> Command {
     Command { proposed_at, principal: Principal::Anonymous, request: None, operation }
 }
 
-impl Left {
-    /// A node that is restored in the place of the first one: same addresses, nothing else.
+impl LostCluster {
+    /// A node to restore into, with the first node's name and addresses.
     pub(crate) fn first(&self, dir: &str) -> Member {
         let mut first = self.cluster.nodes[0].beside(dir);
         first.initial_cluster = None;
@@ -133,7 +133,7 @@ impl Left {
         command
     }
 
-    /// Runs `quorate restore`; what it said on standard output, or its exit code with standard error if it refused.
+    /// Runs `quorate restore`. Returns its JSON output, or its exit code and standard error.
     pub(crate) fn restore(&self, node: &Member, flags: &[&str]) -> Result<Value, (Option<i32>, String)> {
         let output = self.command(node, flags).output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
@@ -144,8 +144,8 @@ impl Left {
     }
 }
 
-impl Left {
-    /// Runs `quorate backup`; what it said on standard output, or its exit code with standard error if it failed.
+impl LostCluster {
+    /// Runs `quorate backup`. Returns its JSON output, or its exit code and standard error.
     fn backup(&self, arguments: &[&str]) -> Result<Value, (Option<i32>, String)> {
         let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
         let output =
@@ -158,7 +158,7 @@ impl Left {
     }
 }
 
-/// The value of a key that was archived behind the snapshot, on a node.
+/// Reads a key that was archived after the snapshot.
 pub(crate) async fn value(node: &Member, entry: u64, which: &str) -> Option<String> {
     let answer =
         http().get(node.url(&format!("/v1/kv/archived/{entry}/{which}"))).timeout(PATIENCE).send().await.unwrap();
@@ -167,72 +167,72 @@ pub(crate) async fn value(node: &Member, entry: u64, which: &str) -> Option<Stri
 
 #[apply(concurrent_test!)]
 async fn all_disks_are_gone_and_the_archive_and_its_key_bring_the_cluster_back() {
-    let mut left = lost().await;
-    let mut first = left.first("restored");
-    let told = left.restore(&first, &[]).unwrap();
-    assert_eq!(told["cluster_id"], left.meta.cluster_id.get());
-    assert_eq!(told["revision_before"].as_u64(), Some(left.meta.revision.get() + 2 * ENTRIES));
-    assert_eq!((&told["log_entries"], &told["states_compared"]), (&ENTRIES.into(), &4.into()), "{told}");
+    let mut site = lost().await;
+    let mut first = site.first("restored");
+    let report = site.restore(&first, &[]).unwrap();
+    assert_eq!(report["cluster_id"], site.meta.cluster_id.get());
+    assert_eq!(report["revision_before"].as_u64(), Some(site.meta.revision.get() + 2 * ENTRIES));
+    assert_eq!((&report["log_entries"], &report["states_compared"]), (&ENTRIES.into(), &4.into()), "{report}");
     first.start();
     first.ready().await;
-    left.kept.check_on(&first).await;
+    site.kept.check_on(&first).await;
     for entry in 1..=ENTRIES {
         assert_eq!(value(&first, entry, "second").await, Some(format!("archived/{entry}/second")));
     }
     let status = first.status().await.unwrap();
     assert_eq!(status.role, NodeRole::Leader);
-    assert_ne!(status.cluster_id, left.meta.cluster_id.get());
-    // No revision is given that a client of the old cluster may have seen.
-    assert!(status.revision >= told["revision_before"].as_u64().unwrap() + 1_000_000, "{status:?}");
+    assert_ne!(status.cluster_id, site.meta.cluster_id.get());
+    // No revision that a client of the old cluster may have seen is reused.
+    assert!(status.revision >= report["revision_before"].as_u64().unwrap() + 1_000_000, "{status:?}");
 
     // The others join with empty directories, and then all agree.
-    left.cluster.nodes[0] = first;
+    site.cluster.nodes[0] = first;
     for at in [1, 2] {
-        let node = &mut left.cluster.nodes[at];
+        let node = &mut site.cluster.nodes[at];
         node.initial_cluster = None;
-        let join = left.cluster.nodes[0].peer_addr.clone();
-        left.cluster.nodes[at].settings.flags.extend(["--join".to_owned(), join]);
-        left.cluster.nodes[at].start();
+        let join = site.cluster.nodes[0].peer_addr.clone();
+        site.cluster.nodes[at].settings.flags.extend(["--join".to_owned(), join]);
+        site.cluster.nodes[at].start();
     }
-    left.cluster.ready().await;
-    let mut load = Load::start(&left.cluster.endpoints(), WRITERS);
+    site.cluster.ready().await;
+    let mut load = Load::start(&site.cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
     let more = load.stop().await;
-    left.cluster.converged().await;
-    more.check(&left.cluster).await;
-    left.kept.check(&left.cluster).await;
-    assert_eq!(value(&left.cluster.nodes[2], ENTRIES, "first").await, Some(format!("archived/{ENTRIES}/first")));
+    site.cluster.converged().await;
+    more.check(&site.cluster).await;
+    site.kept.check(&site.cluster).await;
+    assert_eq!(value(&site.cluster.nodes[2], ENTRIES, "first").await, Some(format!("archived/{ENTRIES}/first")));
 }
 
 #[apply(concurrent_test!)]
-async fn any_point_can_be_restored_and_what_lies_behind_it_is_not_there() {
-    let left = lost().await;
-    let begin = left.meta.position.unwrap().index.get();
+async fn a_point_in_time_restore_excludes_later_writes() {
+    let site = lost().await;
+    let begin = site.meta.position.unwrap().index.get();
     let at = |entry: u64| begin + entry;
-    let revision = (left.meta.revision.get() + 2 * 17 - 1).to_string();
+    let revision = (site.meta.revision.get() + 2 * 17 - 1).to_string();
     let index = at(17).to_string();
-    let time = humantime(left.times[&at(17)]);
+    let time = humantime(site.times[&at(17)]);
     for (name, flags, second) in [
         ("to-index", ["--to-index", &index], true),
         ("to-time", ["--to-time", &time], true),
         // In the middle of the entry.
         ("to-revision", ["--to-revision", &revision], false),
     ] {
-        let mut node = left.first(name);
-        let told = left.restore(&node, &flags).unwrap();
-        assert_eq!(told["index"], at(17), "{told}");
+        let mut node = site.first(name);
+        let report = site.restore(&node, &flags).unwrap();
+        assert_eq!(report["index"], at(17), "{report}");
         node.start();
         node.ready().await;
-        left.kept.check_on(&node).await;
+        site.kept.check_on(&node).await;
         assert!(value(&node, 17, "first").await.is_some());
         assert_eq!(value(&node, 17, "second").await.is_some(), second, "{name}");
         assert_eq!(value(&node, 18, "first").await, None, "{name}");
         node.kill();
     }
-    // What can't be restored is told with what can, and no directory is made.
-    let node = left.first("never");
+    // The error for an unrestorable point names the restorable range, and no directory is created.
+    let node = site.first("never");
     for flags in [["--to-index", "0"], ["--to-time", "2020-01-01T00:00:00Z"], ["--to-revision", "99999999"]] {
-        let (code, refused) = left.restore(&node, &flags).unwrap_err();
+        let (code, refused) = site.restore(&node, &flags).unwrap_err();
         assert!(code == Some(2) && refused.contains("is outside the restorable range: 20"), "{refused}");
         assert!(!node.dir.exists());
     }
@@ -243,16 +243,16 @@ fn humantime(time: WallTime) -> String {
     quorate::backup::plan::rfc3339(time)
 }
 
-/// Whatever the moment: the command goes on where it was, and until then no node starts there.
+/// After a kill at any moment the command resumes, and no node starts in the unfinished directory.
 #[apply(concurrent_test!)]
 async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
-    let left = lost().await;
-    let mut node = left.first("restored");
-    // With these flags an empty directory would form a cluster.
+    let site = lost().await;
+    let mut node = site.first("restored");
+    // With this list, an empty directory would bootstrap a cluster.
     let form = Some(format!("n1={}", node.peer_addr));
     for _ in 0..12 {
-        let mut child = left.command(&node, &[]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        // Not a wait for something: the moment of the kill itself is what is drawn.
+        let mut child = site.command(&node, &[]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        // Kill at a random moment.
         sleep(Duration::from_millis(rand::random_range(5..250))).await;
         child.kill().unwrap();
         if child.wait().unwrap().success() {
@@ -269,65 +269,65 @@ async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
             node.initial_cluster = None;
         }
     }
-    match left.restore(&node, &[]) {
-        Ok(told) => assert!(told["new_cluster_id"].is_u64(), "{told}"),
-        // One of the others had come to its end.
+    match site.restore(&node, &[]) {
+        Ok(report) => assert!(report["new_cluster_id"].is_u64(), "{report}"),
+        // An earlier run has finished.
         Err((code, refused)) => assert!(code == Some(2) && refused.contains("is not empty"), "{refused}"),
     }
     node.start();
     node.ready().await;
-    left.kept.check_on(&node).await;
+    site.kept.check_on(&node).await;
     assert!(value(&node, ENTRIES, "second").await.is_some());
 }
 
 #[apply(concurrent_test!)]
 async fn a_saved_snapshot_file_is_restored_by_the_same_command() {
-    let left = lost().await;
-    let mut node = left.first("restored");
-    let file = left.cluster.dir.path().join("full.snapshot");
+    let site = lost().await;
+    let mut node = site.first("restored");
+    let file = site.cluster.dir.path().join("full.snapshot");
     let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
     command.args(["restore", "--output", "json", "--yes", "--from"]).arg(file).arg("--data-dir").arg(&node.dir);
     let output = command.args(["--name", "n1", "--peer-addr", &node.peer_addr]).stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     node.start();
     node.ready().await;
-    left.kept.check_on(&node).await;
+    site.kept.check_on(&node).await;
     assert_eq!(value(&node, 1, "first").await, None);
 }
 
 #[apply(concurrent_test!)]
-async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
-    let left = lost().await;
+async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
+    let site = lost().await;
     let running = Cluster::start(&Settings::default()).await;
     let into = running.nodes[1].url("");
     let restore = |flags: &[&str]| {
         let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
-        command.args(["restore", "--output", "json", "--yes", "--from", &left.url, "--identity"]).arg(&left.key);
+        command.args(["restore", "--output", "json", "--yes", "--from", &site.url, "--identity"]).arg(&site.key);
         command.env_remove("HOME").env_remove("XDG_CONFIG_HOME");
         command.args(["--prefix", "archived/", "--into", &into]).args(flags).stdin(Stdio::null());
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap())
     };
-    let (code, told) = restore(&[]);
-    assert_eq!(code, Some(0), "{told}");
-    let told: Value = serde_json::from_str(&told).unwrap();
-    assert_eq!((&told["keys"], &told["replaced"], &told["revision"]), (&(2 * ENTRIES).into(), &0.into(), &1.into()));
+    let (code, report) = restore(&[]);
+    assert_eq!(code, Some(0), "{report}");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    assert_eq!((&report["keys"], &report["replaced"], &report["revision"]), (&(2 * ENTRIES).into(), &0.into(), &1.into()));
     let deadline = Instant::now() + PATIENCE;
     while value(&running.nodes[0], ENTRIES, "second").await.is_none() {
         assert!(Instant::now() < deadline);
         sleep(POLL).await;
     }
-    // What is there is not written over unless that is wanted; then it is replaced, not added to.
+    // Existing keys are overwritten only with `--replace`, which replaces the whole prefix.
     let (code, refused) = restore(&[]);
     assert!(code == Some(1) && refused.contains("give --replace"), "{refused}");
-    let index = (left.meta.position.unwrap().index.get() + 3).to_string();
-    let (code, told) = restore(&["--replace", "--to-index", &index]);
-    assert_eq!(code, Some(0), "{told}");
-    let told: Value = serde_json::from_str(&told).unwrap();
-    assert_eq!((&told["keys"], &told["replaced"], &told["revision"]), (&6.into(), &(2 * ENTRIES).into(), &2.into()));
+    let index = (site.meta.position.unwrap().index.get() + 3).to_string();
+    let (code, report) = restore(&["--replace", "--to-index", &index]);
+    assert_eq!(code, Some(0), "{report}");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    assert_eq!((&report["keys"], &report["replaced"], &report["revision"]), (&6.into(), &(2 * ENTRIES).into(), &2.into()));
     assert_eq!(value(&running.nodes[0], 4, "first").await, None);
-    // An archive that has nothing there, a mistyped point for instance, takes nothing away.
-    let begin = left.meta.position.unwrap().index.get().to_string();
+    // If the archive has no such keys at that point, which may be a typo, nothing is deleted.
+    let begin = site.meta.position.unwrap().index.get().to_string();
     let (code, refused) = restore(&["--replace", "--to-index", &begin]);
     assert!(code == Some(1) && refused.contains("had no key with this prefix"), "{refused}");
     assert!(value(&running.nodes[1], 3, "second").await.is_some());
@@ -335,87 +335,87 @@ async fn a_subtree_comes_into_a_running_cluster_as_one_transaction() {
 
 #[apply(concurrent_test!)]
 async fn a_drill_restores_starts_and_reads_and_leaves_nothing_behind() {
-    let left = lost().await;
-    let scratch = left.cluster.dir.path().join("scratch");
+    let site = lost().await;
+    let scratch = site.cluster.dir.path().join("scratch");
     fs::create_dir(&scratch).unwrap();
     let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(["backup", "drill", &left.url, "--output", "json", "--identity"]).arg(&left.key);
+    command.args(["backup", "drill", &site.url, "--output", "json", "--identity"]).arg(&site.key);
     let output = command.arg("--scratch").arg(&scratch).stdin(Stdio::null()).output().unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(0), "{errors}");
-    let told: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let begin = left.meta.position.unwrap().index.get();
-    assert!((begin..=begin + ENTRIES).contains(&told["index"].as_u64().unwrap()), "{told}");
-    assert!(told["keys_read"].as_u64() >= Some(300), "{told}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let begin = site.meta.position.unwrap().index.get();
+    assert!((begin..=begin + ENTRIES).contains(&report["index"].as_u64().unwrap()), "{report}");
+    assert!(report["keys_read"].as_u64() >= Some(300), "{report}");
     assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);
-    // What came of it is kept beside the archive, and told.
-    let shown = left.backup(&["show", &left.url]).unwrap();
+    // The drill's report is stored beside the archive, and `backup show` lists it.
+    let shown = site.backup(&["show", &site.url]).unwrap();
     let proof = &shown["proofs"][0];
     assert_eq!((&proof["kind"], &proof["passed"]), (&"drill".into(), &true.into()), "{shown}");
-    assert_eq!((&proof["reached"]["index"], &proof["figures"]["keys"]), (&told["index"], &told["keys"]), "{shown}");
+    assert_eq!((&proof["reached"]["index"], &proof["figures"]["keys"]), (&report["index"], &report["keys"]), "{shown}");
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_is_looked_at_checked_and_copied_without_a_cluster() {
-    let left = lost().await;
-    let key = left.key.to_str().unwrap();
-    let listed = left.backup(&["list", &left.url]).unwrap();
+async fn an_archive_is_listed_verified_and_copied_without_a_cluster() {
+    let site = lost().await;
+    let key = site.key.to_str().unwrap();
+    let listed = site.backup(&["list", &site.url]).unwrap();
     let cluster = &listed["clusters"][0];
-    assert_eq!(cluster["cluster_id"], left.meta.cluster_id.get());
+    assert_eq!(cluster["cluster_id"], site.meta.cluster_id.get());
     assert_eq!(
         (&cluster["fulls"], &cluster["log_objects"], &cluster["unencrypted"]),
         (&1.into(), &3.into(), &0.into())
     );
 
-    // As deep as can be without a key, and as deep as can be.
-    let checked = left.backup(&["verify", &left.url]).unwrap();
+    // Verification defaults to the deepest level possible, without and with the key.
+    let checked = site.backup(&["verify", &site.url]).unwrap();
     assert_eq!((&checked["level"], &checked["passed"]), (&2.into(), &true.into()), "{checked}");
-    let checked = left.backup(&["verify", &left.url, "--identity", key]).unwrap();
+    let checked = site.backup(&["verify", &site.url, "--identity", key]).unwrap();
     assert_eq!((&checked["level"], &checked["entries"]), (&4.into(), &ENTRIES.into()), "{checked}");
-    assert_eq!(checked["revision"].as_u64(), Some(left.meta.revision.get() + 2 * ENTRIES));
-    let keys = left.backup(&["keys", "check", &left.url, "--identity", key]).unwrap();
+    assert_eq!(checked["revision"].as_u64(), Some(site.meta.revision.get() + 2 * ENTRIES));
+    let keys = site.backup(&["keys", "check", &site.url, "--identity", key]).unwrap();
     assert_eq!((&keys["shut"], keys["objects"].as_array().unwrap().len()), (&0.into(), 3));
 
-    // Nothing is old enough to go.
-    let pruned = left.backup(&["prune", &left.url, "--dry-run"]).unwrap();
+    // Nothing is old enough to be pruned.
+    let pruned = site.backup(&["prune", &site.url, "--dry-run"]).unwrap();
     assert_eq!((pruned["kept"].as_object().unwrap().len(), &pruned["deleted"]), (4, &Value::Array(vec![])), "{pruned}");
 
-    // A copy for other keys is opened by these alone.
-    let other = left.cluster.dir.path().join("other.txt");
-    let public = left.backup(&["keys", "generate", other.to_str().unwrap()]).unwrap();
-    let copy = format!("file://{}", left.cluster.dir.path().join("copy").display());
+    // A copy for another recipient opens only with that recipient's key.
+    let other = site.cluster.dir.path().join("other.txt");
+    let public = site.backup(&["keys", "generate", other.to_str().unwrap()]).unwrap();
+    let copy = format!("file://{}", site.cluster.dir.path().join("copy").display());
     let recipient = public["public_key"].as_str().unwrap();
-    let copied = left.backup(&["copy", &left.url, &copy, "--identity", key, "--recipient", recipient]).unwrap();
+    let copied = site.backup(&["copy", &site.url, &copy, "--identity", key, "--recipient", recipient]).unwrap();
     assert_eq!(copied["objects"], 4);
-    let (code, refused) = left.backup(&["keys", "check", &copy, "--identity", key]).unwrap_err();
+    let (code, refused) = site.backup(&["keys", "check", &copy, "--identity", key]).unwrap_err();
     assert!(code == Some(1) && refused.contains("can't decrypt 3 of 3 objects"), "{refused}");
-    let checked = left.backup(&["verify", &copy, "--identity", other.to_str().unwrap()]).unwrap();
+    let checked = site.backup(&["verify", &copy, "--identity", other.to_str().unwrap()]).unwrap();
     assert_eq!((&checked["level"], &checked["passed"]), (&4.into(), &true.into()), "{checked}");
 
-    // A wrong key is no damage.
-    let (code, refused) = left.backup(&["verify", &copy, "--identity", key]).unwrap_err();
+    // A wrong key is not reported as corruption.
+    let (code, refused) = site.backup(&["verify", &copy, "--identity", key]).unwrap_err();
     assert!(code == Some(2) && refused.contains("none of the given private keys opens"), "{refused}");
 
-    // Damage is found, named, and exit code 4.
-    let folder = left.cluster.dir.path().join("repository").join(cluster["cluster"].as_str().unwrap()).join("log");
+    // Corruption is reported with the object's name and exit code 4.
+    let folder = site.cluster.dir.path().join("repository").join(cluster["cluster"].as_str().unwrap()).join("log");
     let object = fs::read_dir(folder).unwrap().next().unwrap().unwrap();
     let mut bytes = fs::read(object.path()).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(object.path(), bytes).unwrap();
-    let (code, refused) = left.backup(&["verify", &left.url, "--identity", key]).unwrap_err();
+    let (code, refused) = site.backup(&["verify", &site.url, "--identity", key]).unwrap_err();
     assert!(code == Some(4) && refused.contains("the archive failed verification"), "{refused}");
-    let node = left.first("damaged");
-    let (code, refused) = left.restore(&node, &[]).unwrap_err();
+    let node = site.first("damaged");
+    let (code, refused) = site.restore(&node, &[]).unwrap_err();
     let name = object.file_name().into_string().unwrap();
     assert!(code == Some(4) && refused.contains(&name) && refused.contains("corrupt"), "{refused}");
-    // The copy still has it; what was fetched stays, and what was not is fetched from there.
-    let copy = Left { url: copy, key: other, ..left };
+    // The restore resumes from the intact copy, and keeps the objects that it has already fetched.
+    let copy = LostCluster { url: copy, key: other, ..site };
     assert!(copy.restore(&node, &[]).is_ok());
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_that_is_damaged_does_not_hide_the_others() {
+async fn a_corrupt_archive_does_not_hide_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let repository = target::open(&url, &BTreeMap::new()).unwrap();
@@ -427,8 +427,8 @@ async fn an_archive_that_is_damaged_does_not_hide_the_others() {
         let mut command = Process::new(env!("CARGO_BIN_EXE_quorate"));
         command.arg("backup").args(arguments).args(["--output", "json"]);
         let output = command.stdin(Stdio::null()).output().unwrap();
-        let told: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        (output.status.code(), told, String::from_utf8(output.stderr).unwrap())
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        (output.status.code(), report, String::from_utf8(output.stderr).unwrap())
     };
     let (code, listed, errors) = backup(&["list", &url]);
     assert_eq!((code, listed["clusters"].as_array().unwrap().len()), (Some(0), 2), "{errors}");
@@ -437,7 +437,7 @@ async fn an_archive_that_is_damaged_does_not_hide_the_others() {
     let (code, _, refused) = backup(&["show", &url]);
     assert!(code == Some(2) && refused.contains("0000000000000008 (can't be read)"), "{refused}");
     assert_eq!(backup(&["show", &url, "--cluster", "7"]).0, Some(0));
-    // Damage leaves a failed proof, whoever finds it.
+    // Both commands store a failed verification report.
     for kind in ["drill", "verify"] {
         let (code, _, refused) = backup(&[kind, &url, "--cluster", "8"]);
         assert_eq!(code, Some(4), "{refused}");
@@ -447,7 +447,7 @@ async fn an_archive_that_is_damaged_does_not_hide_the_others() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_archive_of_a_newer_program_is_told_as_such_and_nothing_is_made() {
+async fn an_archive_from_a_newer_version_is_refused_and_nothing_is_created() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let repository = target::open(&url, &BTreeMap::new()).unwrap();

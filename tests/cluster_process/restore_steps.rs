@@ -1,8 +1,8 @@
-//! A restore that ends anywhere: killed behind any of its steps, for want of room, or by a signal. What is left is never
-//! started, and the same command goes on.
+//! Restores that are interrupted by a kill, a full disk or a signal. No node starts on the partial result, and the same
+//! command resumes it.
 //!
-//! Method: a library between the command and its disk counts what it does (`disk`), once to its end, and then ends it at
-//! chosen counts. Leaves out: which step that is; threads of a restore take turns as they like.
+//! The `disk` shim counts the file operations of one complete run, and then kills further runs at chosen counts. Which
+//! step a count hits depends on thread scheduling.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,20 +17,20 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::{Disk, Fault};
 use crate::process::{Member, PATIENCE, POLL};
-use crate::restore::{ENTRIES, Left, lost, value};
+use crate::restore::{ENTRIES, LostCluster, lost, value};
 use crate::trace::Done;
 
 /// SIGKILL's number.
 const KILLED: i32 = 9;
 
-/// More bytes than two runs of one restore differ by.
+/// An upper bound on the difference in bytes written between two runs of a restore.
 const SPREAD: u64 = 64;
 
-/// A place to restore into, with a library under it.
-fn place(left: &Left, name: &str) -> (Member, Disk) {
-    let mut node = left.first(name);
+/// A node to restore into, with the disk shim.
+fn destination(site: &LostCluster, name: &str) -> (Member, Disk) {
+    let mut node = site.first(name);
     // The library sees files by their real paths.
-    node.dir = left.cluster.dir.path().canonicalize().unwrap().join(name);
+    node.dir = site.cluster.dir.path().canonicalize().unwrap().join(name);
     let disk = Disk::of(&node.dir);
     (node, disk)
 }
@@ -43,8 +43,8 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Whatever was made there is complete and has its identity, or `serve` refuses it, even where an empty directory would
-/// form a cluster. Tells whether it is complete.
+/// Returns whether the restore is complete. If it is partial, checks that `serve` refuses the directory, even with
+/// flags that would bootstrap an empty one.
 async fn complete_or_refused(node: &mut Member) -> bool {
     let found = names(&node.dir);
     let is_unfinished =
@@ -64,84 +64,83 @@ async fn complete_or_refused(node: &mut Member) -> bool {
     false
 }
 
-async fn serves(left: &Left, mut node: Member) {
+async fn serves(site: &LostCluster, mut node: Member) {
     node.start();
     node.ready().await;
-    left.kept.check_on(&node).await;
+    site.kept.check_on(&node).await;
     assert!(value(&node, ENTRIES, "second").await.is_some());
-    // What was built is what is served from.
+    // The node uses the restored state, and has not rebuilt it.
     assert_eq!(names(&node.dir.join("state")), ["1"]);
     node.kill();
 }
 
 #[apply(concurrent_test!)]
-async fn a_restore_that_is_killed_behind_any_step_is_never_started_and_goes_on() {
-    let left = lost().await;
-    let (node, disk) = place(&left, "whole");
-    let done = left.command(&node, &[]).envs(disk.env()).stdout(Stdio::null()).status().unwrap();
+async fn a_restore_killed_after_any_step_blocks_the_start_and_can_resume() {
+    let site = lost().await;
+    let (node, disk) = destination(&site, "whole");
+    let done = site.command(&node, &[]).envs(disk.env()).stdout(Stdio::null()).status().unwrap();
     assert!(done.success());
     let steps = disk.trace().events.len() as u64;
-    // The last ones give everything its place.
+    // Cover each of the last steps, which move the files into place.
     let counts = [1, 2, 3].into_iter().chain((1..8).map(|eighth| steps * eighth / 8)).chain(steps - 12..steps);
     let mut killed = 0;
     for count in counts {
-        let (mut node, disk) = place(&left, &format!("at-{count}"));
-        disk.set(Fault::EndsBehind(count));
-        let mut command = left.command(&node, &[]);
+        let (mut node, disk) = destination(&site, &format!("at-{count}"));
+        disk.set(Fault::KillAfter(count));
+        let mut command = site.command(&node, &[]);
         let ended = command.envs(disk.env()).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
-        // With other threads' luck it may have done less.
+        // With different thread scheduling, the run may need fewer steps.
         assert!(ended.signal() == Some(KILLED) || ended.success(), "{ended:?}");
         killed += u64::from(!ended.success());
         let complete = complete_or_refused(&mut node).await;
-        match left.restore(&node, &[]) {
-            Ok(told) => assert!(!complete && told["new_cluster_id"].is_u64(), "{told}"),
+        match site.restore(&node, &[]) {
+            Ok(report) => assert!(!complete && report["new_cluster_id"].is_u64(), "{report}"),
             Err((code, refused)) => {
                 assert!(complete && code == Some(2) && refused.contains("is not empty"), "step {count}: {refused}");
             }
         }
-        serves(&left, node).await;
+        serves(&site, node).await;
     }
     assert!(killed >= 15, "only {killed} were killed");
 }
 
 #[apply(concurrent_test!)]
-async fn a_restore_that_finds_the_disk_full_says_so_and_goes_on_when_there_is_room() {
-    let left = lost().await;
-    let (node, disk) = place(&left, "whole");
-    assert!(left.command(&node, &[]).envs(disk.env()).stdout(Stdio::null()).status().unwrap().success());
+async fn a_restore_reports_a_full_disk_and_resumes_once_there_is_space() {
+    let site = lost().await;
+    let (node, disk) = destination(&site, "whole");
+    assert!(site.command(&node, &[]).envs(disk.env()).stdout(Stdio::null()).status().unwrap().success());
     let trace = disk.trace();
     let writes: Vec<_> = trace.events.iter().filter(|event| event.done == Done::Write).collect();
     let needed: u64 = writes.iter().map(|event| event.bytes).sum();
     assert!(needed > 50_000, "{needed} bytes");
-    // One write of each part of the work finds no room, by the order of this run.
-    let mut rooms = BTreeSet::from([0]);
+    // Fill the disk at one write of each phase, going by the order of this run.
+    let mut capacities = BTreeSet::from([0]);
     for part in ["restore-stage", "snapshots", "state", "/log/", "identity", "note.json"] {
         let at = writes.iter().position(|event| event.path.to_string_lossy().contains(part));
         let at = at.unwrap_or_else(|| panic!("nothing is written into {part}"));
-        rooms.insert(writes[..at].iter().map(|event| event.bytes).sum());
+        capacities.insert(writes[..at].iter().map(|event| event.bytes).sum());
     }
-    // Runs differ by a few bytes in all (times are written as numbers of varying length), so the last write that finds no room
-    // is told by its own length.
+    // Runs differ by a few bytes, because timestamps vary in length. So aim at the middle of the last long write.
     let last =
         writes.iter().rfind(|event| event.bytes > SPREAD).expect("a write that is longer than what runs differ by");
-    rooms.extend([needed / 2, needed * 3 / 4, needed - last.bytes / 2]);
-    for room in rooms {
-        let (mut node, disk) = place(&left, &format!("room-{room}"));
-        disk.set(Fault::Room(room));
-        let output = left.command(&node, &[]).envs(disk.env()).output().unwrap();
+    capacities.extend([needed / 2, needed * 3 / 4, needed - last.bytes / 2]);
+    for capacity in capacities {
+        let (mut node, disk) = destination(&site, &format!("room-{capacity}"));
+        disk.set(Fault::FreeBytes(capacity));
+        let output = site.command(&node, &[]).envs(disk.env()).output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "room for {room} of {needed} bytes: {errors}");
-        assert!(errors.contains("No space left on device"), "room for {room} bytes: {errors}");
+        assert_eq!(output.status.code(), Some(2), "room for {capacity} of {needed} bytes: {errors}");
+        assert!(errors.contains("No space left on device"), "room for {capacity} bytes: {errors}");
         assert!(!complete_or_refused(&mut node).await);
-        disk.clear(Fault::Room(room));
-        let output = left.command(&node, &[]).envs(disk.env()).output().unwrap();
+        disk.clear(Fault::FreeBytes(capacity));
+        let output = site.command(&node, &[]).envs(disk.env()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        serves(&left, node).await;
+        serves(&site, node).await;
     }
 }
 
-/// What the system says of this process.
-fn self_told(file: &str) -> String {
+/// Reads a `/proc` file of the test process.
+fn own_proc_file(file: &str) -> String {
     fs::read_to_string(format!("/proc/self/{file}")).unwrap()
 }
 
@@ -152,21 +151,21 @@ struct Drill {
 }
 
 impl Drill {
-    fn start(left: &Left, name: &str) -> Self {
-        let scratch = left.cluster.dir.path().join(name);
+    fn start(site: &LostCluster, name: &str) -> Self {
+        let scratch = site.cluster.dir.path().join(name);
         fs::create_dir(&scratch).unwrap();
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
-        command.args(["backup", "drill", &left.url, "--no-proof", "--identity"]).arg(&left.key);
+        command.args(["backup", "drill", &site.url, "--no-proof", "--identity"]).arg(&site.key);
         command.arg("--scratch").arg(&scratch).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         Self { child: command.spawn().unwrap(), scratch }
     }
 
-    /// As a node starts one: this process stands for the node.
-    fn by_node(left: &Left, name: &str, bytes_per_second: u64) -> Self {
-        let scratch = left.cluster.dir.path().join(name);
+    /// Starts a drill as a node would, with the test process as the node.
+    fn by_node(site: &LostCluster, name: &str, bytes_per_second: u64) -> Self {
+        let scratch = site.cluster.dir.path().join(name);
         fs::create_dir(&scratch).unwrap();
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
-        command.args(["backup", "drill", &left.url, "--by-node", "n1", "--identity"]).arg(&left.key);
+        command.args(["backup", "drill", &site.url, "--by-node", "n1", "--identity"]).arg(&site.key);
         command.arg("--scratch").arg(&scratch).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let order = json!({"options": {}, "bandwidth": bytes_per_second, "parent": std::process::id()});
@@ -174,7 +173,7 @@ impl Drill {
         Self { child, scratch }
     }
 
-    /// Waits until a file or folder of what it restores is there.
+    /// Waits until `part` exists in the drill's scratch directory.
     async fn until_there(&mut self, part: &str) {
         let deadline = Instant::now() + PATIENCE;
         let there = |scratch: &Path| {
@@ -188,8 +187,8 @@ impl Drill {
         }
     }
 
-    /// What the system says of its process.
-    fn told(&self, file: &str) -> String {
+    /// Reads a `/proc` file of the drill's process.
+    fn proc_file(&self, file: &str) -> String {
         fs::read_to_string(format!("/proc/{}/{file}", self.child.id())).unwrap()
     }
 }
@@ -202,17 +201,17 @@ impl Drop for Drill {
 }
 
 #[apply(concurrent_test!)]
-async fn a_drill_that_a_node_has_started_stands_back_behind_it() {
-    let left = lost().await;
-    let (mut slow, mut quick) = (Drill::by_node(&left, "slow", 1), Drill::by_node(&left, "quick", 1 << 30));
+async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
+    let site = lost().await;
+    let (mut slow, mut quick) = (Drill::by_node(&site, "slow", 1), Drill::by_node(&site, "quick", 1 << 30));
     let deadline = Instant::now() + PATIENCE;
     // The nineteenth field; the second one, the name, may hold blanks.
     let nice =
         |stat: &str| stat.rsplit_once(')').unwrap().1.split_whitespace().nth(16).unwrap().parse::<i32>().unwrap();
-    // The first to go where memory is short, and behind all others where processors are.
-    while slow.told("oom_score_adj").trim() != "1000" || nice(&slow.told("stat")) <= nice(&self_told("stat")) {
+    // The drill must be the OOM killer's first choice, and have a lower CPU priority.
+    while slow.proc_file("oom_score_adj").trim() != "1000" || nice(&slow.proc_file("stat")) <= nice(&own_proc_file("stat")) {
         assert!(slow.child.try_wait().unwrap().is_none(), "it ended");
-        assert!(Instant::now() < deadline, "{} {}", slow.told("oom_score_adj"), slow.told("stat"));
+        assert!(Instant::now() < deadline, "{} {}", slow.proc_file("oom_score_adj"), slow.proc_file("stat"));
         sleep(POLL).await;
     }
     while quick.child.try_wait().unwrap().is_none() {
@@ -222,20 +221,20 @@ async fn a_drill_that_a_node_has_started_stands_back_behind_it() {
     let errors = std::io::read_to_string(quick.child.stderr.take().unwrap()).unwrap();
     assert!(quick.child.wait().unwrap().success(), "{errors}");
     assert_eq!(names(&quick.scratch), [""; 0]);
-    // For a byte a second the manifests alone are too long.
-    assert!(slow.child.try_wait().unwrap().is_none(), "it has not kept to its share of the line");
+    // At one byte per second, it can't even have read the manifests.
+    assert!(slow.child.try_wait().unwrap().is_none(), "the drill exceeded its bandwidth limit");
 }
 
 #[apply(concurrent_test!)]
 async fn a_drill_that_is_interrupted_leaves_nothing_behind() {
-    let left = lost().await;
-    // What the folder holds when the signal comes: nothing yet, what was fetched, and what was built or is served.
+    let site = lost().await;
+    // Send the signal in each phase: at the start, while fetching, while building the state, and while serving.
     for (number, (signal, part)) in
         [("TERM", ""), ("INT", "data/restore-stage"), ("TERM", "data/recovery-1.tmp/state/1"), ("INT", "data/identity")]
             .into_iter()
             .enumerate()
     {
-        let mut drill = Drill::start(&left, &format!("drill-{number}"));
+        let mut drill = Drill::start(&site, &format!("drill-{number}"));
         let deadline = Instant::now() + PATIENCE;
         drill.until_there(part).await;
         let pid = drill.child.id().to_string();

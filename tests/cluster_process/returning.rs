@@ -1,5 +1,5 @@
-//! A member whose data is damaged or gone comes back by itself, as another one in its own place, if the others can do without it;
-//! and where they can't, nothing of what it has is touched.
+//! A member whose data is corrupt or missing rejoins with a new id if the others have a quorum. Otherwise its data is
+//! left untouched.
 
 use std::fs;
 use std::path::Path;
@@ -9,23 +9,23 @@ use quorate::api::model::{MemberInfo, MemberRole};
 use tokio::time::{Instant, sleep};
 
 use crate::crashes::WRITERS;
-use crate::load::{Load, Told};
+use crate::load::{Load, Outcomes};
 use crate::membership::{await_members, cluster_of, order, votes};
 use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
 use crate::rebuilding::{chunk, flip};
 
-/// How often a moment is tried for that may have passed.
+/// The number of attempts to win a race.
 const TRIES: usize = 5;
 
-type Damage = (&'static str, fn(&Path));
+type Corruption = (&'static str, fn(&Path));
 
-/// What no start could mend.
-const DAMAGES: [Damage; 6] = [
+/// Corruption that a node can't repair locally.
+const CORRUPTIONS: [Corruption; 6] = [
     ("changed bytes in the log", |dir| flip(&chunk(dir))),
     ("no log", |dir| fs::remove_dir_all(dir.join("log")).unwrap()),
     ("changed bytes in the identity", |dir| flip(&dir.join("identity"))),
     ("no identity", |dir| fs::remove_file(dir.join("identity")).unwrap()),
-    ("nothing but where the others are", |dir| {
+    ("only the members file", |dir| {
         let members = fs::read(dir.join("members")).unwrap();
         fs::remove_dir_all(dir).unwrap();
         fs::create_dir(dir).unwrap();
@@ -34,7 +34,7 @@ const DAMAGES: [Damage; 6] = [
     ("an empty disk", |dir| fs::remove_dir_all(dir).unwrap()),
 ];
 
-/// Waits until a node votes under another id than the one it had, with three members in all; what the others know of it.
+/// Waits until the node is a voter with a new id, in a cluster of three. Returns its member entry.
 pub(crate) async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberInfo {
     let (other, name) = (&cluster.nodes[(at + 1) % 3], cluster.nodes[at].name.clone());
     let is_back = |members: &[MemberInfo]| {
@@ -45,45 +45,45 @@ pub(crate) async fn returned(cluster: &Cluster, at: usize, old: u64) -> MemberIn
 }
 
 #[apply(concurrent_test!)]
-async fn a_member_that_lost_what_it_had_comes_back_by_itself_in_its_own_place() {
+async fn a_member_that_lost_its_data_rejoins_and_replaces_its_old_id() {
     let mut cluster = Cluster::start(&Settings::default()).await;
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     let list = cluster.nodes[0].initial_cluster.clone();
-    for (number, (damage, spoil)) in DAMAGES.iter().enumerate() {
+    for (number, (case, corrupt)) in CORRUPTIONS.iter().enumerate() {
         let mut load = Load::start(&cluster.endpoints(), WRITERS);
         load.acknowledged(50).await;
-        // The leader as well.
+        // Alternate between the leader and a follower.
         let leader = cluster.leader().await;
         let at = if number % 2 == 0 { leader } else { (leader + 1) % 3 };
         let old = cluster.nodes[at].status().await.unwrap().id;
-        // What an operator has set is to stay.
+        // A zone that the operator has set must survive the rejoin.
         let path = format!("/v1/cluster/members/{old}");
         order(&cluster.nodes[at], "PATCH", &path, &format!(r#"{{"zone":"dc{number}"}}"#)).await;
         cluster.nodes[at].kill();
-        spoil(&cluster.nodes[at].dir);
-        // Without flags it knows the others from its directory, as long as there is anything.
-        cluster.nodes[at].initial_cluster = list.clone().filter(|_| number == DAMAGES.len() - 1);
+        corrupt(&cluster.nodes[at].dir);
+        // Only an empty disk needs `--initial-cluster`. Otherwise the node finds its peers in its directory.
+        cluster.nodes[at].initial_cluster = list.clone().filter(|_| number == CORRUPTIONS.len() - 1);
         cluster.nodes[at].start();
         let new = returned(&cluster, at, old).await;
-        println!("{damage}: member {old} came back as {}", new.id);
+        println!("{case}: member {old} came back as {}", new.id);
         cluster.ready().await;
         load.acknowledged(50).await;
-        told.merge(load.stop().await);
+        outcomes.merge(load.stop().await);
         cluster.converged().await;
-        told.check(&cluster).await;
-        assert_eq!(new.zone, format!("dc{number}"), "{damage}");
-        assert_eq!(cluster.nodes[at].status().await.unwrap().id, new.id, "{damage}");
+        outcomes.check(&cluster).await;
+        assert_eq!(new.zone, format!("dc{number}"), "{case}");
+        assert_eq!(cluster.nodes[at].status().await.unwrap().id, new.id, "{case}");
     }
-    // Started again, it is who it is now.
+    // The new identities survive a restart.
     for node in &mut cluster.nodes {
         node.kill();
     }
     cluster.start_all().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// How many folders with damaged data a node tells of.
+/// The number of quarantined directories that a node reports.
 async fn damaged_folders(node: &Member) -> usize {
     let text = http().get(node.url("/metrics")).send().await.unwrap().text().await.unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("quorate_node_damaged_folders ")).unwrap();
@@ -91,16 +91,16 @@ async fn damaged_folders(node: &Member) -> usize {
 }
 
 #[apply(concurrent_test!)]
-async fn without_a_quorum_a_damaged_member_keeps_what_it_has_and_says_why() {
+async fn without_a_quorum_a_corrupt_member_keeps_its_data_and_reports_why() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     let at = cluster.follower().await;
     let old = cluster.nodes[at].status().await.unwrap().id;
     cluster.nodes.iter_mut().for_each(Member::kill);
     flip(&chunk(&cluster.nodes[at].dir));
-    // But the audit log, which tells of each start.
+    // Skip the audit log, which records each start.
     let contents = |dir: &Path| {
         let data = files(dir).into_iter().filter(|file| !file.starts_with(dir.join("audit")));
         data.map(|file| (file.clone(), fs::read(file).unwrap())).collect::<Vec<_>>()
@@ -112,25 +112,24 @@ async fn without_a_quorum_a_damaged_member_keeps_what_it_has_and_says_why() {
     assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
     assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
     assert!(said.contains("could not join the cluster"), "{said}");
-    assert!(before == contents(&cluster.nodes[at].dir), "what it had was touched");
+    assert!(before == contents(&cluster.nodes[at].dir), "the data directory was changed");
 
     cluster.nodes[(at + 2) % 3].start();
     cluster.nodes[at].start();
     cluster.ready().await;
     returned(&cluster, at, old).await;
     cluster.converged().await;
-    told.check(&cluster).await;
-    // What it had lies aside, until somebody has looked at it.
-    let aside = cluster.nodes[at].dir.join("damaged-1");
-    assert!(aside.join("log").exists() && aside.join("identity").exists());
+    outcomes.check(&cluster).await;
+    // The corrupt data stays quarantined until an operator deletes it.
+    let quarantined = cluster.nodes[at].dir.join("damaged-1");
+    assert!(quarantined.join("log").exists() && quarantined.join("identity").exists());
     assert_eq!(damaged_folders(&cluster.nodes[at]).await, 1);
-    fs::remove_dir_all(aside).unwrap();
+    fs::remove_dir_all(quarantined).unwrap();
     assert_eq!(damaged_folders(&cluster.nodes[at]).await, 0);
 }
 
-/// Wherever a crash comes, the next start goes on.
 #[apply(concurrent_test!)]
-async fn a_member_that_is_killed_again_and_again_while_it_comes_back_does_so_in_the_end() {
+async fn a_rejoin_that_is_killed_repeatedly_still_finishes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
@@ -140,7 +139,7 @@ async fn a_member_that_is_killed_again_and_again_while_it_comes_back_does_so_in_
         flip(&chunk(&cluster.nodes[at].dir));
         for _ in 0..8 {
             cluster.nodes[at].start();
-            // Not a wait for something: the moment of the kill itself is what is drawn.
+            // Kill at a random moment.
             sleep(Duration::from_millis(rand::random_range(20..2_000))).await;
             cluster.nodes[at].kill();
         }
@@ -149,13 +148,14 @@ async fn a_member_that_is_killed_again_and_again_while_it_comes_back_does_so_in_
         returned(&cluster, at, old).await;
         load.acknowledged(50).await;
     }
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }
 
-/// Starts a node without its disk, and ends it once it has an id; whether it votes by then is for the machine to say.
-async fn began_anew(cluster: &mut Cluster, at: usize) -> bool {
+/// Starts a node with an empty directory, kills it once it has a new id, and puts its old directory back. Returns
+/// whether the old id is still a voter, which depends on timing.
+async fn interrupt_rejoin(cluster: &mut Cluster, at: usize) -> bool {
     let old = cluster.nodes[at].status().await.unwrap().id;
     let kept = cluster.nodes[at].dir.with_file_name("kept");
     cluster.nodes[at].kill();
@@ -173,14 +173,14 @@ async fn began_anew(cluster: &mut Cluster, at: usize) -> bool {
     members.iter().any(|member| member.id == old && member.role == MemberRole::Voter)
 }
 
-/// Whoever has the old data after all, and starts with it, is the old member again, and nobody else is left in its place.
+/// The node resumes as the old member, and its unfinished replacement is removed.
 #[apply(concurrent_test!)]
-async fn a_disk_that_turns_up_again_before_the_new_member_votes_is_the_old_member() {
+async fn a_node_whose_disk_returns_before_its_replacement_votes_keeps_its_old_id() {
     for _ in 0..TRIES {
         let mut cluster = Cluster::start(&Settings::default()).await;
         let at = cluster.follower().await;
         let (name, old) = (cluster.nodes[at].name.clone(), cluster.nodes[at].status().await.unwrap().id);
-        if !began_anew(&mut cluster, at).await {
+        if !interrupt_rejoin(&mut cluster, at).await {
             continue;
         }
         cluster.nodes[at].start();

@@ -1,10 +1,11 @@
-//! A cluster before it has users: it says that it is open, and whoever lacks its setup secret makes no administrator.
+//! Before authentication is enabled, a cluster warns that it is open, and only the setup secret can create an
+//! administrator.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use crate::process::{Cluster, Member, Settings, address};
-use crate::recovering::says;
+use crate::recovering::await_log;
 
 /// Exit code, standard output and standard error of a command.
 fn quorate(node: &Member, token: &str, words: &str) -> (Option<i32>, String, String) {
@@ -20,7 +21,7 @@ pub(crate) async fn alone(flags: &[&str]) -> Cluster {
 }
 
 #[apply(concurrent_test!)]
-async fn only_who_has_the_setup_secret_makes_the_first_administrator_and_then_it_opens_nothing() {
+async fn the_setup_secret_is_required_for_the_first_administrator_and_useless_afterwards() {
     let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
     let mut cluster = alone(&["--setup-secret-file", file.path().to_str().unwrap()]).await;
     std::fs::write(&file, "hunter2").unwrap();
@@ -50,7 +51,7 @@ async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
     let mut cluster = alone(&["--advertise-client-url", "http://n1.invalid:7480"]).await;
     cluster.start_all().await;
     let node = &cluster.nodes[0];
-    says(node, "open_access").await;
+    await_log(node, "open_access").await;
     for words in ["status", "alarms"] {
         let (_, out, said) = quorate(node, "", words);
         assert!(format!("{out}{said}").contains("can read and change everything"), "{words}: {out}{said}");
@@ -58,16 +59,16 @@ async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_node_that_can_not_know_of_users_yet_keeps_its_audit_log_to_itself() {
+async fn a_node_that_has_not_joined_does_not_serve_its_audit_log() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let node = &mut cluster.nodes[0];
     node.start();
-    says(node, "starting").await;
+    await_log(node, "starting").await;
     assert_eq!(node.http().get(node.url("/v1/audit")).send().await.unwrap().status(), 503);
 }
 
 #[apply(concurrent_test!)]
-async fn a_new_directory_is_private_without_a_key_and_one_that_is_there_keeps_its_mode() {
+async fn a_new_unencrypted_directory_is_private_and_an_existing_one_keeps_its_mode() {
     let mut cluster = Cluster::prepare(&Settings { prelude: Some("umask 022".into()), ..Settings::default() }).await;
     std::fs::create_dir(&cluster.nodes[0].dir).unwrap();
     std::fs::set_permissions(&cluster.nodes[0].dir, std::fs::Permissions::from_mode(0o750)).unwrap();

@@ -1,22 +1,22 @@
-/* Preloaded into a node: notes what it does to the files of its directory, and spoils it where a test asks for it.
+/* Preloaded into a node: traces the file operations in its data directory, and injects faults on request.
  *
- * DISK_DATA names the node's directory, DISK_CONTROL another one. What is noted goes to the file "trace" there, one line
- * a call that succeeded, written before the caller hears of it:
+ * DISK_DATA is the data directory. The trace is the file "trace" in the directory DISK_CONTROL. It has one line per
+ * successful call, written before the call returns:
  *
  *   start \t end \t operation \t inode \t bytes \t path \t other path, or the marks that were written
  *
- * with times in nanoseconds of CLOCK_MONOTONIC. Everything in the directory is noted but what is below "state", which can
- * be rebuilt, and also the directories above it. A mark is a number in what is written: "~mark:17~".
+ * with times in nanoseconds of CLOCK_MONOTONIC. It covers the data directory and its ancestors, but not the files below
+ * "state", which can be rebuilt. A mark is a number in the written data: "~mark:17~".
  *
  * Faults are files in DISK_CONTROL and last as long as the file is there:
  *
  *   sync-fails       syncs of log files fail with EIO
- *   sync-fakes       ... succeed without being done; noted as "fake"
+ *   sync-fakes       ... are skipped but succeed; traced as "fake"
  *   sync-delay       ... take longer by as many milliseconds as the file says
  *   sync-holds       ... wait until the file is gone
  *   snapshots-full   writes to snapshot files fail with ENOSPC
  *   room             writes to any file fail with ENOSPC once the process has written as many bytes as the file says
- *   ends-behind      the process is killed behind as many calls that are noted as the file says
+ *   ends-behind      the process is killed after as many traced calls as the file says
  *   clock-ahead      the wall clock is ahead by as many seconds as the file says
  */
 #define _GNU_SOURCE
@@ -41,7 +41,7 @@
 static char data[PATH_MAX], control[PATH_MAX];
 static size_t data_length;
 static int trace = -1;
-/* What this process has done so far: calls that were noted, bytes that were asked to be written. */
+/* Totals of this process: traced calls, and bytes that it tried to write. */
 static long calls, asked;
 
 __attribute__((constructor)) static void begin(void) {
@@ -75,7 +75,7 @@ static int noted(const char *path) {
     return length <= data_length && strncmp(path, data, length) == 0 && (data[length] == '/' || data[length] == 0);
 }
 
-/* The path behind a descriptor; 0 if it is none of ours. */
+/* Finds the path of a descriptor. Returns 0 if it is not traced. */
 static int path_of(int fd, char *path, unsigned long long *inode) {
     struct stat status;
     char link[64];
@@ -174,7 +174,7 @@ static void find_marks(const char *bytes, size_t length, char *marks) {
         at += sizeof sign - 1;
         size_t digits = 0;
         while (at + digits < end && digits < 20 && at[digits] >= '0' && at[digits] <= '9') digits++;
-        /* Cut off at its end: it is in the next piece. */
+        /* The mark is cut off by the end of this buffer. */
         if (at + digits >= end || at[digits] != '~' || used + digits + 2 > MARKS_BYTES) continue;
         if (used > 0) marks[used++] = ',';
         memcpy(marks + used, at, digits);
@@ -190,7 +190,7 @@ struct target {
     int noted;
 };
 
-/* Before a write; whether it may be done. */
+/* Called before a write. Returns whether the write is allowed. */
 static int may_write(struct target *target, int fd, const struct iovec *pieces, int count) {
     target->noted = path_of(fd, target->path, &target->inode);
     if (!target->noted) return 1;

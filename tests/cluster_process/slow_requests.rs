@@ -95,7 +95,7 @@ async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_th
 
     // The leader's times also come with its response that the outcome is unknown.
     disks[leader].clear(Fault::SyncDelay(0));
-    (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncHolds));
+    (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncHangs));
     assert_eq!(put(follower, 2).header("quorate-timeout", "8s").send().await.unwrap().status(), 504);
     let line = logged(follower, 2).await;
     assert_slow_in(&line, "replication_ms");
@@ -103,7 +103,7 @@ async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_th
 }
 
 #[apply(concurrent_test!)]
-async fn slow_requests_are_logged_for_both_apis_also_if_they_time_out_or_are_given_up() {
+async fn slow_requests_are_logged_for_both_apis_even_if_they_time_out_or_are_cancelled() {
     let (cluster, disks) = start(1).await;
     let node = &cluster.nodes[0];
     disks[0].set(Fault::SyncDelay(DELAY_MS));
@@ -121,7 +121,7 @@ async fn slow_requests_are_logged_for_both_apis_also_if_they_time_out_or_are_giv
     assert_slow_in(&line, "read_barrier_ms");
     assert!(line["queue_ms"].is_null() && line["read_ms"].is_null(), "{line}");
 
-    disks[0].set(Fault::SyncHolds);
+    disks[0].set(Fault::SyncHangs);
     assert_eq!(put(node, 3).header("quorate-timeout", "2s").send().await.unwrap().status(), 504);
     let line = logged(node, 3).await;
     assert!(line["slowest"] == "fsync" && line["replication_ms"].is_null(), "{line}");

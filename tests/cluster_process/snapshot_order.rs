@@ -1,5 +1,5 @@
-//! What a snapshot replaces goes only once the snapshot stays: its file is synced before it gets its name, and its name
-//! before a piece of the log is removed. And a disk without room for one costs a snapshot, not the node.
+//! The log is purged only once a snapshot is durable: the file is synced before its rename, and the rename before a log
+//! file is removed. A full disk fails the snapshot, not the node.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::load::Load;
 use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
 use crate::trace::{Done, Event, Trace};
 
-/// Snapshots as often as can be, and small pieces of log.
+/// Snapshot as often as possible, with small log files.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];
 
 /// Bytes of the values that fill the log.
@@ -27,8 +27,8 @@ fn removals(trace: &Trace) -> impl Iterator<Item = &Event> {
     trace.events.iter().filter(gone)
 }
 
-/// Holds the order of one node's calls against what must survive a power cut at any moment. Returns how many pieces of the
-/// log were removed, and how many snapshots got their names.
+/// Checks that a node's file operations are ordered to survive a power cut at any moment. Returns the numbers of
+/// removed log files and of completed snapshots.
 fn check(name: &str, trace: &Trace) -> (usize, usize) {
     let snapshots: Vec<&Event> = trace.events.iter().filter(is_snapshot).collect();
     for snapshot in &snapshots {
@@ -42,7 +42,7 @@ fn check(name: &str, trace: &Trace) -> (usize, usize) {
         let before: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.end < removed.start).collect();
         let stay: Vec<_> = before.iter().map(|new| trace.name_survives(&new.to, new.end, removed.start)).collect();
         let lost = removed.path.display();
-        assert!(stay.iter().any(Result::is_ok), "{name}: {lost} was removed before a snapshot stayed: {stay:?}");
+        assert!(stay.iter().any(Result::is_ok), "{name}: {lost} was removed before a snapshot was durable: {stay:?}");
     }
     (removals(trace).count(), snapshots.len())
 }
@@ -56,7 +56,7 @@ async fn fill(cluster: &Cluster, at: usize, enough: impl Fn() -> bool) {
             return;
         }
         assert!(Instant::now() < deadline, "{number} writes were not enough");
-        // Takes little room in a snapshot, so that the next one is due as soon.
+        // Compresses well, so that the snapshot threshold does not grow.
         let value = vec![b'='; VALUE_BYTES];
         let answer = client.put(&url).body(value).timeout(PATIENCE).send().await.unwrap();
         assert!(answer.status().is_success(), "{}", answer.text().await.unwrap());
@@ -64,13 +64,13 @@ async fn fill(cluster: &Cluster, at: usize, enough: impl Fn() -> bool) {
 }
 
 #[apply(concurrent_test!)]
-async fn the_log_is_removed_only_behind_a_snapshot_that_stays() {
+async fn the_log_is_purged_only_after_a_snapshot_is_durable() {
     let mut cluster = Cluster::prepare(&Settings::flags(&SNAPSHOTS)).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
-    // One that falls behind so far that it is sent a snapshot, and then makes some of its own.
+    // One node lags until it is sent a snapshot, and then takes its own.
     cluster.nodes[away].kill();
     fill(&cluster, leader, || removals(&disks[leader].trace()).count() >= 2).await;
     cluster.nodes[away].start();
@@ -88,7 +88,7 @@ async fn the_log_is_removed_only_behind_a_snapshot_that_stays() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_disk_without_room_for_a_snapshot_ends_no_node() {
+async fn no_node_exits_for_lack_of_space_for_a_snapshot() {
     let mut cluster = Cluster::prepare(&Settings::flags(&SNAPSHOTS)).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
@@ -102,7 +102,7 @@ async fn a_disk_without_room_for_a_snapshot_ends_no_node() {
         }
         sleep(POLL).await;
     }
-    // They go on, for longer than it would take to end.
+    // Keep writing for longer than an exit would take.
     for _ in 0..4 {
         load.acknowledged(100).await;
         sleep(Duration::from_millis(100)).await;
@@ -111,7 +111,7 @@ async fn a_disk_without_room_for_a_snapshot_ends_no_node() {
         assert!(node.is_running(), "{} has ended:\n{}", node.name, node.said());
     }
     disks.iter().for_each(|disk| disk.clear(Fault::SnapshotsFull));
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 }

@@ -1,5 +1,5 @@
-//! Two clusters, one of which keeps keys as they are in the other, while leaders of both are killed and cut off. Also keys
-//! that `restore --prefix` copies from an archive.
+//! A mirror between two clusters whose leaders are killed and cut off. Also covers keys that `restore --prefix` copies
+//! from an archive.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,8 +18,8 @@ use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
 
 const KEYS: u64 = 5;
 
-/// How long writers go on behind each fault.
-const MEANWHILE: Duration = Duration::from_secs(2);
+/// How long the writers run after each fault.
+const FAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 fn client(cluster: &Cluster) -> Client {
     Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).repeats_writes(true).build().unwrap()
@@ -29,18 +29,18 @@ fn range(prefix: &'static str) -> KeyRange {
     KeyRange::prefix(prefix).unwrap()
 }
 
-/// Values and versions by key, without what it begins with.
-async fn held(client: &Client, prefix: &'static str) -> BTreeMap<String, (String, u64)> {
+/// Values and versions by key, with the prefix stripped.
+async fn contents(client: &Client, prefix: &'static str) -> BTreeMap<String, (String, u64)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let told = |record: Record| (text(&record.key[prefix.len()..]), (text(&record.value.unwrap()), record.version));
-    client.list(range(prefix), ListOptions::default()).map(|record| told(record.unwrap())).collect().await
+    let entry = |record: Record| (text(&record.key[prefix.len()..]), (text(&record.value.unwrap()), record.version));
+    client.list(range(prefix), ListOptions::default()).map(|record| entry(record.unwrap())).collect().await
 }
 
-/// Writes ever higher numbers, and tells the last.
+/// Writes increasing numbers until stopped. Returns the last one.
 async fn count(client: Client, key: u64, stop: CancellationToken) -> u64 {
     let (name, mut number) = (Key::new(format!("k/{key}")).unwrap(), 0);
     while !stop.is_cancelled() {
-        // Given up before it was taken, or after: the next is higher in any case.
+        // A failed write may have been applied, so never reuse its number.
         number += 1;
         if client.put(&name, number.to_string().into(), WriteOptions::default()).await.is_err() {
             sleep(POLL).await;
@@ -49,7 +49,7 @@ async fn count(client: Client, key: u64, stop: CancellationToken) -> u64 {
     number
 }
 
-/// Looks that no key goes back at the copy.
+/// Checks that every key's value only increases at the mirror. Returns the number of events.
 async fn watch(client: Client, stop: CancellationToken) -> u64 {
     let (mut last, mut seen) = (BTreeMap::new(), 0);
     let mut messages = pin!(client.watch(&Selector::Range(range("copy/")), WatchOptions::default()));
@@ -59,7 +59,7 @@ async fn watch(client: Client, stop: CancellationToken) -> u64 {
             let WatchEvent::Put { record, .. } = event else { panic!("{event:?}") };
             let number: u64 = std::str::from_utf8(&record.value.unwrap()).unwrap().parse().unwrap();
             let before = last.insert(record.key.clone(), number).unwrap_or_default();
-            assert!(number > before, "{:?}: {number} behind {before}", record.key);
+            assert!(number > before, "{:?}: {number} after {before}", record.key);
             seen += 1;
         }
     }
@@ -69,7 +69,7 @@ async fn watch(client: Client, stop: CancellationToken) -> u64 {
 async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let (there, here) = (held(source, "k/").await, held(copy, "copy/").await);
+        let (there, here) = (contents(source, "k/").await, contents(copy, "copy/").await);
         if there.iter().map(|(key, (value, _))| (key, value)).eq(here.iter().map(|(key, (value, _))| (key, value))) {
             return here;
         }
@@ -79,7 +79,7 @@ async fn equal(source: &Client, copy: &Client) -> BTreeMap<String, (String, u64)
 }
 
 #[apply(concurrent_test!)]
-async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_are_lost() {
+async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_leaders() {
     let (mut source, links) = Links::start(&Settings::default()).await;
     let mut copy = Cluster::start(&Settings::default()).await;
     let (there, here) = (client(&source), client(&copy));
@@ -91,7 +91,7 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
     };
     here.put_sync(&"k".parse().unwrap(), &declaration, false, false).await.unwrap();
     let watcher = tokio::spawn(watch(here.clone(), stop.clone()));
-    // Before the first change, so that all of them are followed and none is found by comparing.
+    // Let the initial comparison finish, so that every change arrives through the watch.
     while here.syncs().await.unwrap().value.syncs[0].compared.is_none() {
         sleep(POLL).await;
     }
@@ -99,10 +99,10 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
         writers.push(tokio::spawn(count(there.clone(), key, stop.clone())));
     }
     for round in 0..2 {
-        sleep(MEANWHILE).await;
+        sleep(FAULT_INTERVAL).await;
         let leader = copy.leader().await;
         copy.nodes[leader].kill();
-        sleep(MEANWHILE).await;
+        sleep(FAULT_INTERVAL).await;
         copy.nodes[leader].start();
         let leader = source.leader().await;
         if round == 0 {
@@ -110,7 +110,7 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
         } else {
             source.nodes[leader].kill();
         }
-        sleep(MEANWHILE).await;
+        sleep(FAULT_INTERVAL).await;
         if round == 0 {
             links.heal();
         } else {
@@ -125,10 +125,10 @@ async fn a_copy_has_every_change_once_and_in_order_while_leaders_of_both_sides_a
         assert!(writer.await.unwrap() > 50);
     }
     let found = equal(&there, &here).await;
-    assert_eq!(found, held(&there, "k/").await, "each version of the source is one of the copy");
+    assert_eq!(found, contents(&there, "k/").await, "each version of the source is one of the copy");
     assert!(watcher.await.unwrap() > 100);
 
-    // What the source has given up while the copy was away is found by comparing.
+    // Changes that the source compacted while the mirror was down are found by comparison.
     copy.nodes.iter_mut().for_each(crate::process::Member::kill);
     for number in 0..10 {
         there.put(&Key::new(format!("k/more-{number}")).unwrap(), "1".into(), WriteOptions::default()).await.unwrap();
@@ -186,6 +186,6 @@ async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     assert!(output.status.success(), "{output:?}");
     let lease = client.get(&expiring, ReadOptions::default()).await.unwrap().value.unwrap().lease;
     assert_eq!(client.lease(LeaseId::new(lease)).await.unwrap().value.ttl_seconds, 900);
-    assert_eq!(held(&client, "k/").await.len(), 1, "the claim is not restored");
+    assert_eq!(contents(&client, "k/").await.len(), 1, "the claim is not restored");
     client.lock(&lock, grant().await, 0).await.unwrap();
 }

@@ -62,7 +62,7 @@ impl Manager {
         }
     }
 
-    /// Waits for so many watchdog pings from now on.
+    /// Waits for `count` further watchdog pings.
     async fn pings(&mut self, count: usize) {
         self.passed = self.lines.lock().unwrap().len();
         for _ in 0..count {
@@ -116,7 +116,7 @@ async fn a_disk_that_hangs_extends_the_start_and_does_not_trip_the_watchdog() {
     let mut cluster = alone(&[]).await;
     let disk = Disk::under(&mut cluster).remove(0);
     let node = &mut cluster.nodes[0];
-    disk.set(Fault::SyncHolds);
+    disk.set(Fault::SyncHangs);
     let mut manager = Manager::start(node);
     manager.next("STATUS=").await;
     node.signal("HUP");
@@ -124,12 +124,12 @@ async fn a_disk_that_hangs_extends_the_start_and_does_not_trip_the_watchdog() {
         assert_eq!(manager.next("EXTEND_TIMEOUT_USEC=").await, "300000000");
     }
     assert_eq!((manager.count(READY), manager.count("RELOADING")), (0, 0));
-    disk.clear(Fault::SyncHolds);
+    disk.clear(Fault::SyncHangs);
     manager.next(READY).await;
     let extensions = manager.count("EXTEND_TIMEOUT_USEC=");
     node.ready().await;
 
-    disk.set(Fault::SyncHolds);
+    disk.set(Fault::SyncHangs);
     let put = http().put(node.url("/v1/kv/k")).header("quorate-timeout", "200ms").send().await.unwrap();
     assert!(put.status().is_server_error(), "{put:?}");
     manager.pings(10).await;

@@ -1,8 +1,8 @@
-//! Places for backups that are declared to a running cluster, and drills that its nodes make of them.
+//! Backup targets declared through the API, and scheduled drills.
 //!
-//! Guarantees held here: what is declared through one node is archived to by all, from the moment on and after each start; a
-//! cluster that was restored leaves the store of the old one alone until it is told otherwise; a node drills what it can read,
-//! and leaves nothing behind. Leaves out: what archives hold (`archive`).
+//! A target declared through one node applies to all nodes, also after restarts. A restored cluster does not write to
+//! the old cluster's store until the target is set again. Drills clean up after themselves. `archive` checks the
+//! contents of archives.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
@@ -20,7 +20,7 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 /// A drill is due each minute, and found within another.
 const DRILLED_WITHIN: Duration = Duration::from_secs(200);
 
-/// Sends JSON to a node; the status and what came back.
+/// Sends JSON to a node. Returns the response's status and body.
 async fn send(node: &Member, method: &str, path: &str, body: &Value) -> (u16, Value) {
     let request = http().request(method.parse().unwrap(), node.url(path)).timeout(PATIENCE);
     let request = if body.is_null() { request } else { request.json(body) };
@@ -28,7 +28,7 @@ async fn send(node: &Member, method: &str, path: &str, body: &Value) -> (u16, Va
     (answer.status().as_u16(), answer.json().await.unwrap())
 }
 
-/// What is refused, with its text.
+/// Sends a request that must fail with `status`. Returns the error's detail.
 async fn refused(node: &Member, method: &str, path: &str, body: &Value, status: u16) -> String {
     let (found, answer) = send(node, method, path, body).await;
     assert_eq!(found, status, "{method} {path} {body}: {answer}");
@@ -41,7 +41,7 @@ async fn backups(node: &Member) -> Vec<BackupInfo> {
     asked.json::<BackupsReply>().await.unwrap().backups
 }
 
-/// How the one place stands, as a node tells it, once it is so.
+/// Waits until the node reports a target that satisfies `holds`, and returns it.
 async fn until(
     node: &Member,
     what: &str,
@@ -83,7 +83,7 @@ fn names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Writes for a while, and waits until all of it is archived, as each node tells.
+/// Writes for a while, and waits until every node reports the writes as archived.
 async fn written_and_archived(cluster: &Cluster) {
     let mut load = Load::start(&cluster.endpoints(), 3);
     load.acknowledged(100).await;
@@ -95,24 +95,24 @@ async fn written_and_archived(cluster: &Cluster) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_place_that_is_declared_through_one_node_is_archived_to_by_all_and_after_each_start() {
+async fn a_target_declared_through_one_node_applies_to_all_and_survives_restarts() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let (store, follower) = (folder(&cluster, "store"), cluster.follower().await);
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms"});
     let (status, tried) = send(&cluster.nodes[follower], "POST", "/v1/backups?dry_run=true", &block).await;
     assert_eq!((status, &tried["dry_run"], &tried["store"]["made"]), (200, &true.into(), &true.into()), "{tried}");
     assert!(tried["warnings"].to_string().contains("NOT encrypted"), "{tried}");
-    assert_eq!(backups(&cluster.nodes[follower]).await, [], "it was only tried");
+    assert_eq!(backups(&cluster.nodes[follower]).await, [], "a dry run declares nothing");
 
     let (status, added) = send(&cluster.nodes[follower], "POST", "/v1/backups", &block).await;
     assert_eq!((status, &added["declared"]), (201, &block), "{added}");
     let here = backups(&cluster.nodes[follower]).await;
-    assert_eq!((here.len(), here[0].origin), (1, BackupOrigin::Api), "who asks the same node next sees it");
+    assert_eq!((here.len(), here[0].origin), (1, BackupOrigin::Api), "the next request sees the target");
     let (status, _) = send(&cluster.nodes[0], "POST", "/v1/backups", &block).await;
     assert_eq!(status, 201, "the same again is no error");
     written_and_archived(&cluster).await;
     let safe = http().put(cluster.nodes[1].url("/v1/kv/safe?durability=offsite")).body("value").send().await.unwrap();
-    assert_eq!(safe.status(), 201, "it counts like any other");
+    assert_eq!(safe.status(), 201, "a declared target provides off-site durability");
     let cluster_folder = cluster_name(ClusterId::new(cluster.nodes[0].status().await.unwrap().cluster_id));
     assert_eq!(names(&store), [cluster_folder.clone(), "quorate-repository.json".to_owned()]);
 
@@ -123,8 +123,8 @@ async fn a_place_that_is_declared_through_one_node_is_archived_to_by_all_and_aft
     let (status, changed) = send(&cluster.nodes[1], "PATCH", "/v1/backups/main", &json!({"full": "0 4 * * *"})).await;
     assert_eq!((status, &changed["declared"]["full"]), (200, &"0 4 * * *".into()), "{changed}");
     for node in &cluster.nodes {
-        let told = backups(node).await;
-        assert_eq!(told[0].declared.as_ref().unwrap()["full"], "0 4 * * *", "any node shows it at once: {told:?}");
+        let shown = backups(node).await;
+        assert_eq!(shown[0].declared.as_ref().unwrap()["full"], "0 4 * * *", "any node shows it at once: {shown:?}");
     }
     written_and_archived(&cluster).await;
 
@@ -141,7 +141,7 @@ async fn a_place_that_is_declared_through_one_node_is_archived_to_by_all_and_aft
 }
 
 #[apply(concurrent_test!)]
-async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_node_archives_to_the_same_one() {
+async fn all_nodes_pick_the_same_of_two_targets_declared_concurrently_for_one_store() {
     let cluster = Cluster::start(&Settings::default()).await;
     let store = folder(&cluster, "store");
     let block = |name: &str| json!({"name": name, "url": url(&store), "flush_interval": "100ms"});
@@ -150,7 +150,7 @@ async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_no
         send(&cluster.nodes[0], "POST", "/v1/backups", &first),
         send(&cluster.nodes[1], "POST", "/v1/backups", &second)
     );
-    // Whichever came first, the other was refused, or is told to be for nothing.
+    // The other declaration is either rejected or reported as idle.
     assert!(one == 201 || other == 201, "{one} {other} {late}");
     let counts = if one == 201 { "a" } else { "b" };
     for node in &cluster.nodes {
@@ -166,7 +166,7 @@ async fn of_two_places_that_are_declared_at_the_same_time_for_one_store_every_no
 
 /// A node whose disk is lost gets the declaration with the snapshot.
 #[apply(concurrent_test!)]
-async fn a_member_that_comes_later_hears_of_declared_places_from_the_snapshot() {
+async fn a_joining_member_learns_the_declared_targets_from_the_snapshot() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
     let store = folder(&cluster, "store");
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms"});
@@ -190,12 +190,12 @@ async fn a_member_that_comes_later_hears_of_declared_places_from_the_snapshot() 
 }
 
 #[apply(concurrent_test!)]
-async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept() {
+async fn an_invalid_target_is_rejected_with_the_reason_and_not_stored() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let (configured, store) = (folder(&cluster, "configured"), folder(&cluster, "store"));
     let config = cluster.dir.path().join("quorate.toml");
     std::fs::write(&config, format!("[[backup]]\nname = 'main'\nurl = '{}'\n", url(&configured))).unwrap();
-    // One node alone has it.
+    // Only one node has this target in its configuration.
     cluster.nodes[0].settings.flags.extend(["--config".to_owned(), config.display().to_string()]);
     let allowing = cluster.dir.path().join("allowing.toml");
     let allow = "['credentials_file=/no/such/file', 'credentials_env.token=QUORATE_BACKUP_NONE']";
@@ -212,7 +212,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
     let none = || json!({});
     let full = folder(&cluster, "holiday");
     std::fs::write(full.join("beach.jpg"), "").unwrap();
-    for (block, status, says) in [
+    for (block, status, expected) in [
         (with("main", &url(&store), none()), 409, "configuration of a node"),
         (with("other", &url(&configured), none()), 409, "same store"),
         (with("other", &url(&cluster.dir.path().join("nowhere")), none()), 409, "there is no such folder"),
@@ -239,9 +239,9 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
         ),
     ] {
         let text = refused(node, "POST", "/v1/backups", &block, status).await;
-        assert!(text.contains(says) && !text.contains("hunter2"), "{block}: {text}");
+        assert!(text.contains(expected) && !text.contains("hunter2"), "{block}: {text}");
     }
-    // A request may be as long as a declaration, which is a little more.
+    // The request is within the size limit, but the stored declaration would exceed it.
     let long =
         |bytes: usize| with("other", "s3://bucket/x", json!({"options": {"aws_sse_kms_key_id": "x".repeat(bytes)}}));
     let long = long(16_380 - long(0).to_string().len());
@@ -255,7 +255,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
     refused(node, "PATCH", "/v1/backups/other", &none(), 404).await;
     assert_eq!(backups(node).await.len(), 1);
 
-    // By force it is declared all the same, and archived to once it can be.
+    // With `force`, an unreachable target is accepted, and used once it is reachable.
     let away = cluster.dir.path().join("later");
     let block = with("later", &url(&away), json!({"flush_interval": "100ms"}));
     let (status, forced) = send(node, "POST", "/v1/backups?force=true", &block).await;
@@ -264,7 +264,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
     until(node, "it fails", PATIENCE, |info| info.name == "later" && !info.troubles.is_empty()).await;
     std::fs::create_dir(&away).unwrap();
     until(node, "it is archived to", PATIENCE, |info| info.name == "later" && info.archived_index.is_some()).await;
-    // Where a configuration comes to name another store so, the configuration counts on that node, which says so.
+    // If a node's configuration gives the same name to another store, it wins on that node, which raises an alarm.
     let both = format!(
         "[[backup]]\nname = 'main'\nurl = '{}'\n[[backup]]\nname = 'later'\nurl = '{}'\n",
         url(&configured),
@@ -279,7 +279,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
         assert!(Instant::now() < deadline, "no alarm is raised");
         sleep(POLL).await;
     }
-    // A member that is away may not know what this is.
+    // A member that is down may not support the change, so it needs `force`.
     cluster.nodes[2].kill();
     let text = refused(&cluster.nodes[1], "DELETE", "/v1/backups/later", &Value::Null, 409).await;
     assert!(text.contains("n3 did not answer"), "{text}");
@@ -288,7 +288,7 @@ async fn what_can_not_be_declared_is_refused_with_the_reason_and_nothing_is_kept
 }
 
 #[apply(concurrent_test!)]
-async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_told_otherwise() {
+async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let store = folder(&cluster, "store");
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms"});
@@ -322,7 +322,7 @@ async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_to
     assert!(alarm.action.contains("quorate backup set"), "{}", alarm.action);
     let put = http().put(restored.url("/v1/kv/new")).body("value").send().await.unwrap();
     assert_eq!(put.status(), 201);
-    // Several of its flush intervals.
+    // Wait for several flush intervals.
     sleep(Duration::from_secs(2)).await;
     assert_eq!(names(&store), before, "nothing of the new cluster is there");
 
@@ -330,8 +330,8 @@ async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_to
     command.args(["backup", "set", "main", "--endpoint", &restored.url("")]).stdin(Stdio::null());
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let told = String::from_utf8(output.stdout).unwrap();
-    assert!(told.contains(&cluster_name(ClusterId::new(old))), "{told}");
+    let shown = String::from_utf8(output.stdout).unwrap();
+    assert!(shown.contains(&cluster_name(ClusterId::new(old))), "{shown}");
     let status = restored.status().await.unwrap();
     until(&restored, "it archives", PATIENCE, |info| info.archived_index >= status.applied_index).await;
     assert!(names(&store).contains(&cluster_name(ClusterId::new(status.cluster_id))));
@@ -339,7 +339,7 @@ async fn a_restored_cluster_leaves_the_store_of_the_old_one_alone_until_it_is_to
 }
 
 #[apply(concurrent_test!)]
-async fn the_node_that_archives_makes_drills_and_leaves_nothing_behind() {
+async fn the_archiving_node_runs_scheduled_drills_and_cleans_up() {
     // The harder case: the drill's process has not got the key of the directory that it works in.
     let cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::encryption::source(1)])).await;
     let store = folder(&cluster, "store");

@@ -1,4 +1,4 @@
-//! TLS: a cluster is moved to it while it serves, certificates change under load, and who has none of the cluster's stays out.
+//! TLS: migrating a running cluster, rotating certificates under load, and rejecting foreign certificates.
 
 use std::io;
 
@@ -16,13 +16,13 @@ use crate::moving::take_each_others_address;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, client_builder, http};
 use crate::registers::Registers;
 
-/// An authority and the files that it has made.
-struct Site {
+/// A certificate authority and the files that it has issued.
+struct TestCa {
     authority: Authority,
     dir: TempDir,
 }
 
-impl Site {
+impl TestCa {
     fn new() -> Self {
         let (authority, dir) = (Authority::new("test".parse().unwrap(), 100).unwrap(), tempfile::tempdir().unwrap());
         std::fs::write(dir.path().join("ca.crt"), authority.files().certificate).unwrap();
@@ -37,7 +37,7 @@ impl Site {
         write("crt", &certificate);
     }
 
-    /// What a node is started with.
+    /// The TLS flags of a node.
     fn flags(&self, node: &str) -> Vec<String> {
         let path = |file: String| self.dir.path().join(file).display().to_string();
         let flags = [
@@ -52,7 +52,7 @@ impl Site {
         ClientTls::new(Some(&self.dir.path().join("ca.crt")), None).unwrap()
     }
 
-    /// A caller whom the authority has signed this name for, until a year begins.
+    /// A client with a certificate for `name` that expires at the start of the year `until`.
     fn caller(&self, name: &str, until: i32, purposes: &[ExtendedKeyUsagePurpose]) -> ClientTls {
         let (mut authority, mut params) = (CertificateParams::default(), CertificateParams::default());
         authority.distinguished_name.push(DnType::CommonName, "Quorate authority of test");
@@ -66,7 +66,7 @@ impl Site {
         ClientTls::new(Some(&path("ca.crt")), Some((&path("caller.crt"), &path("caller.key")))).unwrap()
     }
 
-    /// Three nodes that speak TLS alone.
+    /// Starts three nodes that require TLS.
     async fn cluster(&self) -> Cluster {
         let mut cluster = Cluster::prepare(&Settings::default()).await;
         for node in &mut cluster.nodes {
@@ -78,7 +78,7 @@ impl Site {
     }
 }
 
-/// Starts the nodes anew, one by one, while clients work.
+/// A rolling restart under load.
 async fn restart_each(cluster: &mut Cluster, load: &mut Registers, settings: impl Fn(&Member) -> Settings) {
     for at in 0..cluster.nodes.len() {
         load.acknowledged(50).await;
@@ -92,21 +92,21 @@ async fn restart_each(cluster: &mut Cluster, load: &mut Registers, settings: imp
 
 #[apply(concurrent_test!)]
 async fn a_cluster_is_moved_to_tls_while_it_serves() {
-    let (site, mut cluster) = (Site::new(), Cluster::start(&Settings::default()).await);
-    cluster.nodes.iter().for_each(|node| site.issue(&node.name, 10));
-    let mut clear = Registers::start(&cluster.endpoints());
+    let (ca, mut cluster) = (TestCa::new(), Cluster::start(&Settings::default()).await);
+    cluster.nodes.iter().for_each(|node| ca.issue(&node.name, 10));
+    let mut plaintext = Registers::start(&cluster.endpoints());
     let both = |node: &Member| {
-        let flags = [site.flags(&node.name), vec!["--tls-optional".to_owned()]].concat();
+        let flags = [ca.flags(&node.name), vec!["--tls-optional".to_owned()]].concat();
         Settings { flags, ..Settings::default() }
     };
-    restart_each(&mut cluster, &mut clear, both).await;
-    clear.judge(&cluster).await;
+    restart_each(&mut cluster, &mut plaintext, both).await;
+    plaintext.judge(&cluster).await;
 
-    // The clients turn to https:// before nobody serves them otherwise.
-    cluster.nodes.iter_mut().for_each(|node| node.settings.tls = Some(site.client()));
-    let mut encrypted = Registers::start_with(Access { tls: Some(site.client()), token: None }, &cluster.endpoints());
+    // Switch the clients to https:// before plaintext is disabled.
+    cluster.nodes.iter_mut().for_each(|node| node.settings.tls = Some(ca.client()));
+    let mut encrypted = Registers::start_with(Access { tls: Some(ca.client()), token: None }, &cluster.endpoints());
     let alone =
-        |node: &Member| Settings { flags: site.flags(&node.name), tls: Some(site.client()), ..Settings::default() };
+        |node: &Member| Settings { flags: ca.flags(&node.name), tls: Some(ca.client()), ..Settings::default() };
     restart_each(&mut cluster, &mut encrypted, alone).await;
     encrypted.judge(&cluster).await;
 
@@ -117,19 +117,19 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
 
 #[apply(concurrent_test!)]
 async fn a_client_is_the_user_that_its_certificate_names() {
-    let site = Site::new();
+    let ca = TestCa::new();
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let client = |name: &str| {
-        let Issued { certificate, key } = site.authority.client(&name.parse().unwrap(), 10).unwrap();
-        let path = |kind: &str| site.dir.path().join(format!("client-{name}.{kind}"));
+        let Issued { certificate, key } = ca.authority.client(&name.parse().unwrap(), 10).unwrap();
+        let path = |kind: &str| ca.dir.path().join(format!("client-{name}.{kind}"));
         std::fs::write(path("crt"), certificate).unwrap();
         std::fs::write(path("key"), key).unwrap();
-        ClientTls::new(Some(&site.dir.path().join("ca.crt")), Some((&path("crt"), &path("key")))).unwrap()
+        ClientTls::new(Some(&ca.dir.path().join("ca.crt")), Some((&path("crt"), &path("key")))).unwrap()
     };
     for node in &mut cluster.nodes {
-        site.issue(&node.name, 10);
-        let authority = site.dir.path().join("ca.crt").display().to_string();
-        let flags = [site.flags(&node.name), vec!["--tls-client-ca".to_owned(), authority]].concat();
+        ca.issue(&node.name, 10);
+        let authority = ca.dir.path().join("ca.crt").display().to_string();
+        let flags = [ca.flags(&node.name), vec!["--tls-client-ca".to_owned(), authority]].concat();
         node.settings = Settings { flags, tls: Some(client("root")), ..Settings::default() };
     }
     cluster.start_all().await;
@@ -140,19 +140,19 @@ async fn a_client_is_the_user_that_its_certificate_names() {
     let (root, url) = ask("root");
     let enabled = root.post(format!("{url}/v1/auth/enable")).body(r#"{"user":"root"}"#).send().await.unwrap();
     assert_eq!(enabled.status(), 201);
-    let told = root.get(format!("{url}/v1/auth")).send().await.unwrap().text().await.unwrap();
-    assert!(told.contains(r#""user":"root","roles":["admin"]"#), "{told}");
+    let reply = root.get(format!("{url}/v1/auth")).send().await.unwrap().text().await.unwrap();
+    assert!(reply.contains(r#""user":"root","roles":["admin"]"#), "{reply}");
     let (ada, _) = ask("ada");
     let refused = ada.get(format!("{url}/v1/auth")).send().await.unwrap();
     assert_eq!(refused.status(), 401, "a certificate makes no user");
-    let without = client_builder().tls_backend_preconfigured(site.client().config()).build().unwrap();
+    let without = client_builder().tls_backend_preconfigured(ca.client().config()).build().unwrap();
     assert!(without.get(format!("{url}/healthz")).send().await.is_err(), "without a certificate there is no answer");
 }
 
 #[apply(concurrent_test!)]
 async fn members_with_certificates_can_take_each_others_address_and_keep_their_names() {
-    let site = Site::new();
-    let cluster = site.cluster().await;
+    let ca = TestCa::new();
+    let cluster = ca.cluster().await;
     let (node, path) = (&cluster.nodes[0], "/v1/cluster/members/2");
     let renamed = node.http().patch(node.url(path)).body(r#"{"name":"m2"}"#).send().await.unwrap();
     assert_eq!(renamed.status(), 409, "{}", renamed.text().await.unwrap());
@@ -170,15 +170,15 @@ async fn expiry(node: &Member) -> String {
 
 #[apply(concurrent_test!)]
 async fn certificates_change_under_load_without_a_failed_request() {
-    let site = Site::new();
-    let cluster = site.cluster().await;
+    let ca = TestCa::new();
+    let cluster = ca.cluster().await;
     let before = expiry(&cluster.nodes[0]).await;
-    cluster.nodes.iter().for_each(|node| site.issue(&node.name, 50));
+    cluster.nodes.iter().for_each(|node| ca.issue(&node.name, 50));
     let deadline = Instant::now() + PATIENCE;
     while expiry(&cluster.nodes[0]).await == before {
-        assert!(Instant::now() < deadline, "the new certificate is not taken over:\n{}", cluster.nodes[0].said());
+        assert!(Instant::now() < deadline, "the new certificate is not loaded:\n{}", cluster.nodes[0].said());
         for node in &cluster.nodes {
-            // A new connection each time, and one try.
+            // Each request uses a new connection and is not retried.
             let answer = node.http().put(node.url("/v1/kv/key")).body("value").send().await.unwrap();
             assert!(answer.status().is_success(), "{answer:?}");
         }
@@ -187,14 +187,14 @@ async fn certificates_change_under_load_without_a_failed_request() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_member_with_a_certificate_of_somebody_else_is_refused_and_the_term_stays() {
-    let site = Site::new();
-    let mut cluster = site.cluster().await;
+async fn a_member_with_a_certificate_from_another_ca_is_rejected_and_the_term_stays() {
+    let ca = TestCa::new();
+    let mut cluster = ca.cluster().await;
     let leader = cluster.leader().await;
     let at = (leader + 1) % 3;
     let term = cluster.nodes[leader].status().await.unwrap().term;
     cluster.nodes[at].terminate().await;
-    let other = Site::new();
+    let other = TestCa::new();
     other.issue(&cluster.nodes[at].name, 10);
     let settings =
         Settings { flags: other.flags(&cluster.nodes[at].name), tls: Some(other.client()), ..Settings::default() };
@@ -212,17 +212,17 @@ async fn a_member_with_a_certificate_of_somebody_else_is_refused_and_the_term_st
     // With its own certificate it is a member again.
     cluster.nodes[at].terminate().await;
     let settings =
-        Settings { flags: site.flags(&cluster.nodes[at].name), tls: Some(site.client()), ..Settings::default() };
+        Settings { flags: ca.flags(&cluster.nodes[at].name), tls: Some(ca.client()), ..Settings::default() };
     cluster.nodes[at].settings = settings;
     cluster.nodes[at].start();
     cluster.nodes[at].ready().await;
     cluster.converged().await;
 }
 
-/// A term that no elections of a test come to.
+/// A term that no test reaches by elections.
 const LATE_TERM: u64 = 1_000;
 
-/// Sends a node a heartbeat of member `from` as the leader of [`LATE_TERM`]; returns what is readable of the answer.
+/// Sends a heartbeat from member `from` as the leader of [`LATE_TERM`]. Returns the response as lossy text.
 async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::Result<String> {
     let mut stream = caller.connect("localhost", TcpStream::connect(&to.peer_addr).await?).await?;
     stream.write_all(b"QPER\x01\x01\x01\0").await?;
@@ -240,47 +240,47 @@ async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::R
 }
 
 #[apply(concurrent_test!)]
-async fn certificates_that_are_expired_for_clients_of_a_removed_node_or_of_another_cluster_move_no_term() {
-    let site = Site::new();
-    let mut cluster = site.cluster().await;
+async fn expired_client_removed_and_foreign_certificates_can_not_raise_the_term() {
+    let ca = TestCa::new();
+    let mut cluster = ca.cluster().await;
     let first = &cluster.nodes[0];
     let removed = first.http().delete(first.url("/v1/cluster/members/2?force=true")).send().await.unwrap();
     assert_eq!(removed.status(), 200, "{}", removed.text().await.unwrap());
     cluster.nodes.remove(1);
     let (n1, both) = (cluster.converged().await, &[ServerAuth, ClientAuth]);
     for (caller, from, why) in [
-        (site.client(), 3, "CertificateRequired"),
-        (site.caller("test/n3", 2001, both), 3, "CertificateExpired"),
-        (site.caller("test/client/n3", 4000, &[ClientAuth]), 3, "AccessDenied"),
-        (site.caller("other/n3", 4000, both), 3, "AccessDenied"),
-        (site.caller("test/n2", 4000, both), 2, "n2 claims to be member 2, but this node knows no such member"),
-        (site.caller("test/n2", 4000, both), 3, "member 3 is n3, but the certificate belongs to n2"),
+        (ca.client(), 3, "CertificateRequired"),
+        (ca.caller("test/n3", 2001, both), 3, "CertificateExpired"),
+        (ca.caller("test/client/n3", 4000, &[ClientAuth]), 3, "AccessDenied"),
+        (ca.caller("other/n3", 4000, both), 3, "AccessDenied"),
+        (ca.caller("test/n2", 4000, both), 2, "n2 claims to be member 2, but this node knows no such member"),
+        (ca.caller("test/n2", 4000, both), 3, "member 3 is n3, but the certificate belongs to n2"),
     ] {
         match claim_to_lead(&caller, from, &n1).await {
             // A reset may overtake the alert.
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {}
-            told => assert!(format!("{told:?}").contains(why), "{why}: {told:?}"),
+            reply => assert!(format!("{reply:?}").contains(why), "{why}: {reply:?}"),
         }
         assert!(cluster.converged().await.term < LATE_TERM, "{why}");
     }
-    // The same message does it with the right certificate.
-    claim_to_lead(&site.caller("test/n3", 4000, both), 3, &n1).await.unwrap();
+    // With a valid certificate, the same message raises the term.
+    claim_to_lead(&ca.caller("test/n3", 4000, both), 3, &n1).await.unwrap();
     until("a member is believed", async || cluster.converged().await.term >= LATE_TERM).await;
 }
 
 #[apply(concurrent_test!)]
-async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_heard() {
+async fn without_a_leader_a_removed_member_can_not_raise_the_term_but_a_newer_member_can() {
     for came_later in [false, true] {
-        let site = Site::new();
-        let mut cluster = site.cluster().await;
+        let ca = TestCa::new();
+        let mut cluster = ca.cluster().await;
         if came_later {
             cluster.nodes[2].terminate().await;
             std::fs::remove_dir_all(&cluster.nodes[2].dir).unwrap();
             cluster.nodes[2].start();
             cluster.nodes[2].ready().await;
             let has_taken_over = async |node: &Member| {
-                let told = node.http().get(node.url("/v1/cluster")).send().await.unwrap();
-                told.json::<ClusterReply>().await.is_ok_and(|told| told.members.iter().all(|member| member.id != 3))
+                let reply = node.http().get(node.url("/v1/cluster")).send().await.unwrap();
+                reply.json::<ClusterReply>().await.is_ok_and(|reply| reply.members.iter().all(|member| member.id != 3))
             };
             until("n3 votes under another id", async || has_taken_over(&cluster.nodes[0]).await).await;
         }
@@ -292,9 +292,9 @@ async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_he
         cluster.nodes.pop();
         let status = async || cluster.nodes[0].status().await.unwrap();
         until("nobody leads", async || status().await.leader.is_none()).await;
-        let caller = |name| site.caller(name, 4000, &[ServerAuth, ClientAuth]);
-        let told = claim_to_lead(&caller("test/n3"), id, &n1).await.unwrap();
-        assert!(told.contains("knows no such member") && status().await.term < LATE_TERM, "{id}: {told}");
+        let caller = |name| ca.caller(name, 4000, &[ServerAuth, ClientAuth]);
+        let reply = claim_to_lead(&caller("test/n3"), id, &n1).await.unwrap();
+        assert!(reply.contains("knows no such member") && status().await.term < LATE_TERM, "{id}: {reply}");
         claim_to_lead(&caller("test/n4"), 5_000, &n1).await.unwrap();
         until("a newer member is believed", async || status().await.term >= LATE_TERM).await;
     }
@@ -302,7 +302,7 @@ async fn while_nobody_leads_a_removed_member_moves_no_term_and_a_newer_one_is_he
 
 #[apply(concurrent_test!)]
 async fn doctor_finds_a_node_that_missed_a_step_of_a_ca_rotation_before_any_restart() {
-    let (old, new) = (Site::new(), Site::new());
+    let (old, new) = (TestCa::new(), TestCa::new());
     let mut cluster = old.cluster().await;
     let (path, both) = (|file: &str| old.dir.path().join(file), old.dir.path().join("both.crt"));
     std::fs::write(&both, old.authority.files().certificate + &new.authority.files().certificate).unwrap();
@@ -345,8 +345,8 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 
 #[apply(concurrent_test!)]
 async fn the_console_may_write_from_its_https_origin_and_from_a_configured_one() {
-    let site = Site::new();
-    let mut cluster = site.cluster().await;
+    let ca = TestCa::new();
+    let mut cluster = ca.cluster().await;
     let node = &mut cluster.nodes[0];
     node.terminate().await;
     node.settings.flags.extend(["--console-origin".into(), "https://proxy.example".into()]);
@@ -365,10 +365,10 @@ async fn the_console_may_write_from_its_https_origin_and_from_a_configured_one()
 
 #[apply(concurrent_test!)]
 async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have() {
-    let site = Site::new();
-    let cluster = site.cluster().await;
+    let ca = TestCa::new();
+    let cluster = ca.cluster().await;
     let address = &cluster.nodes[0].client_addr;
-    let call = async |host| site.client().connect(host, TcpStream::connect(address).await?).await.map(drop);
+    let call = async |host| ca.client().connect(host, TcpStream::connect(address).await?).await.map(drop);
     call("localhost").await.unwrap();
     for host in ["other.invalid", "n1", "127.0.0.2"] {
         let refused = call(host).await.unwrap_err();
@@ -378,8 +378,8 @@ async fn a_client_refuses_a_node_under_a_name_that_its_certificate_does_not_have
 
 #[apply(concurrent_test!)]
 async fn a_handshake_that_stalls_is_ended_on_both_ports() {
-    let site = Site::new();
-    let cluster = site.cluster().await;
+    let ca = TestCa::new();
+    let cluster = ca.cluster().await;
     let mut stalled = Vec::new();
     for address in [&cluster.nodes[0].client_addr, &cluster.nodes[0].peer_addr] {
         // Nothing, and the beginning of a hello of 512 bytes.

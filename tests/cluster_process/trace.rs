@@ -1,19 +1,19 @@
-//! What a node did to its files, and what of it would survive a power cut.
+//! A node's file operations, and which of them would survive a power cut.
 //!
-//! Survival is judged by POSIX alone and not by what one file system does besides: bytes survive once a sync of their file
-//! that began after they were written has ended, and a name once a sync of its folder has, and that folder's own name in
-//! turn. Leaves out: the contents of files, but for the marks that tests write.
+//! Only POSIX guarantees count. Bytes are durable once an fsync that began after the write has ended. A name is durable
+//! once its directory is synced and that directory's own name is durable. File contents are not traced, except for the
+//! marks that tests write.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-/// What was done.
+/// The kind of file operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Done {
     Create,
     Write,
     Sync,
-    /// A sync that was only said to be done.
+    /// An fsync that the shim skipped.
     Fake,
     Rename,
     Unlink,
@@ -26,27 +26,27 @@ pub(crate) struct Event {
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) done: Done,
-    /// Of writes and syncs.
+    /// Set for writes and syncs.
     pub(crate) inode: u64,
-    /// Of writes.
+    /// Set for writes.
     pub(crate) bytes: u64,
     pub(crate) path: PathBuf,
-    /// The new name of what was renamed.
+    /// The target of a rename.
     pub(crate) to: PathBuf,
     marks: Vec<u64>,
 }
 
-/// All that one node did, by the beginning of each call.
+/// All file operations of one node, ordered by start time.
 pub(crate) struct Trace {
     data: PathBuf,
     pub(crate) events: Vec<Event>,
     /// Mark to its writes.
     marked: HashMap<u64, Vec<usize>>,
-    /// Inode to its syncs; only those behind a write to it are sure to be of the same file.
+    /// Inode to its syncs. Inodes are reused, so only syncs after a write are sure to be of the same file.
     syncs: HashMap<u64, Vec<usize>>,
     /// Path to its syncs.
     path_syncs: HashMap<PathBuf, Vec<usize>>,
-    /// What gave a file or folder its name.
+    /// The creations and renames.
     named: Vec<usize>,
 }
 
@@ -85,13 +85,13 @@ impl Trace {
         self.events.iter().filter(counts).filter(|event| self.in_log(&event.path)).count()
     }
 
-    /// The sync that made a mark in the log survive, if there was one between two moments; else what is missing.
+    /// The fsync that made a mark durable between `from` and `until`, or the reason why there is none.
     pub(crate) fn survives(&self, mark: u64, from: u64, until: u64) -> Result<&Event, String> {
         let writes = self.marked.get(&mark).ok_or("it was not written")?;
         let mut missing = "it was written before it was sent".to_owned();
         for write in writes.iter().map(|at| &self.events[*at]).filter(|write| write.start >= from) {
             let Some(sync) = self.sync_after(write.inode, write.end).filter(|sync| sync.end <= until) else {
-                missing = format!("{} was not synced behind it", write.path.display());
+                missing = format!("{} was not synced after the write", write.path.display());
                 continue;
             };
             match self.name_survives(&write.path, write.start, until) {
@@ -109,8 +109,8 @@ impl Trace {
         syncs.get(first).map(|at| &self.events[*at])
     }
 
-    /// Whether the name that a file or folder got last before `before`, and the names of all folders above it that the
-    /// node has made, survive a power cut at `until`. What is older than the node is taken to survive.
+    /// Checks that the last creation or rename of `path` before `before` survives a power cut at `until`, and likewise
+    /// for its ancestors. Paths that predate the trace count as durable.
     pub(crate) fn name_survives(&self, path: &Path, before: u64, until: u64) -> Result<(), String> {
         for path in path.ancestors() {
             let names = |event: &&Event| event.start < before && (event.path == path || event.to == path);
@@ -152,7 +152,7 @@ fn event(line: &str) -> Event {
 }
 
 #[apply(concurrent_test!)]
-async fn only_what_posix_keeps_is_taken_to_survive() {
+async fn only_what_posix_guarantees_counts_as_durable() {
     let survives = |lines: &[&str]| {
         let text: String = lines.iter().map(|line| line.replace(' ', "\t") + "\n").collect();
         Trace::parse(Path::new("/d/n1"), &text).survives(7, 10, 100).is_ok()
@@ -166,7 +166,7 @@ async fn only_what_posix_keeps_is_taken_to_survive() {
     assert!(!survives(&[write, "22 30 fake 5 0 /d/n1/log/a "]), "not done");
     assert!(!survives(&[write, "22 30 sync 6 0 /d/n1/log/b "]), "of another file");
     assert!(!survives(&[write, "20 30 sync 5 0 /d/n1/log/a "]), "begun before it was written");
-    assert!(!survives(&[write, "22 101 sync 5 0 /d/n1/log/a "]), "ended behind the answer");
+    assert!(!survives(&[write, "22 101 sync 5 0 /d/n1/log/a "]), "ended after the response");
     let (file, file_kept) = ("3 4 create 0 0 /d/n1/log/a ", "5 6 sync 2 0 /d/n1/log ");
     assert!(!survives(&[file, write, sync]), "its name is in no synced folder");
     assert!(!survives(&["1 2 sync 2 0 /d/n1/log ", file, write, sync]), "the folder was synced before");

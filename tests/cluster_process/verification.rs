@@ -23,7 +23,7 @@ use crate::catch_up::{counter, put};
 use crate::encryption::source;
 use crate::load::Load;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{recover, says};
+use crate::recovering::{recover, await_log};
 
 const KEY: &str = "config/secret-name";
 const VALUE: &str = "the right value";
@@ -247,7 +247,7 @@ async fn a_leader_gives_up_its_leadership_and_is_repaired_under_load() {
     let (code, output) = quorate(&cluster.nodes[(victim + 1) % 3], "", "verify").await;
     assert_eq!(code, 4, "{output}");
     assert_eq!(repaired(&cluster.nodes[victim], "").await, [KEY]);
-    says(&cluster.nodes[victim], "transferring leadership").await;
+    await_log(&cluster.nodes[victim], "transferring leadership").await;
     load.acknowledged(50).await;
     let told = load.stop().await;
     cluster.converged().await;
@@ -275,7 +275,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     diverge(&cluster.nodes[healthy]).await;
     let ended = tokio::time::timeout(PATIENCE, watch.text()).await.unwrap().unwrap();
     assert!(ended.contains("quarantined"), "{ended}");
-    says(&cluster.nodes[victim], "it was repaired 3 times").await;
+    await_log(&cluster.nodes[victim], "it was repaired 3 times").await;
 
     alarms(&cluster.nodes[victim], &["replica_quarantined"]).await;
     assert!(quorate(&cluster.nodes[healthy], "", "doctor").await.1.contains("is quarantined"));

@@ -1,4 +1,4 @@
-//! Data centres that are named while the members run: what goes from one to another is compressed from then on.
+//! Traffic between zones is compressed, also when the zones are set while the members run.
 
 use tokio::time::{Instant, sleep};
 
@@ -25,7 +25,7 @@ async fn name_zone(cluster: &Cluster, at: usize, zone: &str) {
     await_members(any, zone, |members| members.iter().any(|member| member.id == id && member.zone == zone)).await;
 }
 
-/// Writes large values at the leader until what it compresses grows with each of them, or does not, as it shall.
+/// Writes large values at the leader until a write is compressed (`grows`) or is not (`!grows`).
 async fn write_until(cluster: &Cluster, leader: usize, grows: bool) {
     let deadline = Instant::now() + PATIENCE;
     for number in 0.. {
@@ -33,7 +33,7 @@ async fn write_until(cluster: &Cluster, leader: usize, grows: bool) {
         put(&cluster.nodes[leader], "large", value(number)).await;
         cluster.converged().await;
         if (packed(cluster, leader).await != before) == grows {
-            // Whatever way it took, it came whole.
+            // The value must arrive intact either way.
             for node in &cluster.nodes {
                 let stale =
                     http().get(node.url("/v1/kv/large?consistency=stale")).timeout(PATIENCE).send().await.unwrap();
@@ -41,14 +41,14 @@ async fn write_until(cluster: &Cluster, leader: usize, grows: bool) {
             }
             return;
         }
-        assert!(Instant::now() < deadline, "what is compressed should grow: {grows}");
+        assert!(Instant::now() < deadline, "expected compression: {grows}");
         sleep(POLL).await;
     }
 }
 
-/// With such timers appends go ahead of answers, through pipes, and near members as here don't keep them waiting.
+/// With this `--rtt`, appends are pipelined, and on loopback they are still acknowledged at once.
 #[apply(concurrent_test!)]
-async fn members_compress_for_another_data_centre_as_soon_as_it_is_named() {
+async fn members_compress_traffic_to_another_zone_as_soon_as_the_zone_is_set() {
     let cluster = Cluster::start(&Settings::flags(&["--rtt", "20ms"])).await;
     let leader = cluster.leader().await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
@@ -56,7 +56,7 @@ async fn members_compress_for_another_data_centre_as_soon_as_it_is_named() {
     name_zone(&cluster, others[0], "dc2").await;
     put(&cluster.nodes[leader], "large", value(1)).await;
     cluster.converged().await;
-    assert_eq!(packed(&cluster, leader).await, (0, 0), "the leader stands nowhere, so nobody is far from it");
+    assert_eq!(packed(&cluster, leader).await, (0, 0), "a leader without a zone compresses nothing");
     name_zone(&cluster, leader, "dc1").await;
     write_until(&cluster, leader, true).await;
     let (plain, sent) = packed(&cluster, leader).await;

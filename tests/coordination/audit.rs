@@ -1,12 +1,12 @@
-//! What a node records of who does what: orders always, work with keys by rule, secrets never.
+//! The audit log records all admin requests, key access that matches a rule, and no secrets.
 
 use quorate::audit::{Chain, Record};
 use serde_json::{Value, json};
 
 use crate::http::Http;
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 
-/// All records of a node, which must hang together, and their text.
+/// A node's audit records, with their hash chain verified, and the raw text.
 async fn records(http: &Http, root: &str) -> (Vec<Record>, String) {
     let answer = http.send("GET", "/v1/audit", &[("authorization", root)], "").await;
     assert_eq!(answer.status(), 200);
@@ -15,8 +15,8 @@ async fn records(http: &Http, root: &str) -> (Vec<Record>, String) {
 }
 
 #[tokio::test]
-async fn orders_sign_ins_and_refusals_are_recorded_without_secrets() {
-    let (_node, http, root) = guarded().await;
+async fn admin_requests_sign_ins_and_denials_are_audited_without_secrets() {
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "read", "prefix": "a/" }])).await;
     let (password, wrong) = ("correct horse", "correct horsf");
     let (status, _) = ask(&http, &root, "PUT", "/v1/auth/users/ada", json!({ "password": password })).await;
@@ -30,12 +30,12 @@ async fn orders_sign_ins_and_refusals_are_recorded_without_secrets() {
     assert_eq!(ask(&http, &root, "PUT", "/v1/quotas/a/?force=true", json!({ "limit_bytes": 9 })).await.0, 200);
 
     let (records, text) = records(&http, &root).await;
-    let told = |record: &Record| {
+    let summary = |record: &Record| {
         let (user, order) = (record.user.clone().unwrap_or_default(), record.order.clone().unwrap_or_default());
         (user, record.request.clone(), record.status.unwrap_or_default(), order)
     };
     let expected = |user: &str, request: &str, status, order| (user.to_owned(), request.to_owned(), status, order);
-    let all: Vec<_> = records.iter().map(told).collect();
+    let all: Vec<_> = records.iter().map(summary).collect();
     assert!(all[0].1.starts_with("started"), "{all:?}");
     let right = json!({ "rights": [{ "right": "read", "prefix": "a/" }] });
     assert_eq!(
@@ -63,13 +63,13 @@ async fn orders_sign_ins_and_refusals_are_recorded_without_secrets() {
     for secret in [&secrets[0], &secrets[1], password, wrong] {
         assert!(!text.contains(secret), "{secret}");
     }
-    let behind = http.send("GET", "/v1/audit?after=12", &[("authorization", &root)], "").await.text().await.unwrap();
-    assert!(behind.starts_with("{\"seq\":13,") && behind.lines().count() == 1, "{behind}");
+    let later = http.send("GET", "/v1/audit?after=12", &[("authorization", &root)], "").await.text().await.unwrap();
+    assert!(later.starts_with("{\"seq\":13,") && later.lines().count() == 1, "{later}");
 }
 
 #[tokio::test]
-async fn work_with_keys_is_recorded_by_rule_on_every_way_to_them() {
-    let (_node, http, root) = guarded().await;
+async fn key_access_that_matches_a_rule_is_audited_on_every_route() {
+    let (_node, http, root) = node_with_auth().await;
     let txn = |part: Value| ("POST", "/v1/txn", part);
     let inner = json!({ "txn": { "failure": [{ "put": { "key": "audited/a", "value": "x" } }] } });
     let ways = [
@@ -93,16 +93,16 @@ async fn work_with_keys_is_recorded_by_rule_on_every_way_to_them() {
     let txns = txns.map(|((method, path, body), keys)| (method, path, body, keys));
     let mut expected = Vec::new();
     for (method, path, body, keys) in ways.into_iter().chain(txns) {
-        let (status, told) = ask(&http, &root, method, path, body).await;
-        assert!(status < 300, "{method} {path}: {told}");
+        let (status, reply) = ask(&http, &root, method, path, body).await;
+        assert!(status < 300, "{method} {path}: {reply}");
         expected.push((format!("{method} {path}"), keys));
     }
-    // What no rule names.
+    // These keys match no rule.
     assert_eq!(ask(&http, &root, "PUT", "/v1/kv/other", json!("v")).await.0, 201);
     assert_eq!(ask(&http, &root, "GET", "/v1/kv?prefix=o", Value::Null).await.0, 200);
     let (records, _) = records(&http, &root).await;
-    let told = records.iter().filter(|record| !record.keys.is_empty());
-    let told: Vec<_> =
-        told.map(|record| (record.request.clone(), serde_json::to_value(&record.keys).unwrap())).collect();
-    assert_eq!(told, expected);
+    let audited = records.iter().filter(|record| !record.keys.is_empty());
+    let audited: Vec<_> =
+        audited.map(|record| (record.request.clone(), serde_json::to_value(&record.keys).unwrap())).collect();
+    assert_eq!(audited, expected);
 }

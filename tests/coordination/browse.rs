@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::http::{Http, refused};
 use crate::mirrors::{ran, said};
 use crate::syncs::{newest_level, until};
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 use crate::{client, key, support};
 
 pub(crate) async fn get(http: &Http, path: &str) -> Value {
@@ -209,7 +209,7 @@ async fn a_follower_lists_locks_and_leases_with_their_remaining_time() {
 
 #[tokio::test]
 async fn browsing_shows_only_what_the_caller_may_read() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "read", "prefix": "open/" }, { "right": "write", "prefix": "" }]);
     let ada = user(&http, &root, "ada", rights).await;
     for (bearer, id) in [(&ada, 1), (&root, 2)] {
@@ -244,7 +244,7 @@ async fn browsing_shows_only_what_the_caller_may_read() {
 }
 
 #[tokio::test]
-async fn a_watch_of_keys_only_has_no_values_and_leaves_other_watches_theirs() {
+async fn a_keys_only_watch_omits_values_without_affecting_other_watches() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("k", "secret").await;

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::http::{Http, refused};
 use crate::support;
 
-/// Says that it runs, then waits; SIGTERM ends it after a while, with code 5.
+/// Prints its fencing token and waits. On SIGTERM it exits with code 5 after a short delay.
 const WAITS: &str =
     "trap 'sleep 0.3; echo ended; exit 5' TERM; echo \"token $QUORATE_LOCK_TOKEN\"; while :; do sleep 0.05; done";
 
@@ -27,7 +27,7 @@ fn lock(url: &str, ttl: &str, script: &str) -> Child {
         .unwrap()
 }
 
-/// The exit code, and what standard output had behind its first line, and standard error.
+/// Waits for the exit. Returns the exit code, the unread standard output, and standard error.
 fn end(mut child: Child, mut out: impl std::io::Read) -> (Option<i32>, String, String) {
     let (mut rest, mut notes) = (String::new(), String::new());
     out.read_to_string(&mut rest).unwrap();

@@ -77,7 +77,7 @@ async fn a_development_cluster_serves_no_console_under_a_foreign_name() {
 
 #[tokio::test]
 async fn the_console_is_not_challenged_in_a_way_that_opens_the_browsers_password_box() {
-    let (node, ..) = crate::users::guarded().await;
+    let (node, ..) = crate::users::node_with_auth().await;
     let url = format!("{}/v1/auth/users", node.url.trim_end_matches('/'));
     let challenge = async |headers: &[(&str, &str)]| {
         send(Method::GET, url.clone(), headers).await.headers()["www-authenticate"].to_str().unwrap().to_owned()

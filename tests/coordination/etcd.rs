@@ -1,4 +1,4 @@
-//! `import` from an etcd that runs, which a server with fixed answers stands in for: copied at one revision, then followed.
+//! `import` from a live etcd, played by a fake server: a copy at one revision, then a watch.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -24,7 +24,8 @@ fn answer(body: String, is_last: bool) -> Reaction {
     if is_last { Reaction::Last { status, headers, body } } else { Reaction::Answer { status, headers, body } }
 }
 
-/// An etcd at revision 9 that had three keys at 5, on two pages, and breaks off each watch behind its next message.
+/// An etcd at revision 9. At revision 5 it had three keys and a leased one, on two pages. It closes each watch after
+/// one batch of events.
 fn react(request: &Request) -> Reaction {
     let asked: Value = serde_json::from_slice(&request.body).unwrap();
     let text = |value: &Value| String::from_utf8(STANDARD.decode(value.as_str().unwrap()).unwrap()).unwrap();
@@ -36,7 +37,7 @@ fn react(request: &Request) -> Reaction {
             let is_first = text(&asked["key"]) == "\0";
             let (revision, kvs) = match is_first {
                 true => ("5", json!([kv("a", "1", 2, 0), kv("b", "2", 3, 0)])),
-                // The second page is of the revision of the first, though more was written since.
+                // The second page must be requested at the first page's revision.
                 false => {
                     assert_eq!((text(&asked["key"]).as_str(), &asked["revision"]), ("b\0", &json!(5)));
                     ("9", json!([kv("worker", "here", 4, 7), kv("z", "3", 5, 0)]))
@@ -52,7 +53,7 @@ fn react(request: &Request) -> Reaction {
                 8 => {
                     json!([{ "kv": kv("z", "leased", 8, 7), "prev_kv": kv("z", "3", 5, 0) }, { "kv": kv("a", "newer", 9, 0) }, { "kv": kv("c", "4", 9, 0) }])
                 }
-                other => panic!("nothing is behind {other}"),
+                other => panic!("unexpected start revision {other}"),
             };
             let created = json!({ "result": { "header": { "revision": "9" }, "created": true } });
             answer(format!("{created}\n{}\n", json!({ "result": { "events": events } })), true)
@@ -62,9 +63,9 @@ fn react(request: &Request) -> Reaction {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_switch() {
+async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
     let node = support::single_node().await;
-    // Behind its last change it says nothing more.
+    // There are no changes after revision 9.
     let etcd = Server::start(|_, request| match serde_json::from_slice::<Value>(&request.body).unwrap() {
         asked if asked["create_request"]["start_revision"] == 10 => Reaction::Silence,
         _ => react(request),
@@ -84,16 +85,16 @@ async fn an_etcd_that_runs_is_copied_at_one_revision_and_followed_until_the_swit
         }
         said
     });
-    let said = tokio::time::timeout(PATIENCE, said).await.expect("it is in step soon").unwrap();
+    let said = tokio::time::timeout(PATIENCE, said).await.expect("the import catches up").unwrap();
     let keys = http.list("prefix=old/").await.items;
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let keys: Vec<_> = keys.iter().map(|item| (text(&item.key), text(item.value.as_ref().unwrap()))).collect();
     assert_eq!(keys, [("old/a", "newer"), ("old/c", "4")].map(|(key, value)| (key.to_owned(), value.to_owned())));
     let ended = Command::new("kill").args(["-INT", &following.id().to_string()]).status().unwrap();
     let output = tokio::task::spawn_blocking(move || following.wait_with_output().unwrap()).await.unwrap();
-    let told = String::from_utf8(output.stdout).unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
     assert!(ended.success() && output.status.success(), "{said}");
-    let lines: Vec<Value> = told.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let lines: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(
         (&lines[0]["written"], &lines[1]["followed_to"], &lines[1]["changes"]),
         (&json!(3), &json!(9), &json!(5))

@@ -32,7 +32,7 @@ fn events(request: &Request) -> Vec<Value> {
     }
 }
 
-/// A receiver that takes everything, and what it was told so far.
+/// A webhook receiver that accepts everything.
 fn receiver() -> Server {
     Server::start(|_, _| answer(204))
 }
@@ -41,7 +41,7 @@ fn received(receiver: &Server) -> Vec<Value> {
     receiver.requests().iter().flat_map(events).collect()
 }
 
-/// The kinds and keys of events, and what is in their values.
+/// Each event as "kind key value".
 fn shown(events: &[Value]) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let show = |event: &Value| {
@@ -60,7 +60,7 @@ async fn add(http: &Http, path: &str, body: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
+async fn a_webhook_gets_the_existing_keys_and_then_every_change_signed() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
     let files = node.data.join("sync-files");
@@ -73,15 +73,15 @@ async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
     let data = json!([{ "from": "shop/", "into": "s/" }]);
     let declared = json!({ "sink": url, "data": data, "secret_file": "hook.secret", "token_file": "hook.token" });
     add(&http, "/v1/syncs/hook", declared).await;
-    until("everything there is told", async || (received(&receiver).len() == 3).then_some(())).await;
+    until("the snapshot is delivered", async || (received(&receiver).len() == 3).then_some(())).await;
     http.put("shop/2", "two").await;
     http.put("other", "not told").await;
     http.txn(json!({ "success": [{ "delete": { "key": "shop/1" } }, { "put": { "key": "shop/3", "value": "x" } }] }))
         .await;
-    until("the changes are told", async || (received(&receiver).len() == 6).then_some(())).await;
+    until("the changes are delivered", async || (received(&receiver).len() == 6).then_some(())).await;
     let events = received(&receiver);
     assert_eq!(shown(&events[..4]), ["snapshot", "put s/1 one", "progress", "put s/2 two"]);
-    // They are of one revision, and different keys.
+    // Events of one revision for different keys may arrive in any order.
     assert_eq!(
         shown(&events[4..]).into_iter().collect::<BTreeSet<_>>(),
         ["delete s/1", "put s/3 x"].map(str::to_owned).into()
@@ -100,7 +100,7 @@ async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
     }
     let newest = http.revision().await;
     let found =
-        until("it is in step", async || syncs(&http).await.into_iter().find(|sync| sync.revision == newest)).await;
+        until("the feed catches up", async || syncs(&http).await.into_iter().find(|sync| sync.revision == newest)).await;
     let shown_url = format!("{}/***?***", receiver.url);
     assert_eq!((found.state, found.sink, found.trouble), (SyncState::Following, Some(shown_url), None));
     let ended = http.send("DELETE", "/v1/syncs/hook", &[], "").await;
@@ -108,7 +108,7 @@ async fn a_webhook_is_told_what_is_there_and_then_every_change_signed() {
     assert!(syncs(&http).await.is_empty());
 }
 
-/// Checks that every key has gone through all its values in order, whatever came twice; returns the last ones.
+/// Checks that each key's values arrive in order without gaps, ignoring duplicates. Returns the last values.
 fn in_order(events: &[Value]) -> BTreeMap<String, u64> {
     let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
     for event in events.iter().filter(|event| event["type"] == "quorate.put") {
@@ -123,11 +123,11 @@ fn in_order(events: &[Value]) -> BTreeMap<String, u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_change_arrives_in_order_by_key_through_failures_and_another_leader() {
+async fn changes_arrive_in_order_per_key_despite_failures_and_a_failover() {
     let mut cluster = support::cluster(3).await;
     let taken = std::sync::Arc::new(Mutex::new(Vec::new()));
     let kept = taken.clone();
-    // Every third request is refused, breaks off, or was taken without an answer.
+    // Every third request is rejected, dropped, or accepted without a response.
     let receiver = Server::start(move |count, request| {
         let take = || kept.lock().unwrap().extend(events(request));
         match count % 9 {
@@ -163,7 +163,7 @@ async fn each_change_arrives_in_order_by_key_through_failures_and_another_leader
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
+async fn a_feed_that_lags_behind_compaction_sends_a_gap_event_and_a_new_snapshot() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let is_away = std::sync::Arc::new(AtomicBool::new(false));
@@ -171,10 +171,10 @@ async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
     let receiver = Server::start(move |_, _| answer(if away.load(Ordering::Relaxed) { 500 } else { 200 }));
     http.put("k/1", "a").await;
     add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "k/" }] })).await;
-    until("everything there is told", async || (received(&receiver).len() == 3).then_some(())).await;
+    until("the snapshot is delivered", async || (received(&receiver).len() == 3).then_some(())).await;
     is_away.store(true, Ordering::Relaxed);
     http.put("k/2", "b").await;
-    let trouble = until("the trouble is told", async || syncs(&http).await.remove(0).trouble).await;
+    let trouble = until("the error is reported", async || syncs(&http).await.remove(0).trouble).await;
     assert!(trouble.contains("answered 500"), "{trouble}");
     assert_eq!(http.send("POST", "/v1/syncs/hook/pause", &[], "").await.status(), 200);
     http.send("DELETE", "/v1/kv/k/1", &[], "").await;
@@ -186,30 +186,30 @@ async fn whoever_was_away_for_too_long_is_told_of_the_gap_and_of_everything() {
     let before = receiver.requests().len();
     assert_eq!(http.send("POST", "/v1/syncs/hook/resume", &[], "").await.status(), 200);
     let since = async || received(&receiver).split_off(before);
-    until("everything is told once more", async || (since().await.len() >= 5).then_some(())).await;
+    until("a new snapshot is delivered", async || (since().await.len() >= 5).then_some(())).await;
     let events = since().await;
     let mut kinds = shown(&events);
-    // Different keys are told side by side.
+    // Different keys are delivered concurrently.
     kinds[2..4].sort();
     assert_eq!(kinds, ["gap", "snapshot", "put k/2 b", "put k/3 c", "progress"]);
     assert_eq!(events[0]["data"]["revision"], newest);
 
     assert_eq!(http.send("POST", "/v1/syncs/hook/verify", &[], "").await.status(), 200);
-    until("everything is told when asked for", async || (since().await.len() == 9).then_some(())).await;
+    until("verify sends another snapshot", async || (since().await.len() == 9).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_feed_can_be_sent_elsewhere_and_has_no_files_read_but_its_own() {
+async fn a_feed_can_change_its_sink_and_reads_files_only_from_the_sync_directory() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
     let to = |sink: &str| json!({ "sink": sink, "data": [{ "from": "k/" }], "changes_only": true });
     add(&http, "/v1/syncs/hook", to("http://127.0.0.1:1/")).await;
     http.put("k/1", "a").await;
-    until("nobody is there", async || syncs(&http).await.remove(0).trouble).await;
+    until("the unreachable sink is reported", async || syncs(&http).await.remove(0).trouble).await;
     let other = refused("PUT", "/v1/syncs/hook", 409, "conflict");
     http.refused(&Refused { body: to(&receiver.url).to_string(), ..other }).await;
     add(&http, "/v1/syncs/hook?overwrite=true", to(&receiver.url)).await;
-    until("it is told there", async || (shown(&received(&receiver)) == ["put k/1 a"]).then_some(())).await;
+    until("the new sink gets the change", async || (shown(&received(&receiver)) == ["put k/1 a"]).then_some(())).await;
     let switch = refused("POST", "/v1/syncs/hook/switch", 400, "bad_request");
     http.refused(&switch).await;
 
@@ -221,7 +221,7 @@ async fn a_feed_can_be_sent_elsewhere_and_has_no_files_read_but_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_a_period_everything_comes_together_and_then_how_far_that_was() {
+async fn a_periodic_feed_sends_all_changes_and_then_a_progress_event() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
     let data = json!([{ "from": "k/" }]);
@@ -229,14 +229,14 @@ async fn with_a_period_everything_comes_together_and_then_how_far_that_was() {
         json!({ "sink": receiver.url, "data": data, "changes_only": true, "period_ms": 1_000, "batch": 1_000 });
     add(&http, "/v1/syncs/hook", declared).await;
     let put = |number| json!({ "put": { "key": format!("k/{number:04}"), "value": "x" } });
-    // More than is read at once.
+    // More than the feed reads in one batch.
     for thousand in 0..3 {
         let all: Vec<Value> = (0..1_000).map(|number| put(thousand * 1_000 + number)).collect();
         http.txn(json!({ "success": all })).await;
     }
     let newest = http.revision().await;
     let is_last = |event: &Value| event["type"] == "quorate.progress" && event["data"]["revision"] == newest;
-    until("how far it was is told", async || received(&receiver).iter().any(is_last).then_some(())).await;
+    until("the progress event arrives", async || received(&receiver).iter().any(is_last).then_some(())).await;
     let events = received(&receiver);
     assert_eq!(events.iter().filter(|event| event["type"] == "quorate.put").count(), 3_000);
     assert!(is_last(events.last().unwrap()), "{:?}", events.last());
@@ -250,6 +250,6 @@ async fn on_an_empty_store_a_feed_begins_with_nothing_and_misses_nothing() {
     add(&http, "/v1/syncs/hook", json!({ "sink": receiver.url, "data": [{ "from": "" }] })).await;
     http.put("k", "1").await;
     http.put("k", "2").await;
-    until("both are told", async || (received(&receiver).len() == 4).then_some(())).await;
+    until("both are delivered", async || (received(&receiver).len() == 4).then_some(())).await;
     assert_eq!(shown(&received(&receiver)), ["snapshot", "progress", "put k 1", "put k 2"]);
 }

@@ -22,12 +22,12 @@ async fn ran(url: &str, folder: &Path, arguments: &[&str]) -> (Option<i32>, Valu
         run(&url, &folder, &arguments.iter().map(String::as_str).collect::<Vec<_>>())
     });
     let output = running.await.unwrap();
-    let told = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    (output.status.code(), told, String::from_utf8(output.stderr).unwrap())
+    let report = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    (output.status.code(), report, String::from_utf8(output.stderr).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_are_brought_in_whole_or_not_at_all_and_an_import_that_broke_off_goes_on() {
+async fn an_invalid_file_imports_nothing_and_an_interrupted_import_resumes() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());
     let lines: String = (0..1_200).map(|at| format!("{{\"key\":\"k/{at:04}\",\"value\":\"{at}\"}}\n")).collect();
@@ -37,23 +37,23 @@ async fn keys_are_brought_in_whole_or_not_at_all_and_an_import_that_broke_off_go
     assert_eq!(http.revision().await, 0, "nothing was written");
 
     std::fs::write(folder.join("keys.jsonl"), &lines).unwrap();
-    // As if it had broken off behind these.
+    // Simulate an import that was interrupted after these keys.
     http.put("k/0000", "0").await;
     http.put("k/0700", "700").await;
-    let (code, told, said) = ran(&node.url, folder, &["import", "keys.jsonl"]).await;
-    assert_eq!((code, &told["written"], &told["same"]), (Some(0), &1_198.into(), &2.into()), "{said}");
+    let (code, report, said) = ran(&node.url, folder, &["import", "keys.jsonl"]).await;
+    assert_eq!((code, &report["written"], &report["same"]), (Some(0), &1_198.into(), &2.into()), "{said}");
     let revision = http.revision().await;
-    let (_, told, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
-    assert_eq!((&told["same"], http.revision().await), (&1_200.into(), revision), "what is there is not written again");
+    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
+    assert_eq!((&report["same"], http.revision().await), (&1_200.into(), revision), "what is there is not written again");
 
     http.put("k/0500", "another").await;
     let (code, _, said) = ran(&node.url, folder, &["import", "keys.jsonl"]).await;
     assert!(code == Some(1) && said.contains("'k/0500': it has another value"), "{code:?} {said}");
-    let (_, told, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "skip"]).await;
-    assert_eq!(told["skipped"], 1);
+    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "skip"]).await;
+    assert_eq!(report["skipped"], 1);
     assert_eq!(http.get("/v1/kv/k/0500").await.text().await.unwrap(), "another");
-    let (_, told, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
-    assert_eq!(told["replaced"], 1);
+    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
+    assert_eq!(report["replaced"], 1);
 
     let (code, _, said) = ran(&node.url, folder, &["export", "--prefix", "k/", "again.jsonl"]).await;
     assert_eq!(code, Some(0), "{said}");
@@ -61,7 +61,7 @@ async fn keys_are_brought_in_whole_or_not_at_all_and_an_import_that_broke_off_go
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_is_as_long_as_the_cluster_allows_or_nothing_is_written() {
+async fn a_value_above_the_clusters_limit_fails_the_import_before_any_write() {
     let folder = tempfile::tempdir().unwrap();
     let long = "x".repeat(5 * 1024 * 1024);
     let lines = format!("{{\"key\":\"short\",\"value\":\"1\"}}\n{{\"key\":\"long\",\"value\":\"{long}\"}}\n");
@@ -71,12 +71,12 @@ async fn a_value_is_as_long_as_the_cluster_allows_or_nothing_is_written() {
     let (code, _, said) = ran(&few.url, folder.path(), &["import", "keys.jsonl"]).await;
     assert!(code == Some(1) && said.contains("--value-bytes-max"), "{code:?} {said}");
     assert_eq!(Http::new(&few.url).revision().await, 0, "nothing was written");
-    let (code, told, said) = ran(&many.url, folder.path(), &["import", "keys.jsonl"]).await;
-    assert_eq!((code, &told["written"]), (Some(0), &2.into()), "{said}");
+    let (code, report, said) = ran(&many.url, folder.path(), &["import", "keys.jsonl"]).await;
+    assert_eq!((code, &report["written"]), (Some(0), &2.into()), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_tells_what_an_import_then_does_and_writes_nothing() {
+async fn a_dry_run_predicts_the_import_and_writes_nothing() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());
     std::fs::write(folder.join(".env"), "SAME=1\nOTHER=2\nNEW=3\nNEWER=4\n").unwrap();
@@ -87,9 +87,9 @@ async fn a_dry_run_tells_what_an_import_then_does_and_writes_nothing() {
         (&["replace", "--dry-run"], [2, 1, 1, 0], 2),
         (&["replace"], [2, 1, 1, 0], 3),
     ] {
-        let (_, told, said) = ran(&node.url, folder, &[&["import", ".env", "--existing"], flags].concat()).await;
+        let (_, report, said) = ran(&node.url, folder, &[&["import", ".env", "--existing"], flags].concat()).await;
         assert_eq!(
-            ["written", "replaced", "same", "skipped"].map(|name| told[name].as_u64()),
+            ["written", "replaced", "same", "skipped"].map(|name| report[name].as_u64()),
             counts.map(Some),
             "{said}"
         );
@@ -97,11 +97,12 @@ async fn a_dry_run_tells_what_an_import_then_does_and_writes_nothing() {
     }
 }
 
-/// etcd 3.4.23 has made it, behind: `k/000` to `k/099` with their numbers, `k/001` anew, `k/002` deleted, `long`, and a key with a lease.
+/// Saved by etcd 3.4.23 after these writes: `k/000` to `k/099` with their numbers, an update of `k/001`, a delete of
+/// `k/002`, `long`, and a key with a lease.
 const ETCD_SNAPSHOT: &[u8] = include_bytes!("etcd-3.4.snapshot.zst");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_snapshot_that_etcd_has_made_the_newest_values_come_in() {
+async fn the_newest_values_of_an_etcd_snapshot_are_imported() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("etcd.db"), zstd::decode_all(ETCD_SNAPSHOT).unwrap()).unwrap();
     let (code, _, said) = ran(&node.url, folder.path(), &["import", "etcd.db", "--prefix", "old/"]).await;

@@ -1,4 +1,4 @@
-//! Leases: none ends early, whoever leads; and all of their keys go.
+//! Leases never expire early, even across a failover, and their keys are deleted with them.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ async fn gone(http: &Http, key: &str) {
 }
 
 #[tokio::test]
-async fn keys_go_with_their_lease_and_never_early() {
+async fn keys_expire_with_their_lease_and_never_early() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let lease = grant(&http, 2).await;
@@ -56,7 +56,7 @@ async fn keys_go_with_their_lease_and_never_early() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_revoked_takes_its_keys_at_one_revision() {
+async fn revoking_a_lease_deletes_its_keys_at_one_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let lease = grant(&http, 60).await;
@@ -72,7 +72,7 @@ async fn a_lease_that_is_revoked_takes_its_keys_at_one_revision() {
 }
 
 #[tokio::test]
-async fn what_a_lease_can_not_be_is_refused_and_changes_nothing() {
+async fn invalid_lease_requests_are_refused_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let own = http.send("PUT", "/v1/kv/own?ttl=60s", &[], "v").await.json::<Value>().await.unwrap()["lease"].clone();
@@ -100,7 +100,7 @@ async fn what_a_lease_can_not_be_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_leader_gives_a_lease_all_of_its_time_again() {
+async fn a_new_leader_restarts_the_ttl_of_a_lease() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
@@ -120,7 +120,7 @@ async fn the_next_leader_gives_a_lease_all_of_its_time_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_keys_that_end_at_once_all_go() {
+async fn thousands_of_keys_that_expire_together_are_all_deleted() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for part in 0..10 {

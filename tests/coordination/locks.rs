@@ -1,4 +1,4 @@
-//! Locks: one holder at a time, in the order of coming; and whoever was held up past its time loses to a greater token.
+//! Locks have one holder at a time, in arrival order. A holder whose lease expired is fenced off by a higher token.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,9 +32,9 @@ async fn a_lock_is_taken_waited_for_and_released() {
         ..refused("POST", "/v1/locks/nightly", 409, "lock_held")
     };
     http.refused(&busy).await;
-    assert_eq!(http.list("prefix=nightly/").await.count, 1, "who gives up leaves nothing behind");
+    assert_eq!(http.list("prefix=nightly/").await.count, 1, "a waiter that times out leaves no claim");
     let release = async {
-        // Once the other one waits.
+        // Release the lock once the second client is waiting.
         while http.list("prefix=nightly/").await.count < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -54,11 +54,11 @@ async fn a_lock_is_taken_waited_for_and_released() {
 }
 
 #[tokio::test]
-async fn a_holder_that_was_held_up_past_its_time_loses_to_a_fenced_write() {
+async fn a_fenced_write_of_a_holder_whose_lease_expired_fails() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let slow = lock(&http, "l", json!({"ttl_seconds": 1})).await;
-    // It stands still, and another one gets the lock.
+    // The first holder sends no keepalive, so the second gets the lock.
     let next = lock(&http, "l", json!({"ttl_seconds": 30, "wait_seconds": 20})).await;
     assert!(next.fencing_token > slow.fencing_token);
     let fenced = |held: &LockReply, value: &str| {
@@ -73,7 +73,7 @@ async fn a_holder_that_was_held_up_past_its_time_loses_to_a_fenced_write() {
 }
 
 #[tokio::test]
-async fn an_election_tells_all_who_follow_it_who_leads() {
+async fn observers_of_an_election_see_each_change_of_leader() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let accept = [("accept", "application/x-ndjson")];
@@ -101,13 +101,13 @@ async fn an_election_tells_all_who_follow_it_who_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_never_hold_a_lock_while_members_come_to_lead() {
+async fn a_lock_has_one_holder_at_a_time_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
     let others: Vec<String> =
         urls.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, url)| url.clone()).collect();
-    // The first lease takes all members; from then on some may be away.
+    // The first lease raises the format level, which needs all members.
     client(others.iter().map(String::as_str)).grant_lease(1).await.unwrap();
     let (inside, last) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let workers: Vec<_> = (0..4)
@@ -123,7 +123,7 @@ async fn two_never_hold_a_lock_while_members_come_to_lead() {
                             Err(error) => panic!("{error}"),
                         }
                     };
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are inside");
+                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two clients hold the lock");
                     assert!(last.swap(held.fencing_token, Ordering::SeqCst) < held.fencing_token, "tokens grow");
                     tokio::task::yield_now().await;
                     inside.fetch_sub(1, Ordering::SeqCst);
@@ -143,7 +143,7 @@ async fn post(http: &Http, path: &str, body: Value) -> (u16, Value) {
     (answer.status().as_u16(), answer.json().await.unwrap())
 }
 
-/// Returns once so many keys have a prefix.
+/// Waits until exactly `count` keys have the prefix.
 async fn await_keys(http: &Http, prefix: &str, count: u64) {
     while http.list(&format!("prefix={prefix}")).await.count != count {
         tokio::time::sleep(Duration::from_millis(10)).await;

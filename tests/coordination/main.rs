@@ -1,6 +1,7 @@
-//! Watches, leases, locks, users and what is recorded of them, files of keys, and retries that apply once, over HTTP against members in this process.
+//! Watches, leases, locks, users, auditing, syncs, import and export, and idempotent retries, over HTTP against
+//! in-process members.
 //!
-//! Leaves out: processes that are killed (`cluster_process`), and what a single state machine does (`src/state/testscripts`).
+//! `cluster_process` covers killed processes, and `src/state/testscripts` a single state machine.
 
 mod audit;
 mod browse;

@@ -1,4 +1,5 @@
-//! Mirrors as they are operated: by commands and the configuration file, by the clock, and with a source that is guarded, lost or empty.
+//! Operating mirrors: commands, the configuration file, periods, and a source that requires authentication, is lost or
+//! is empty.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -10,29 +11,29 @@ use serde_json::json;
 
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::syncs::{add, equal, in_step, pairs, syncs, until};
-use crate::users::{ask, guarded, user};
+use crate::syncs::{add, equal, caught_up, pairs, syncs, until};
+use crate::users::{ask, node_with_auth, user};
 
-/// The exit code of a command, and all that it says. Members have threads of their own, so this may block.
+/// Runs a command, and returns its exit code and all output. Blocking is safe: members have their own threads.
 pub(crate) fn ran(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let output = command.args(["--endpoint", &http.url]).args(line.split(' ')).current_dir(folder).output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-/// What a command says that succeeds.
+/// The output of a command that must succeed.
 pub(crate) fn said(http: &Http, line: &str) -> String {
     let (code, said) = ran(http, Path::new("."), line);
     assert_eq!(code, Some(0), "{line}: {said}");
     said
 }
 
-pub(crate) async fn hindered(http: &Http, by: &str) {
+pub(crate) async fn await_sync_error(http: &Http, by: &str) {
     until(by, async || syncs(http).await.remove(0).trouble.filter(|why| why.contains(by))).await;
 }
 
 #[tokio::test]
-async fn who_rejoins_keeps_in_a_file_what_differs() {
+async fn rejoin_saves_the_differing_keys_to_a_file() {
     let (old, new, folder) = (support::single_node().await, support::single_node().await, tempfile::tempdir().unwrap());
     let (http, there) = (Http::new(&old.url), Http::new(&new.url));
     for (side, prefix) in [(&http, "k/"), (&there, "copy/")] {
@@ -47,16 +48,16 @@ async fn who_rejoins_keeps_in_a_file_what_differs() {
             ran(&http, folder.path(), &format!("sync rejoin k --from {from} --data copy/=k/ --save {file}"));
         (code, said, fs::read_to_string(folder.path().join(file)).unwrap())
     };
-    let (code, told, saved) = rejoin(&old.url, "all.jsonl");
+    let (code, output, saved) = rejoin(&old.url, "all.jsonl");
     assert!(
-        code != Some(0) && told.contains("this cluster itself") && told.contains("are saved in all.jsonl"),
-        "{told}"
+        code != Some(0) && output.contains("this cluster itself") && output.contains("are saved in all.jsonl"),
+        "{output}"
     );
     assert_eq!(saved.lines().count(), 602);
     assert!(said(&http, "sync promote k").contains("its first copy was not finished"));
 
-    let (code, told, saved) = rejoin(&new.url, "lost.jsonl");
-    assert!(code == Some(0) && told.contains("differed (2)"), "{told}");
+    let (code, output, saved) = rejoin(&new.url, "lost.jsonl");
+    assert!(code == Some(0) && output.contains("differed (2)"), "{output}");
     assert_eq!(saved, "{\"key\":\"k/alone\",\"value\":\"1\"}\n{\"key\":\"k/changed\",\"value\":\"k/\"}\n");
     assert_eq!(pairs(&http, "k/").await, pairs(&there, "copy/").await);
     let (code, _, again) = rejoin(&new.url, "lost.jsonl");
@@ -64,25 +65,25 @@ async fn who_rejoins_keeps_in_a_file_what_differs() {
 }
 
 #[tokio::test]
-async fn of_a_source_that_is_lost_any_member_tells_what_was_missing_and_when() {
+async fn any_member_reports_the_lag_and_last_contact_of_a_lost_source() {
     let (source, cluster) = (support::single_node().await, support::cluster(3).await);
     let at = cluster.leader().await;
     let [there, leader, follower] =
         [&source, &cluster.nodes[at], &cluster.nodes[(at + 1) % 3]].map(|node| Http::new(&node.url));
-    // A quota keeps it behind.
+    // A quota makes the mirror lag.
     assert_eq!(leader.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":20}"#).await.status(), 200);
     there.put("k/1", "1").await;
     add(&leader, "/v1/syncs/k", &[&source.url], "k/", "k/").await;
-    in_step(&leader, &there).await;
+    caught_up(&leader, &there).await;
     there.put("k/2", "x".repeat(97)).await;
-    hindered(&leader, "the quota").await;
+    await_sync_error(&leader, "the quota").await;
     drop(source);
-    hindered(&leader, there.url.trim_start_matches("http://")).await;
+    await_sync_error(&leader, there.url.trim_start_matches("http://")).await;
     let metrics = leader.get("/metrics").await.text().await.unwrap();
     assert!(metrics.contains("quorate_sync_behind_bytes{sync=\"k\"} 100"), "{metrics}");
     for line in ["sync list", "status", "sync promote k"] {
-        let told = said(&follower, line);
-        assert!(told.contains(" 1 (about 100 B") && told.contains("the source was last seen at 2"), "{line}: {told}");
+        let output = said(&follower, line);
+        assert!(output.contains(" 1 (about 100 B") && output.contains("the source was last seen at 2"), "{line}: {output}");
     }
 }
 
@@ -90,21 +91,21 @@ async fn of_a_source_that_is_lost_any_member_tells_what_was_missing_and_when() {
 async fn a_source_that_comes_back_empty_deletes_nothing() {
     let (here, folder, address) = (support::single_node().await, tempfile::tempdir().unwrap(), free_address());
     let http = Http::new(&here.url);
-    let (source, there) = served(folder.path(), &address, "").await;
+    let (source, there) = start_process(folder.path(), &address, "").await;
     there.put("k/1", "1").await;
     add(&http, "/v1/syncs/k", &[&there.url], "k/", "k/").await;
-    in_step(&http, &there).await;
+    caught_up(&http, &there).await;
     drop(source);
     fs::remove_dir_all(folder.path().join("data")).unwrap();
-    let _empty = served(folder.path(), &address, "").await;
+    let _empty = start_process(folder.path(), &address, "").await;
     said(&http, "sync verify k");
-    hindered(&http, "add it again with overwrite").await;
+    await_sync_error(&http, "add it again with overwrite").await;
     assert_eq!(pairs(&http, "k/").await, [("1".to_owned(), "1".to_owned())]);
 }
 
 #[tokio::test]
-async fn a_guarded_source_is_followed_once_the_file_has_a_token_that_may_read_and_watch() {
-    let ((_source, there, root), here) = (guarded().await, support::single_node().await);
+async fn a_source_with_authentication_is_mirrored_once_the_token_file_allows_read_and_watch() {
+    let ((_source, there, root), here) = (node_with_auth().await, support::single_node().await);
     let (http, files) = (Http::new(&here.url), here.data.join("sync-files"));
     let rights = json!([{ "right": "read", "prefix": "k/" }, { "right": "watch", "prefix": "k/" }]);
     let bearer = user(&there, &root, "mirror", rights).await;
@@ -112,7 +113,7 @@ async fn a_guarded_source_is_followed_once_the_file_has_a_token_that_may_read_an
     fs::write(files.join("token"), "quorate_0123456789abcdef_AAAA").unwrap();
     ask(&there, &root, "PUT", "/v1/kv/k/1", json!(1)).await;
     said(&http, &format!("sync add k --from {} --data k/ --remote-token-file token", there.url));
-    hindered(&http, "token").await;
+    await_sync_error(&http, "token").await;
     fs::write(files.join("token"), bearer.trim_start_matches("Bearer ")).unwrap();
     until("it is copied", async || (pairs(&http, "k/").await.len() == 1).then_some(())).await;
     ask(&there, &root, "PUT", "/v1/kv/k/2", json!(2)).await;
@@ -120,11 +121,11 @@ async fn a_guarded_source_is_followed_once_the_file_has_a_token_that_may_read_an
 }
 
 #[tokio::test]
-async fn with_a_period_changes_come_once_in_that_time() {
+async fn a_periodic_mirror_applies_changes_once_per_period() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     said(&http, &format!("sync add k --from {} --data k/ --period 1s", source.url));
-    in_step(&http, &there).await;
+    caught_up(&http, &there).await;
     let began = quorate::clock::now();
     for value in ["1", "2", "3"] {
         there.put("k/1", value).await;
@@ -134,17 +135,17 @@ async fn with_a_period_changes_come_once_in_that_time() {
 }
 
 #[tokio::test]
-async fn a_verification_comes_by_itself_and_takes_no_waiting_change_for_a_difference() {
+async fn scheduled_verification_does_not_count_a_pending_change_as_a_difference() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     there.put("k/1", "0").await;
-    // Declared to the node itself, as the API takes no less than a minute.
+    // Bypass the API, whose minimum interval is one minute.
     let declared =
         json!({ "source": [source.url], "data": [{ "from": "k/" }], "period_ms": 1_000, "verify_ms": 1_000 });
     let (declaration, prefixes) = (declared.to_string().into(), vec!["k/".into()]);
     let add = MirrorChange::Add { name: "k".into(), declaration, prefixes, is_paused: false, overwrites: false };
     here.node.change_mirrors(add, quorate::clock::now() + PATIENCE).await.unwrap();
-    let first = in_step(&http, &there).await.compared.unwrap();
+    let first = caught_up(&http, &there).await.compared.unwrap();
     let next = until("it is compared again", async || {
         there.put("k/1", there.revision().await.to_string()).await;
         syncs(&http).await[0].compared.filter(|compared| *compared != first)
@@ -152,18 +153,18 @@ async fn a_verification_comes_by_itself_and_takes_no_waiting_change_for_a_differ
     .await;
     assert_eq!((next.equal, next.repaired), (1, 0));
     equal((&there, "k/"), (&http, "k/")).await;
-    assert_eq!(http.revision().await, there.revision().await, "each change has come by itself");
+    assert_eq!(http.revision().await, there.revision().await, "each change has its own revision");
 }
 
 #[tokio::test]
-async fn a_node_declares_the_syncs_of_its_file_and_logs_the_first_keys_that_it_mends() {
+async fn a_node_declares_its_configured_syncs_and_logs_the_first_keys_that_it_repairs() {
     let (source, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let there = Http::new(&source.url);
     there.put("k/first", "1").await;
     let block =
         format!("[[sync]]\nname = 'k'\nsource = ['{}']\ndata = [{{ from = 'k/', into = 'copy/' }}]", source.url);
-    let (_node, http) = served(folder.path(), &free_address(), &block).await;
-    in_step(&http, &there).await;
+    let (_node, http) = start_process(folder.path(), &free_address(), &block).await;
+    caught_up(&http, &there).await;
     said(&http, "sync pause k");
     for number in 10..22 {
         there.put(&format!("k/{number}"), "missed").await;
@@ -177,10 +178,10 @@ async fn a_node_declares_the_syncs_of_its_file_and_logs_the_first_keys_that_it_m
     assert_eq!(log.matches("differs from the source").count(), 10, "{log}");
 }
 
-/// A node in a process of its own, which ends with this.
-struct Served(Child);
+/// A node process that is killed on drop.
+struct NodeProcess(Child);
 
-impl Drop for Served {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -191,8 +192,8 @@ fn free_address() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
-/// Starts one whose configuration file ends with `more`; `data` and `log` lie in the folder.
-async fn served(folder: &Path, address: &str, more: &str) -> (Served, Http) {
+/// Starts a node whose configuration file ends with `more`. Its `data` and `log` are in `folder`.
+async fn start_process(folder: &Path, address: &str, more: &str) -> (NodeProcess, Http) {
     let peers = free_address();
     let config = format!("name = 'n1'\ndata_dir = 'data'\nclient_addr = '{address}'\npeer_addr = '{peers}'\n{more}\n");
     fs::write(folder.join("node.toml"), format!("initial_cluster = ['n1={peers}']\n{config}")).unwrap();
@@ -201,7 +202,7 @@ async fn served(folder: &Path, address: &str, more: &str) -> (Served, Http) {
         .args(["serve", "--config", "node.toml"])
         .current_dir(folder)
         .stderr(File::create(folder.join("log")).unwrap());
-    let (mut node, http) = (Served(command.spawn().unwrap()), Http::new(&format!("http://{address}")));
+    let (mut node, http) = (NodeProcess(command.spawn().unwrap()), Http::new(&format!("http://{address}")));
     until("the node serves", async || {
         assert_eq!(node.0.try_wait().unwrap(), None, "{:?}", fs::read_to_string(folder.join("log")));
         http.client.get(format!("{}/readyz", http.url)).send().await.ok()?.error_for_status().ok()

@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 use crate::browse::{column, get};
 use crate::http::{Http, Refused, refused};
 use crate::mirrors::said;
-use crate::syncs::{add, in_step, newest_level, until};
-use crate::users::{ask, guarded, user};
+use crate::syncs::{add, caught_up, newest_level, until};
+use crate::users::{ask, node_with_auth, user};
 use crate::{client, support};
 
 #[tokio::test]
 async fn a_user_learns_the_permissions_of_all_own_roles_and_the_mirrors_among_them() {
-    let (source, (node, http, root)) = (support::single_node().await, guarded().await);
+    let (source, (node, http, root)) = (support::single_node().await, node_with_auth().await);
     newest_level(&node).await;
     let there = Http::new(&source.url);
     let open = get(&there, "/v1/auth/permissions").await;
@@ -71,7 +71,7 @@ async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() 
     newest_level(&cluster.nodes[at]).await;
     there.put("k/1", "1").await;
     add(&leader, "/v1/syncs/k", &[&source.url], "k/", "k/").await;
-    in_step(&leader, &there).await;
+    caught_up(&leader, &there).await;
     until("the follower has the leader's lag", async || {
         let reply = client.syncs_at_leader().await.unwrap().value;
         reply.syncs.first().filter(|sync| sync.source_revision == Some(1) && sync.behind_ms == Some(0)).map(drop)

@@ -1,9 +1,9 @@
-//! A proxy between clients and a node, which does to the answers what a test says.
+//! A TCP proxy between clients and a node, with which a test can delay, split or drop responses.
 
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Starts one; gives its URL. Each connection breaks once `answer` has ended, which passes on what the node says.
+/// Starts a proxy and returns its URL. `answer` relays the node's responses; the connection closes when it returns.
 pub(crate) async fn proxy<F, W>(node: &str, answer: F) -> String
 where
     F: Fn(OwnedReadHalf, OwnedWriteHalf) -> W + Send + 'static,

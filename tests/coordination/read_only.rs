@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::http::Http;
 use crate::support;
 use crate::syncs::until;
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 
 /// How many commands the node has applied.
 async fn commands(http: &Http) -> u64 {
@@ -61,7 +61,7 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
 
 #[tokio::test]
 async fn a_read_only_transaction_needs_permission_for_every_branch_and_revision() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{"right": "read", "prefix": "a/"}])).await;
     assert_eq!(ask(&http, &root, "PUT", "/v1/kv/b/1", json!("secret")).await.0, 201);
     let past = |prefix: &str| json!({"get": {"prefix": prefix, "revision": 1}});

@@ -1,4 +1,4 @@
-//! Writes whose answers are lost: sent again under their names, each is done once.
+//! Writes whose responses are lost are retried with their idempotency keys, and applied once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +14,11 @@ use crate::proxy::proxy;
 use crate::support;
 use crate::{client, key};
 
-/// How many increments meet the proxy, where `QUORATE_INCREMENTS` names no other number.
+/// The default for `QUORATE_INCREMENTS`.
 const INCREMENTS: u64 = 400;
 
-/// Passes everything on to a node but every so manyth answer: there the connection breaks. Counts those.
-async fn forgetful_proxy(node: &str) -> (String, Arc<AtomicU64>) {
+/// A proxy that closes the connection instead of relaying every fourth response. Also returns a counter of those.
+async fn lossy_proxy(node: &str) -> (String, Arc<AtomicU64>) {
     const KEPT: u64 = 3;
     let (answers, lost) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let counted = lost.clone();
@@ -45,11 +45,11 @@ async fn increments_whose_answers_are_lost_are_each_applied_once() {
     let increments = std::env::var("QUORATE_INCREMENTS").map_or(INCREMENTS, |number| number.parse().unwrap());
     let node = support::single_node().await;
     let http = Http::new(&node.url);
-    // Only from then on the client may name its writes.
+    // Idempotency keys need this format level.
     let raised = http.send("POST", "/v1/cluster/level", &[], json!({"level": 4}).to_string()).await;
     assert_eq!(raised.status(), 200);
     http.put("n", "0").await;
-    let (proxy, lost) = forgetful_proxy(&node.url).await;
+    let (proxy, lost) = lossy_proxy(&node.url).await;
     let workers: Vec<_> = (0..4)
         .map(|_| {
             let client = client([&proxy[..]]);
@@ -78,7 +78,7 @@ async fn increments_whose_answers_are_lost_are_each_applied_once() {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_is_too_long_to_be_kept_is_done_without_a_name() {
+async fn a_write_whose_response_is_too_large_to_store_is_sent_without_an_idempotency_key() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let raised = http.send("POST", "/v1/cluster/level", &[], json!({"level": 4}).to_string()).await;
@@ -94,7 +94,7 @@ async fn a_write_whose_answer_is_too_long_to_be_kept_is_done_without_a_name() {
 }
 
 #[tokio::test]
-async fn a_request_that_comes_again_is_answered_as_at_first() {
+async fn a_repeated_request_gets_the_stored_response() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let named = [("idempotency-key", "order-1")];
@@ -115,7 +115,7 @@ async fn a_request_that_comes_again_is_answered_as_at_first() {
     let elsewhere =
         Refused { headers: &named, body: "{}".into(), ..refused("POST", "/v1/compact", 400, "bad_request") };
     http.refused(&elsewhere).await;
-    // A failed precondition is an answer, too.
+    // A failed precondition is stored too.
     let absent = [("idempotency-key", "order-3"), ("if-none-match", "*")];
     let failed = || Refused { headers: &absent, ..refused("PUT", "/v1/kv/a", 412, "precondition_failed") };
     http.refused(&failed()).await;

@@ -9,10 +9,10 @@ use quorate::types::{ClusterId, Revision};
 use serde_json::{Value, json};
 
 use crate::http::Http;
-use crate::mirrors::{hindered, ran, said};
+use crate::mirrors::{await_sync_error, ran, said};
 use crate::support::{self, PATIENCE, TestNode};
-use crate::syncs::{add, alarm, equal, in_step, newest_level, pairs, syncs, until};
-use crate::users::{ask, guarded, user};
+use crate::syncs::{add, alarm, equal, caught_up, newest_level, pairs, syncs, until};
+use crate::users::{ask, node_with_auth, user};
 
 /// A source, and a cluster that mirrors its prefix `k/`.
 struct Pair {
@@ -36,7 +36,7 @@ impl Pair {
 
     async fn start(&self) {
         add(&self.here, "/v1/syncs/k", &[&self.source.url], "k/", "k/").await;
-        in_step(&self.here, &self.there).await;
+        caught_up(&self.here, &self.there).await;
     }
 
     async fn start_with_token(&self, bearer: &str) {
@@ -51,7 +51,7 @@ impl Pair {
     async fn block(&self) {
         assert_eq!(self.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":20}"#).await.status(), 200);
         self.there.put("k/large", "x".repeat(100)).await;
-        hindered(&self.here, "the quota").await;
+        await_sync_error(&self.here, "the quota").await;
     }
 
     /// Sets the switching state without the checks, as a new leader may find it.
@@ -96,7 +96,7 @@ async fn a_stuck_or_paused_mirror_refuses_to_switch_and_the_source_stays_writabl
 
 #[tokio::test]
 async fn a_switch_needs_an_administrator_at_the_source_and_a_way_back_and_never_starts_later() {
-    let (source, _, root) = guarded().await;
+    let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
     let rights = json!([{ "right": "read", "prefix": "k/" }, { "right": "watch", "prefix": "k/" }]);
     pair.start_with_token(&user(&pair.there, &root, "mirror", rights).await).await;
@@ -149,7 +149,7 @@ async fn a_lock_keeps_its_holder_and_token_across_a_switch_and_later_tokens_are_
     pair.start().await;
     let (_, held) = post(&pair.there, "/v1/locks/k/lock", json!({ "ttl_seconds": 300 })).await;
     for (writable, old) in [(&pair.here, &pair.there), (&pair.there, &pair.here)] {
-        in_step(writable, old).await;
+        caught_up(writable, old).await;
         assert!(said(writable, "sync switch k").contains("is switched"));
         assert_eq!(old.send("PUT", "/v1/kv/k/x", &[], "x").await.status(), 409);
         assert_eq!(writable.get("/v1/locks/k/lock").await.json::<Value>().await.unwrap(), held);
@@ -169,7 +169,7 @@ async fn a_lock_keeps_its_holder_and_token_across_a_switch_and_later_tokens_are_
 
 #[tokio::test]
 async fn after_a_promotion_keys_and_locks_of_other_users_expire_and_tokens_are_higher() {
-    let (source, _, root) = guarded().await;
+    let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
     let rights = json!([{ "right": "read", "prefix": "k/" }, { "right": "watch", "prefix": "k/" }]);
     let reader = user(&pair.there, &root, "mirror", rights).await;
@@ -196,7 +196,7 @@ async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_befor
     // The quota holds the first copy at the revision that still has all three keys.
     assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":1}"#).await.status(), 200);
     add(&pair.here, "/v1/syncs/k", &[&pair.source.url], "k/", "k/").await;
-    hindered(&pair.here, "the quota").await;
+    await_sync_error(&pair.here, "the quota").await;
     pair.there.txn(json!({ "success": [{ "delete": { "key": "k/a" } }, { "delete": { "key": "k/c" } }] })).await;
     assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":100}"#).await.status(), 200);
     equal((&pair.there, "k/"), (&pair.here, "k/")).await;

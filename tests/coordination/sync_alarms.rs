@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::http::Http;
-use crate::mirrors::{hindered, ran, said};
+use crate::mirrors::{await_sync_error, ran, said};
 use crate::support;
-use crate::syncs::{add, alarm, equal, in_step, syncs, until};
+use crate::syncs::{add, alarm, equal, caught_up, syncs, until};
 
 #[tokio::test]
 async fn a_key_that_is_invalid_under_the_new_prefix_stops_only_the_mirror_until_it_is_deleted() {
@@ -18,7 +18,7 @@ async fn a_key_that_is_invalid_under_the_new_prefix_stops_only_the_mirror_until_
     there.put(&long, "met by the first copy").await;
     add(&here, "/v1/syncs/k", &[&source.url], "", "copy/").await;
     for round in ["a", "z"] {
-        hindered(&here, "the key 'kkk").await;
+        await_sync_error(&here, "the key 'kkk").await;
         assert!(alarm(&mirror, "sync_stuck").await.contains("Delete or rename it"));
         here.put("own", "the cluster serves").await;
         assert_eq!(there.send("DELETE", &format!("/v1/kv/{long}"), &[], "").await.status(), 200);
@@ -35,10 +35,10 @@ async fn a_mirror_whose_source_has_lost_its_quorum_reports_it() {
     let (there, here) = (Http::new(&source.nodes[0].url), Http::new(&mirror.url));
     there.put("k/1", "1").await;
     add(&here, "/v1/syncs/k", &[&there.url], "k/", "k/").await;
-    in_step(&here, &there).await;
+    caught_up(&here, &there).await;
     source.stop(1).await;
     source.stop(2).await;
-    hindered(&here, "no member of the source answers").await;
+    await_sync_error(&here, "no member of the source answers").await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Syncs between two clusters: copied, followed, compared, switched, and what hinders them.
+//! Mirrors between two clusters: the initial copy, watching, comparison, switchover, and errors.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::http::{Http, Refused, refused};
 use crate::support::{self, PATIENCE};
 
-/// The keys with their values, without what they begin with.
+/// Keys and values under a prefix, with the prefix stripped.
 pub(crate) async fn pairs(http: &Http, prefix: &str) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let items = http.list(&format!("prefix={prefix}&limit=1000")).await.items;
@@ -40,13 +40,13 @@ pub(crate) async fn syncs(http: &Http) -> Vec<SyncInfo> {
     http.get("/v1/syncs").await.json::<SyncsReply>().await.unwrap().syncs
 }
 
-/// Once a sync has all that there is at its source, as the leader sees it.
-pub(crate) async fn in_step(http: &Http, source: &Http) -> SyncInfo {
+/// Waits until the leader reports that the first sync has caught up with its source.
+pub(crate) async fn caught_up(http: &Http, source: &Http) -> SyncInfo {
     let newest = source.revision().await;
-    until("the sync is in step", async || {
+    until("the sync catches up", async || {
         let found = syncs(http).await.into_iter().next()?;
         let is_there = found.state == SyncState::Following && found.source_revision >= Some(newest);
-        // Revisions that change nothing here are noted now and then only.
+        // `source_revision` is used because revisions without mirrored changes are recorded only now and then.
         is_there.then_some(found)
     })
     .await
@@ -66,7 +66,7 @@ pub(crate) async fn equal(source: (&Http, &str), here: (&Http, &str)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
+async fn a_mirror_copies_existing_keys_and_then_applies_every_change_once() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     for number in 0..700 {
@@ -75,7 +75,7 @@ async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
     there.put("other", "stays there").await;
     add(&http, "/v1/syncs/shop", &[&source.url], "shop/", "copy/").await;
     equal((&there, "shop/"), (&http, "copy/")).await;
-    in_step(&http, &there).await;
+    caught_up(&http, &there).await;
     let before = http.revision().await;
     for number in 0..50 {
         there.put("shop/counter", format!("{number}")).await;
@@ -85,18 +85,18 @@ async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
         json!({ "success": [{ "put": { "key": "shop/new", "value": "1" } }, { "delete": { "prefix": "shop/0" } }] });
     there.txn(body).await;
     equal((&there, "shop/"), (&http, "copy/")).await;
-    assert_eq!(http.revision().await, before + 51, "a revision for each of the source that is about these keys");
-    let found = in_step(&http, &there).await;
+    assert_eq!(http.revision().await, before + 51, "one revision per source revision that touches the prefix");
+    let found = caught_up(&http, &there).await;
     let first_copy = found.compared.unwrap();
     assert_eq!((found.trouble, first_copy.equal, first_copy.repaired), (None, 700, 0));
     there.put("other", "changes nothing here").await;
     let newest = there.revision().await;
-    until("it is known to be in step nevertheless", async || (syncs(&http).await[0].revision == newest).then_some(()))
+    until("progress advances without mirrored changes", async || (syncs(&http).await[0].revision == newest).then_some(()))
         .await;
 
     let read_only = refused("PUT", "/v1/kv/copy/x", 409, "conflict");
-    let told = http.refused(&Refused { body: "x".into(), ..read_only }).await;
-    assert!(told.detail.contains("the sync shop") && told.detail.contains("promote"), "{}", told.detail);
+    let reply = http.refused(&Refused { body: "x".into(), ..read_only }).await;
+    assert!(reply.detail.contains("the sync shop") && reply.detail.contains("promote"), "{}", reply.detail);
     assert_eq!(http.send("POST", "/v1/syncs/shop/verify", &[], "").await.status(), 200);
     let count = pairs(&there, "shop/").await.len() as u64;
     until("all was compared", async || {
@@ -110,7 +110,7 @@ async fn what_stands_elsewhere_is_copied_and_then_every_change_comes_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost() {
+async fn repeated_switchovers_under_load_lose_no_write() {
     let (a, b) = (support::single_node().await, support::single_node().await);
     let sides = [Http::new(&a.url), Http::new(&b.url)];
     for side in [&a, &b] {
@@ -118,7 +118,7 @@ async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost()
     }
     assert_eq!(sides[0].send("PUT", "/v1/kv/k/0?ttl=10m", &[], "0").await.status(), 201);
     add(&sides[1], "/v1/syncs/k", &[&a.url], "k/", "k/").await;
-    in_step(&sides[1], &sides[0]).await;
+    caught_up(&sides[1], &sides[0]).await;
     let (mut written, mut to) = (vec![0], 1);
     let stop = tokio_util::sync::CancellationToken::new();
     let writer = tokio::spawn({
@@ -126,7 +126,7 @@ async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost()
         async move {
             let mut number = 1;
             while !stop.is_cancelled() {
-                // Whoever takes it: one side alone does, or none for a moment.
+                // At most one side accepts writes at any moment.
                 for side in &sides {
                     if side
                         .send("PUT", &format!("/v1/kv/k/{number}"), &[], number.to_string())
@@ -144,7 +144,7 @@ async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost()
     });
     for _ in 0..4 {
         assert_eq!(sides[to].send("POST", "/v1/syncs/k/switch", &[], "").await.status(), 202);
-        until("the parts are changed", async || syncs(&sides[to]).await.is_empty().then_some(())).await;
+        until("the switchover completes", async || syncs(&sides[to]).await.is_empty().then_some(())).await;
         to = 1 - to;
         until("the other side follows", async || {
             syncs(&sides[to]).await.iter().any(|sync| sync.state == SyncState::Following).then_some(())
@@ -166,7 +166,7 @@ async fn the_parts_are_changed_there_and_back_under_writes_and_nothing_is_lost()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sync_goes_on_where_another_member_leads_and_tells_what_hinders_it() {
+async fn a_mirror_survives_a_failover_and_reports_loops() {
     let source = support::single_node().await;
     let there = Http::new(&source.url);
     let mut cluster = support::cluster(3).await;
@@ -182,20 +182,20 @@ async fn a_sync_goes_on_where_another_member_leads_and_tells_what_hinders_it() {
     let itself = support::single_node().await;
     let http = Http::new(&itself.url);
     add(&http, "/v1/syncs/k", &[&itself.url], "a/", "b/").await;
-    let trouble = until("the trouble is told", async || syncs(&http).await.remove(0).trouble).await;
+    let trouble = until("the trouble is reported", async || syncs(&http).await.remove(0).trouble).await;
     assert!(trouble.contains("this cluster itself"), "{trouble}");
 
-    // Two that wait for each other.
+    // A loop of two mirrors.
     let (one, other) = (support::single_node().await, support::single_node().await);
     let https = [Http::new(&one.url), Http::new(&other.url)];
     https[1].put("k/1", "1").await;
     add(&https[0], "/v1/syncs/k", &[&other.url], "k/", "k/").await;
-    in_step(&https[0], &https[1]).await;
+    caught_up(&https[0], &https[1]).await;
     add(&https[1], "/v1/syncs/back?overwrite=true", &[&one.url], "k/", "k/").await;
-    let trouble = until("the loop is told", async || syncs(&https[1]).await.remove(0).trouble).await;
+    let trouble = until("the loop is reported", async || syncs(&https[1]).await.remove(0).trouble).await;
     assert!(trouble.contains("by its sync k"), "{trouble}");
 
-    // And three.
+    // A loop of three.
     let third = support::single_node().await;
     let last = Http::new(&third.url);
     add(&https[1], "/v1/syncs/c?overwrite=true", &[&third.url], "c/", "c/").await;
@@ -204,17 +204,17 @@ async fn a_sync_goes_on_where_another_member_leads_and_tells_what_hinders_it() {
     })
     .await;
     add(&https[0], "/v1/syncs/c", &[&other.url], "c/", "c/").await;
-    until("what is behind the source is known", async || {
+    until("the source's upstream is known", async || {
         syncs(&https[0]).await.iter().any(|sync| sync.name == "c" && !sync.upstream.is_empty()).then_some(())
     })
     .await;
     add(&last, "/v1/syncs/c?overwrite=true", &[&one.url], "c/", "c/").await;
-    let trouble = until("the long loop is told", async || syncs(&last).await.remove(0).trouble).await;
+    let trouble = until("the long loop is reported", async || syncs(&last).await.remove(0).trouble).await;
     assert!(trouble.contains("by its sync c"), "{trouble}");
 }
 
 #[tokio::test]
-async fn a_declaration_that_makes_no_sense_is_refused() {
+async fn an_invalid_declaration_is_refused() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("full/x", "1").await;
@@ -237,13 +237,13 @@ async fn a_declaration_that_makes_no_sense_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn history_that_is_gone_and_a_quota_that_is_full_only_put_a_sync_off() {
+async fn compacted_history_and_a_full_quota_only_delay_a_mirror() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     there.put("k/1", "1").await;
     there.put("k/2", "2").await;
     add(&http, "/v1/syncs/k", &[&source.url], "k/", "k/").await;
-    in_step(&http, &there).await;
+    caught_up(&http, &there).await;
     assert_eq!(http.send("POST", "/v1/syncs/k/pause", &[], "").await.status(), 200);
     there.txn(json!({ "success": [{ "delete": { "key": "k/1" } }, { "put": { "key": "k/3", "value": "3" } }] })).await;
     there.put("k/2", "new").await;
@@ -258,7 +258,7 @@ async fn history_that_is_gone_and_a_quota_that_is_full_only_put_a_sync_off() {
     assert_eq!(http.send("PUT", "/v1/quotas/k/", &[], quota(20)).await.status(), 200);
     there.put("k/4", "far too much for it").await;
     there.put("k/5", "5").await;
-    let trouble = until("the quota is told", async || syncs(&http).await.remove(0).trouble).await;
+    let trouble = until("the quota is reported", async || syncs(&http).await.remove(0).trouble).await;
     assert!(trouble.contains("the quota for 'k/' allows 20 bytes"), "{trouble}");
     assert_eq!(http.send("PUT", "/v1/quotas/k/", &[], quota(1_000)).await.status(), 200);
     equal((&there, "k/"), (&http, "k/")).await;
@@ -266,7 +266,7 @@ async fn history_that_is_gone_and_a_quota_that_is_full_only_put_a_sync_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_keys_those_are_repaired_that_differ() {
+async fn only_the_differing_keys_among_many_are_repaired() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     for thousand in 0..12 {
@@ -274,20 +274,20 @@ async fn of_many_keys_those_are_repaired_that_differ() {
         there.txn(json!({ "success": (0..1_000).map(put).collect::<Vec<_>>() })).await;
     }
     add(&http, "/v1/syncs/k", &[&source.url], "k/", "copy/").await;
-    in_step(&http, &there).await;
+    caught_up(&http, &there).await;
     assert_eq!(http.send("POST", "/v1/syncs/k/promote", &[], "").await.status(), 200);
     http.put("copy/000100", "changed").await;
     http.put("copy/new", "more").await;
     assert_eq!(http.send("DELETE", "/v1/kv/copy/011000", &[], "").await.status(), 200);
     let before = http.revision().await;
     add(&http, "/v1/syncs/k?overwrite=true", &[&source.url], "k/", "copy/").await;
-    let compared = in_step(&http, &there).await.compared.unwrap();
+    let compared = caught_up(&http, &there).await.compared.unwrap();
     assert_eq!((compared.equal, compared.repaired), (11_999, 2), "a first copy does not repair the missing key");
     let digest = async |http: &Http, prefix: &str| {
-        let told = http.get(&format!("/v1/digest?prefix={prefix}&skip={}&limit=100000", prefix.len())).await;
-        let told: serde_json::Value = told.json().await.unwrap();
-        assert_eq!((&told["keys"], told.get("last")), (&json!(12_000), None));
-        told["digest"].clone()
+        let reply = http.get(&format!("/v1/digest?prefix={prefix}&skip={}&limit=100000", prefix.len())).await;
+        let reply: serde_json::Value = reply.json().await.unwrap();
+        assert_eq!((&reply["keys"], reply.get("last")), (&json!(12_000), None));
+        reply["digest"].clone()
     };
     assert_eq!(digest(&http, "copy/").await, digest(&there, "k/").await);
     assert!(http.revision().await <= before + 3, "what is equal is left as it is");

@@ -1,4 +1,4 @@
-//! Users: who is served, by every endpoint and on every way to a key.
+//! Authentication and authorization on every endpoint and every route to a key.
 
 mod callers;
 mod disclosure;
@@ -13,11 +13,11 @@ use tokio::time::timeout;
 use crate::http::Http;
 use crate::support;
 
-/// How long a watch may take to notice.
+/// How long a watch may take to notice a revoked permission.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A node that serves its users alone, and the headers of its first administrator.
-pub(crate) async fn guarded() -> (support::TestNode, Http, String) {
+/// A node with authentication enabled, and the `Authorization` header of its first administrator.
+pub(crate) async fn node_with_auth() -> (support::TestNode, Http, String) {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let answer = http.send("POST", "/v1/auth/enable", &[], r#"{"user":"root"}"#).await;
@@ -28,7 +28,7 @@ pub(crate) async fn guarded() -> (support::TestNode, Http, String) {
 }
 
 #[tokio::test]
-async fn users_can_be_asked_for_again_when_the_answer_was_lost() {
+async fn enabling_authentication_can_be_repeated_with_the_same_token() {
     let node = support::single_node().await;
     let client = quorate::client::Client::builder().endpoints([node.url.clone()]).build().unwrap();
     let (root, token) = ("root".parse().unwrap(), format!("quorate_0123456789abcdef_{}", "A".repeat(43)));
@@ -44,24 +44,24 @@ pub(crate) async fn ask(http: &Http, bearer: &str, method: &str, path: &str, bod
     (status, serde_json::from_slice(&answer.bytes().await.unwrap()).unwrap_or_default())
 }
 
-/// Makes a user with these rights; returns the header by which it is known.
+/// Creates a user with these permissions. Returns its `Authorization` header.
 pub(crate) async fn user(http: &Http, root: &str, name: &str, rights: Value) -> String {
-    let (status, told) = ask(http, root, "PUT", &format!("/v1/auth/roles/{name}"), json!({ "rights": rights })).await;
-    assert_eq!(status, 200, "{told}");
-    let (status, told) = ask(http, root, "PUT", &format!("/v1/auth/users/{name}"), json!({ "roles": [name] })).await;
-    assert_eq!(status, 200, "{told}");
+    let (status, reply) = ask(http, root, "PUT", &format!("/v1/auth/roles/{name}"), json!({ "rights": rights })).await;
+    assert_eq!(status, 200, "{reply}");
+    let (status, reply) = ask(http, root, "PUT", &format!("/v1/auth/users/{name}"), json!({ "roles": [name] })).await;
+    assert_eq!(status, 200, "{reply}");
     let (status, new) = ask(http, root, "POST", "/v1/auth/tokens", json!({ "user": name })).await;
     assert_eq!(status, 201, "{new}");
     format!("Bearer {}", new["token"].as_str().unwrap())
 }
 
 #[tokio::test]
-async fn every_endpoint_asks_who_is_there_and_what_they_may() {
-    let (_node, http, root) = guarded().await;
+async fn every_endpoint_authenticates_and_authorizes_its_caller() {
+    let (_node, http, root) = node_with_auth().await;
     let nobody = user(&http, &root, "nobody", json!([])).await;
     let wrong = "Bearer quorate_0123456789abcdef_AAAA";
     let document: Value = serde_json::from_slice(&openapi_json()).unwrap();
-    // Open to all; and what any user may ask, as it tells of no key.
+    // Paths that need no credentials, and paths that any user may call because they reveal no key.
     let open = ["/healthz", "/readyz", "/openapi.json", "/v1/auth/sign-in"];
     let for_users = [
         "/v1/status",
@@ -98,25 +98,25 @@ async fn every_endpoint_asks_who_is_there_and_what_they_may() {
                 continue;
             }
             asked += 1;
-            let told =
+            let reply =
                 http.send(&method, &target, &[], if body.is_null() { String::new() } else { body.to_string() }).await;
-            assert_eq!(told.status(), 401, "{method} {target} without credentials");
-            assert!(told.headers().contains_key("www-authenticate"));
+            assert_eq!(reply.status(), 401, "{method} {target} without credentials");
+            assert!(reply.headers().contains_key("www-authenticate"));
             assert_eq!(
                 ask(&http, wrong, &method, &target, body.clone()).await.0,
                 401,
                 "{method} {target} with a wrong token"
             );
-            let (status, told) = ask(&http, &nobody, &method, &target, body).await;
+            let (status, reply) = ask(&http, &nobody, &method, &target, body).await;
             if for_users.contains(&path.as_str()) {
-                assert_ne!(status, 403, "{method} {target}: {told}");
+                assert_ne!(status, 403, "{method} {target}: {reply}");
             } else if path.starts_with("/v1/leases/")
                 || path.starts_with("/v1/outcomes/")
                 || path == "/v1/auth/tokens/{id}"
             {
-                assert_eq!(status, 404, "{method} {target}: there is none, {told}");
+                assert_eq!(status, 404, "{method} {target}: there is none, {reply}");
             } else {
-                assert_eq!(status, 403, "{method} {target} with too few rights: {told}");
+                assert_eq!(status, 403, "{method} {target} with too few rights: {reply}");
             }
         }
     }
@@ -124,8 +124,8 @@ async fn every_endpoint_asks_who_is_there_and_what_they_may() {
 }
 
 #[tokio::test]
-async fn a_key_is_out_of_reach_on_every_way_to_it() {
-    let (_node, http, root) = guarded().await;
+async fn a_forbidden_key_is_denied_on_every_route() {
+    let (_node, http, root) = node_with_auth().await;
     for key in ["open/a", "closed/a"] {
         assert_eq!(ask(&http, &root, "PUT", &format!("/v1/kv/{key}"), json!("v")).await.0, 201);
     }
@@ -152,15 +152,15 @@ async fn a_key_is_out_of_reach_on_every_way_to_it() {
         ]
     };
     for (method, path, body) in of("open") {
-        let (status, told) = ask(&http, &ada, method, &path, body.clone()).await;
-        assert_eq!(status, 200, "{method} {path} {body}: {told}");
+        let (status, reply) = ask(&http, &ada, method, &path, body.clone()).await;
+        assert_eq!(status, 200, "{method} {path} {body}: {reply}");
     }
     for (method, path, body) in of("closed") {
-        let (status, told) = ask(&http, &ada, method, &path, body.clone()).await;
-        assert_eq!((status, &told["code"]), (403, &json!("permission_denied")), "{method} {path} {body}: {told}");
-        assert!(told["detail"].as_str().unwrap().contains("closed/"), "{told}");
+        let (status, reply) = ask(&http, &ada, method, &path, body.clone()).await;
+        assert_eq!((status, &reply["code"]), (403, &json!("permission_denied")), "{method} {path} {body}: {reply}");
+        assert!(reply["detail"].as_str().unwrap().contains("closed/"), "{reply}");
     }
-    // A cursor of somebody else opens no more than a range does.
+    // Another user's cursor grants no access.
     ask(&http, &root, "PUT", "/v1/kv/closed/b", json!("v")).await;
     let (_, page) = ask(&http, &root, "GET", "/v1/kv?prefix=closed/&limit=1", Value::Null).await;
     let cursor = page["next_cursor"].as_str().unwrap();
@@ -168,8 +168,8 @@ async fn a_key_is_out_of_reach_on_every_way_to_it() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_once_the_right_to_it_is_taken_back() {
-    let (_node, http, root) = guarded().await;
+async fn a_watch_ends_once_its_permission_is_revoked() {
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "watch", "prefix": "a/" }])).await;
     let headers = [("authorization", ada.as_str()), ("accept", "application/x-ndjson")];
     let mut watch = http.send("GET", "/v1/watch?prefix=a/&progress=100ms", &headers, "").await;
@@ -177,23 +177,23 @@ async fn a_watch_ends_once_the_right_to_it_is_taken_back() {
     assert_eq!(ask(&http, &ada, "GET", "/v1/kv?prefix=a/", Value::Null).await.0, 403, "to watch is not to read");
     assert_eq!(ask(&http, &root, "PUT", "/v1/auth/roles/ada", json!({ "rights": [] })).await.0, 200);
     assert_eq!(ask(&http, &root, "PUT", "/v1/kv/a/secret", json!("v")).await.0, 201);
-    let mut told = String::new();
+    let mut reply = String::new();
     while let Some(piece) = timeout(PATIENCE, watch.chunk()).await.expect("the watch ends").unwrap() {
-        told += std::str::from_utf8(&piece).unwrap();
+        reply += std::str::from_utf8(&piece).unwrap();
     }
-    assert!(!told.contains("secret"), "{told}");
-    assert!(told.lines().last().unwrap().contains("ada may not watch"), "{told}");
+    assert!(!reply.contains("secret"), "{reply}");
+    assert!(reply.lines().last().unwrap().contains("ada may not watch"), "{reply}");
 }
 
 #[tokio::test]
-async fn passwords_tokens_and_answers_are_ones_own() {
-    let (_node, http, root) = guarded().await;
+async fn passwords_tokens_stored_responses_and_leases_belong_to_one_user() {
+    let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "write", "prefix": "" }]);
     let (ada, bob) = (user(&http, &root, "ada", rights.clone()).await, user(&http, &root, "bob", rights).await);
     assert_eq!(ask(&http, &root, "PUT", "/v1/auth/users/ada", json!({ "password": "correct horse" })).await.0, 200);
     let sign_in = |password: &str| json!({ "user": "ada", "password": password });
-    let (status, told) = ask(&http, "", "POST", "/v1/auth/sign-in", Value::Null).await;
-    assert_eq!(status, 400, "{told}");
+    let (status, reply) = ask(&http, "", "POST", "/v1/auth/sign-in", Value::Null).await;
+    assert_eq!(status, 400, "{reply}");
     for (password, status) in [("wrong horse", 401), ("correct horse", 201)] {
         let answer = http.send("POST", "/v1/auth/sign-in", &[], sign_in(password).to_string()).await;
         assert_eq!(answer.status(), status);
@@ -211,15 +211,15 @@ async fn passwords_tokens_and_answers_are_ones_own() {
         }
     }
     for (password, status) in [("seven c", 400), ("eight ch", 200), (&*"x".repeat(1_025), 400)] {
-        let (told, _) = ask(&http, &root, "PUT", "/v1/auth/users/bob", json!({ "password": password })).await;
-        assert_eq!(told, status, "{} characters", password.len());
+        let (reply, _) = ask(&http, &root, "PUT", "/v1/auth/users/bob", json!({ "password": password })).await;
+        assert_eq!(reply, status, "{} characters", password.len());
     }
     // The same idempotency key of two users names two requests.
     for (who, key) in [(&ada, "one"), (&bob, "two")] {
         let headers = [("authorization", who.as_str()), ("idempotency-key", "same")];
         assert_eq!(http.send("PUT", &format!("/v1/kv/{key}"), &headers, "v").await.status(), 201);
-        let (status, told) = ask(&http, who, "GET", "/v1/outcomes/same", Value::Null).await;
-        assert_eq!((status, told.to_string().contains(key)), (200, true), "{told}");
+        let (status, reply) = ask(&http, who, "GET", "/v1/outcomes/same", Value::Null).await;
+        assert_eq!((status, reply.to_string().contains(key)), (200, true), "{reply}");
     }
     let (_, lease) = ask(&http, &ada, "POST", "/v1/leases", json!({ "ttl_seconds": 60 })).await;
     let path = format!("/v1/leases/{}", lease["id"]);

@@ -1,4 +1,4 @@
-//! What a watch promises: ordered, unique, whole revisions, without a gap, resumable, and never silent at its end.
+//! Watches deliver whole revisions in order, once and without gaps. They can be resumed, and never end silently.
 
 mod access;
 mod large;
@@ -50,7 +50,7 @@ impl Events {
                 self.text = rest.to_owned();
                 return Some(event);
             }
-            let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("something comes");
+            let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("the watch sends a message");
             self.text.push_str(std::str::from_utf8(&chunk.unwrap()?).unwrap());
         }
     }
@@ -79,7 +79,7 @@ impl Lines {
             if line.ends_with(b"\n") {
                 return Some(line);
             }
-            let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("something comes");
+            let chunk = tokio::time::timeout(PATIENCE, self.response.chunk()).await.expect("the watch sends a message");
             self.unread = std::io::Cursor::new(chunk.unwrap()?);
         }
     }
@@ -97,7 +97,7 @@ fn value(event: &WatchEvent) -> (&[u8], Option<&[u8]>) {
 }
 
 #[tokio::test]
-async fn changes_come_as_server_sent_events_and_go_on_behind_the_last_id() {
+async fn changes_arrive_as_server_sent_events_and_resume_after_the_last_event_id() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("a/0", "before").await;
@@ -120,12 +120,12 @@ async fn changes_come_as_server_sent_events_and_go_on_behind_the_last_id() {
     let prev = |event: &WatchEvent| match event {
         WatchEvent::Put { prev, .. } | WatchEvent::Delete { prev, .. } => prev.clone().unwrap().value.unwrap(),
     };
-    let told: Vec<_> = changes.iter().map(|event| (value(event), prev(event))).collect();
+    let delivered: Vec<_> = changes.iter().map(|event| (value(event), prev(event))).collect();
     assert_eq!(
-        told,
+        delivered,
         [((&b"a/0"[..], None), Bytes::from("before")), ((&b"a/1"[..], Some(&b"2"[..])), Bytes::from("1"))]
     );
-    // Whoever connects again is told what it has missed, and nothing twice.
+    // A client that reconnects gets the changes that it missed, and none twice.
     let last = put.mod_revision.to_string();
     let mut again = Events::open(&http, "/v1/watch?prefix=a/&prev=true", &[("last-event-id", &last)]).await;
     again.next().await.unwrap();
@@ -138,7 +138,7 @@ async fn changes_come_as_server_sent_events_and_go_on_behind_the_last_id() {
 }
 
 #[tokio::test]
-async fn a_watch_of_what_was_given_up_says_so_and_ends() {
+async fn a_watch_of_compacted_history_reports_the_compaction_and_ends() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for value in ["1", "2", "3"] {
@@ -157,7 +157,7 @@ async fn a_watch_of_what_was_given_up_says_so_and_ends() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_says_where_to_go_on() {
+async fn a_stopping_node_ends_a_watch_with_the_revision_to_resume_from() {
     let mut cluster = support::cluster(1).await;
     let http = Http::new(&cluster.nodes[0].url);
     let put = http.put("a", "1").await;
@@ -169,8 +169,8 @@ async fn a_node_that_stops_says_where_to_go_on() {
     assert_eq!(events.next().await, None);
 }
 
-/// Holds back what a node says, passes it on in pieces that end anywhere, and breaks the connection after some.
-async fn hoarding_proxy(node: &str) -> String {
+/// A proxy that delays responses, splits them at arbitrary bytes, and closes the connection after a few pieces.
+async fn fragmenting_proxy(node: &str) -> String {
     const PIECES: usize = 12;
     const PIECE: usize = 97;
     let pass_on = |mut back: OwnedReadHalf, mut writer: OwnedWriteHalf| async move {
@@ -190,21 +190,21 @@ async fn hoarding_proxy(node: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_that_holds_back_and_breaks_off_costs_no_change() {
+async fn no_change_is_lost_through_a_proxy_that_buffers_and_disconnects() {
     const CHANGES: usize = 200;
     let node = support::single_node().await;
     let http = Http::new(&node.url);
-    let watcher = client([&hoarding_proxy(&node.url).await[..]]);
+    let watcher = client([&fragmenting_proxy(&node.url).await[..]]);
     let options = WatchOptions { from_revision: Some(Revision::new(1)), previous: false, deletes: None };
     let watching = async {
         let mut messages = pin!(watcher.watch(&Selector::Range(KeyRange::all()), options));
-        let mut told = Vec::new();
-        while told.len() < CHANGES {
+        let mut delivered = Vec::new();
+        while delivered.len() < CHANGES {
             if let WatchMessage::Changes { events, .. } = messages.next().await.unwrap().unwrap() {
-                told.extend(events.iter().map(|event| String::from_utf8(value(event).0.to_vec()).unwrap()));
+                delivered.extend(events.iter().map(|event| String::from_utf8(value(event).0.to_vec()).unwrap()));
             }
         }
-        told
+        delivered
     };
     let writing = async {
         for number in 0..CHANGES {
@@ -212,40 +212,40 @@ async fn a_proxy_that_holds_back_and_breaks_off_costs_no_change() {
         }
     };
     let both = async { tokio::join!(watching, writing).0 };
-    let told = tokio::time::timeout(PATIENCE, both).await.expect("all changes are told");
-    assert_eq!(told, (0..CHANGES).map(|number| format!("k{number}")).collect::<Vec<_>>());
+    let delivered = tokio::time::timeout(PATIENCE, both).await.expect("all changes are delivered");
+    assert_eq!(delivered, (0..CHANGES).map(|number| format!("k{number}")).collect::<Vec<_>>());
 }
 
-/// What the writers were told, by revision: the key, and its value or a delete.
+/// The acknowledged writes by revision: the key, and its value or `None` for a delete.
 type Written = BTreeMap<u64, (String, Option<String>)>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_change_is_missed_or_told_twice_while_nodes_go_and_come_to_lead() {
+async fn no_change_is_missed_or_delivered_twice_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
-    // Those that stay until the end serve the writers; the watcher begins at the one that goes.
+    // The writers use the surviving nodes. The watcher starts at the leader, which is stopped.
     let others: Vec<&str> = urls.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, url)| &url[..]).collect();
     let watcher = client(std::iter::once(&urls[leader][..]).chain(others.iter().copied()));
     let options = WatchOptions { from_revision: Some(Revision::new(1)), previous: true, deletes: None };
-    // Up to which revision all must be told; unknown while it is written.
+    // The last revision to wait for. It is unknown until the writers finish.
     let last = Arc::new(AtomicU64::new(u64::MAX));
     let until = last.clone();
     let watching = tokio::spawn(async move {
         let mut messages = pin!(watcher.watch(&Selector::Range(KeyRange::prefix("k").unwrap()), options));
-        let (mut told, mut settled) = (Vec::new(), 0);
+        let (mut delivered, mut settled) = (Vec::new(), 0);
         while settled < until.load(Ordering::Relaxed) {
             match messages.next().await.unwrap().unwrap() {
                 WatchMessage::Changes { revision, events } => {
-                    assert!(revision > settled, "revision {revision} was told already, or settled before: {settled}");
+                    assert!(revision > settled, "revision {revision} was delivered already, or settled before: {settled}");
                     settled = revision;
-                    told.extend(events.into_iter().map(|event| (revision, event)));
+                    delivered.extend(events.into_iter().map(|event| (revision, event)));
                 }
                 WatchMessage::Progress { revision, .. } => settled = settled.max(revision),
                 other => panic!("{other:?}"),
             }
         }
-        told
+        delivered
     });
     let write = |writer: usize, rounds: std::ops::Range<usize>| {
         let client = client(others.iter().copied());
@@ -279,9 +279,9 @@ async fn no_change_is_missed_or_told_twice_while_nodes_go_and_come_to_lead() {
     };
     let written = writers.await;
     last.store(*written.keys().next_back().unwrap(), Ordering::Relaxed);
-    let told = tokio::time::timeout(PATIENCE, watching).await.expect("all changes are told").unwrap();
+    let delivered = tokio::time::timeout(PATIENCE, watching).await.expect("all changes are delivered").unwrap();
     let mut state: BTreeMap<String, String> = BTreeMap::new();
-    for ((revision, event), (expected, (name, text))) in told.iter().zip(&written) {
+    for ((revision, event), (expected, (name, text))) in delivered.iter().zip(&written) {
         let (key, value) = value(event);
         let value = value.map(|value| String::from_utf8(value.to_vec()).unwrap());
         assert_eq!((revision, key, &value), (expected, name.as_bytes(), text));
@@ -293,11 +293,11 @@ async fn no_change_is_missed_or_told_twice_while_nodes_go_and_come_to_lead() {
             None => state.remove(name),
         };
     }
-    assert_eq!(told.len(), written.len());
+    assert_eq!(delivered.len(), written.len());
 }
 
 #[tokio::test]
-async fn signs_of_life_come_while_nothing_changes_and_tell_of_a_lost_leader() {
+async fn an_idle_watch_gets_progress_notifications_that_report_a_lost_leader() {
     let mut cluster = support::cluster(2).await;
     let http = Http::new(&cluster.nodes[0].url);
     let put = http.put("a", "1").await;

@@ -59,7 +59,7 @@ async fn a_leader_that_proves_itself_corrupt_stops_serving_although_a_member_is_
     let earlier = use_up_repairs(node);
     diverge(healthy).await;
     replica(node, "", |own| own.state == ReplicaState::Quarantined).await;
-    says(node, "leadership transferred").await;
+    await_log(node, "leadership transferred").await;
     serves(healthy, "outcome", "equal").await;
     purge_log(healthy, node).await;
     assert_eq!(stale_read(node, "").await.unwrap().0, 503);

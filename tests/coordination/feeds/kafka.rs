@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::add;
 use crate::http::{Http, Refused, refused};
-use crate::mirrors::{hindered, said};
+use crate::mirrors::{await_sync_error, said};
 use crate::support;
 use crate::syncs::{newest_level, syncs, until};
 
@@ -261,5 +261,5 @@ async fn batches_and_values_are_cut_down_to_max_message_bytes() {
 
     // A key cannot be replaced with a reference.
     http.put(&format!("k/{}", "k".repeat(3_000)), "1").await;
-    hindered(&http, "raise max.message.bytes").await;
+    await_sync_error(&http, "raise max.message.bytes").await;
 }

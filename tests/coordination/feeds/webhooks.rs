@@ -13,7 +13,7 @@ use crate::http::{Http, refused};
 use crate::mirrors::said;
 use crate::support;
 use crate::syncs::{alarm, newest_level, syncs, until};
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 
 fn changes_to(url: &str) -> Value {
     json!({ "sink": url, "data": [{ "from": "k/" }], "changes_only": true })
@@ -116,7 +116,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
 
 #[tokio::test]
 async fn only_an_administrator_learns_whether_a_file_of_a_sync_exists() {
-    let (node, http, root) = guarded().await;
+    let (node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([])).await;
     std::fs::create_dir(node.data.join("sync-files")).unwrap();
     std::fs::write(node.data.join("sync-files/present"), "secret").unwrap();

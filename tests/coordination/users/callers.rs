@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ask, guarded, user};
+use super::{ask, node_with_auth, user};
 use crate::http::Http;
 use crate::support;
 
@@ -13,7 +13,7 @@ async fn send_once(http: &Http, bearer: &str, name: &str, method: &str, path: &s
 
 #[tokio::test]
 async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "orders" }])).await;
     assert_eq!(ask(&http, &ada, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 31 })).await.0, 201);
     for value in [vec![0; 3_000_000], vec![0]] {
@@ -37,7 +37,7 @@ async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
 
 #[tokio::test]
 async fn the_write_and_lock_permissions_disclose_no_claim_of_another_user() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     assert_eq!(ask(&http, &root, "POST", "/v1/auth/disable", Value::Null).await.0, 200);
     let register = async |bearer: &str, name: &str, lease: u64| {
         assert_eq!(ask(&http, bearer, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": lease })).await.0, 201);
@@ -77,7 +77,7 @@ async fn the_write_and_lock_permissions_disclose_no_claim_of_another_user() {
 
 #[tokio::test]
 async fn a_user_without_a_role_can_neither_revoke_nor_keep_a_lease_with_keys() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "" }])).await;
     let (_, own) = ask(&http, &ada, "PUT", "/v1/kv/own?ttl=600s", json!(1)).await;
     ask(&http, &ada, "PUT", "/v1/kv/shared?ttl=600s", json!(1)).await;
@@ -93,7 +93,7 @@ async fn a_user_without_a_role_can_neither_revoke_nor_keep_a_lease_with_keys() {
 
 #[tokio::test]
 async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied_once() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "ada/" }])).await;
     let bob = user(&http, &root, "bob", json!([])).await;
     let first = send_once(&http, &ada, "one", "PUT", "/v1/kv/ada/a").await;
@@ -111,7 +111,7 @@ async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied
 
 #[tokio::test]
 async fn a_user_cannot_name_the_stored_response_of_another_user() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "app/" }])).await;
     let bob = user(&http, &root, "bob", json!([{ "right": "lock", "prefix": "app/" }])).await;
     assert_eq!(send_once(&http, &ada, "one", "PUT", "/v1/kv/app/secret").await.0, 201);
@@ -143,7 +143,7 @@ async fn a_repeated_revocation_of_a_large_lease_spares_a_newer_lease_with_its_id
 
 #[tokio::test]
 async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "lock", "prefix": "l/" }])).await;
     assert_eq!(ask(&http, &root, "POST", "/v1/locks/l", json!({ "ttl_seconds": 600 })).await.0, 200);
     let claims = async || ask(&http, &root, "GET", "/v1/kv?prefix=l/", Value::Null).await.1["count"].clone();
@@ -160,7 +160,7 @@ async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
 
 #[tokio::test]
 async fn a_lease_lists_every_readable_key_among_many_that_are_not() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "write", "prefix": "" }, { "right": "read", "prefix": "a" }]);
     let ada = user(&http, &root, "ada", rights).await;
     assert_eq!(ask(&http, &ada, "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 5 })).await.0, 201);

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -22,7 +22,7 @@ async fn text(http: &Http, bearer: &str, path: &str) -> String {
 
 #[tokio::test]
 async fn monitoring_shows_a_user_no_hash_and_no_quota_of_keys_that_the_user_may_not_read() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let writer = user(&http, &root, "writer", json!([{ "right": "write", "prefix": "" }])).await;
     let reader = user(&http, &root, "reader", json!([{ "right": "read", "prefix": "merger/" }])).await;
     assert_eq!(ask(&http, &root, "PUT", "/v1/quotas/merger/", json!({ "limit_bytes": 1000 })).await.0, 200);
@@ -51,8 +51,8 @@ async fn monitoring_shows_a_user_no_hash_and_no_quota_of_keys_that_the_user_may_
 }
 
 #[tokio::test]
-async fn a_stranger_gets_no_details_of_the_cluster_with_a_refusal() {
-    let (_node, http, root) = guarded().await;
+async fn an_unauthenticated_caller_gets_no_cluster_details_with_a_refusal() {
+    let (_node, http, root) = node_with_auth().await;
     let refused = http.send("GET", "/v1/kv/a", &[("quorate-details", "1")], "").await;
     assert_eq!((refused.status().as_u16(), refused.headers().contains_key("quorate-cluster")), (401, false));
     let served = http.send("GET", "/v1/kv/a", &[("quorate-details", "1"), ("authorization", &root)], "").await;
@@ -60,7 +60,7 @@ async fn a_stranger_gets_no_details_of_the_cluster_with_a_refusal() {
 }
 
 #[tokio::test]
-async fn a_node_that_holds_an_uncommitted_entry_that_enables_authentication_serves_no_stranger() {
+async fn an_uncommitted_entry_that_enables_authentication_blocks_anonymous_requests() {
     // The leader appends the entry only until it notices that its follower is gone, which a busy machine may let it do first.
     for _ in 0..5 {
         let mut cluster = support::cluster(2).await;

@@ -15,7 +15,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{PATIENCE, ask, guarded};
+use super::{PATIENCE, ask, node_with_auth};
 use crate::http::Http;
 use crate::{key, support};
 
@@ -199,7 +199,7 @@ fn replace(path: &Path, content: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
-    let (node, _, root) = guarded().await;
+    let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());
     let (path, request) = (dir.path().join("token"), NewTokenRequest::default());
     let first = root.new_token(&request).await.unwrap().value;
@@ -221,7 +221,7 @@ async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
 
 #[tokio::test]
 async fn a_rejected_write_is_applied_once_with_the_new_password() {
-    let (node, _, root) = guarded().await;
+    let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());
     let path = dir.path().join("password");
     let password = |text: &str| SetUserRequest { password: Some(text.into()), ..with_role("admin") };

@@ -12,7 +12,7 @@ use super::stalled::{MIB, begin};
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
 use crate::syncs::until;
-use crate::users::{ask, guarded, user};
+use crate::users::{ask, node_with_auth, user};
 
 /// Reads a watch to its end: the revisions that were delivered, and the revision and reason of the end.
 async fn to_end(mut watch: Lines) -> (Vec<u64>, u64, String) {
@@ -38,7 +38,7 @@ async fn enable_auth(http: &Http) -> String {
 
 #[tokio::test]
 async fn a_watch_whose_token_expires_ends_at_the_last_change_it_delivered() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let (_, new) = ask(&http, &root, "POST", "/v1/auth/tokens", json!({ "ttl_seconds": 2 })).await;
     let expiring = format!("Bearer {}", new["token"].as_str().unwrap());
     let watch = Lines::open(&http, "/v1/watch?key=a&from_revision=1", Some(&expiring)).await;
@@ -85,7 +85,7 @@ async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_a
 
 #[tokio::test]
 async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "read", "prefix": "a/" }])).await;
     for key in ["a/1", "a/2", "a/3"] {
         put(&http, &root, key, MIB).await;
@@ -102,7 +102,7 @@ async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
 
 #[tokio::test]
 async fn a_snapshot_download_is_broken_off_when_its_user_is_removed() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "admin", "prefix": "" }])).await;
     // Random, so that the file is as large.
     let mut value = vec![0_u8; 4 * MIB];
@@ -130,7 +130,7 @@ async fn queue_for_lock(http: &Http, holder: &str, waiter: &str) -> JoinHandle<u
 
 #[tokio::test]
 async fn a_lock_waiter_and_an_election_observer_end_when_their_permission_is_revoked() {
-    let (_node, http, root) = guarded().await;
+    let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "lock", "prefix": "l" }, { "right": "read", "prefix": "l" }]);
     let ada = user(&http, &root, "ada", rights).await;
     let waiting = queue_for_lock(&http, &root, &ada).await;

@@ -1,7 +1,7 @@
-//! The HTTP contract, asked of running nodes: every call, every status and every code that can be provoked.
+//! The HTTP contract, against running nodes: every endpoint, and every status and error code that can be provoked.
 //!
-//! Leaves out: `revision_compacted` (`cluster_process/compaction.rs`) and `internal` (a healthy node has none);
-//! how they are told is tested beside the code. Limits of the accept loop are tested in `src/listener/accept/tests.rs`.
+//! Not covered here: `revision_compacted` (`cluster_process/compaction.rs`), `internal` (unit tests, since a healthy
+//! node never returns it), and the limits of the accept loop (`src/listener/accept/tests.rs`).
 
 #[path = "support/http.rs"]
 mod http;
@@ -81,7 +81,7 @@ async fn keys_and_values_are_any_bytes() {
     assert_eq!(listing["items"][0]["value"], "");
 }
 
-/// Sends bytes as they are: an ordinary client would tidy up the path.
+/// Sends a raw request, because an HTTP client would normalize the path.
 async fn raw(url: &str, request: &str) -> String {
     let address = url.trim_start_matches("http://").trim_end_matches('/');
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
@@ -92,7 +92,7 @@ async fn raw(url: &str, request: &str) -> String {
 }
 
 #[tokio::test]
-async fn paths_are_taken_as_they_stand() {
+async fn paths_are_not_normalized() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for path in ["a//b", "a/../b", "./a", "a/", "/a", "%2e%2e/a", "A", "a%2Fb"] {
@@ -148,7 +148,11 @@ async fn a_key_is_a_value_or_a_record_and_caches_can_tell_them_apart() {
     let put = http.put("k", "{\"a\":1}").await;
     let get = async |headers: Headers<'_>| http.send("GET", "/v1/kv/k", headers, "").await;
     let value = get(&[("accept", "application/json, text/plain, */*")]).await;
-    assert_eq!(header(value.headers(), "content-type"), "application/octet-stream", "everything alike means the value");
+    assert_eq!(
+        header(value.headers(), "content-type"),
+        "application/octet-stream",
+        "equal preferences select the raw value"
+    );
     let (value_tag, vary) = (header(value.headers(), "etag"), header(value.headers(), "vary"));
     assert_eq!((value_tag.clone(), vary), (format!("\"{}\"", put.mod_revision), "accept".into()));
     assert_eq!(value.text().await.unwrap(), "{\"a\":1}");
@@ -183,7 +187,7 @@ async fn a_key_is_a_value_or_a_record_and_caches_can_tell_them_apart() {
 }
 
 #[tokio::test]
-async fn a_write_takes_the_revision_from_either_form_and_from_no_weak_tag() {
+async fn if_match_accepts_the_etag_of_a_value_or_a_record_but_no_weak_one() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let mut current = http.put("k", "v").await.mod_revision;
@@ -196,9 +200,9 @@ async fn a_write_takes_the_revision_from_either_form_and_from_no_weak_tag() {
     let weak = format!("W/\"{current}\"");
     for method in ["PUT", "DELETE", "GET"] {
         let weak = &[("if-match", &weak[..])];
-        let told =
+        let reported =
             http.refused(&Refused { headers: weak, ..refused(method, "/v1/kv/k", 412, "precondition_failed") }).await;
-        assert!(told.detail.contains("without the W/"), "{}", told.detail);
+        assert!(reported.detail.contains("without the W/"), "{}", reported.detail);
     }
     let unless = http.send("PUT", "/v1/kv/k", &[("if-none-match", &weak)], "v").await;
     assert_eq!(unless.status(), 412, "the key is at this revision");
@@ -207,7 +211,7 @@ async fn a_write_takes_the_revision_from_either_form_and_from_no_weak_tag() {
 }
 
 #[tokio::test]
-async fn a_head_tells_the_length_of_every_value() {
+async fn head_reports_the_length_of_every_value() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for (key, value) in [("empty", ""), ("short", "value")] {
@@ -245,15 +249,16 @@ async fn an_early_refusal_of_a_large_upload_arrives() {
 }
 
 #[tokio::test]
-async fn forms_are_taken_only_where_they_are_the_value_itself() {
+async fn multipart_forms_are_refused_and_urlencoded_bodies_are_stored_verbatim() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let form = &[("content-type", "multipart/form-data; boundary=x")];
     let body = "--x\r\ncontent-disposition: form-data; name=\"file\"\r\n\r\nvalue\r\n--x--\r\n".to_owned();
-    let told = http.refused(&Refused { headers: form, body, ..refused("PUT", "/v1/kv/k", 400, "bad_request") }).await;
-    assert!(told.detail.contains("--data-binary @FILE"), "{}", told.detail);
+    let reported =
+        http.refused(&Refused { headers: form, body, ..refused("PUT", "/v1/kv/k", 400, "bad_request") }).await;
+    assert!(reported.detail.contains("--data-binary @FILE"), "{}", reported.detail);
     assert_eq!(http.revision().await, 0);
-    // What curl says of any data unless it is told better.
+    // This is curl's default content type.
     let plain = &[("content-type", "application/x-www-form-urlencoded")];
     assert_eq!(http.send("PUT", "/v1/kv/k", plain, "a=b+c&d").await.status(), 201);
     assert_eq!(http.get("/v1/kv/k").await.text().await.unwrap(), "a=b+c&d");
@@ -288,7 +293,7 @@ async fn metrics_come_in_the_format_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn http_2_is_spoken_to_who_begins_with_it() {
+async fn http_2_works_with_prior_knowledge() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let http = Http::new(&node.url);
     let client = reqwest::Client::builder().http2_prior_knowledge().no_proxy().build().unwrap();
@@ -330,7 +335,7 @@ async fn listings_are_complete_and_ordered_at_one_revision() {
     for order in ["asc", "desc"] {
         let mut page = http.list(&format!("prefix=p/&limit=10&order={order}")).await;
         let (revision, mut items) = (page.revision, page.items.clone());
-        // What is written between the pages must not be seen.
+        // Writes between pages must not be visible.
         http.put("p/03x", "new").await;
         http.put("p/20", "changed").await;
         assert_eq!(http.send("DELETE", "/v1/kv/p/15", &[], "").await.status(), 200);
@@ -348,7 +353,7 @@ async fn listings_are_complete_and_ordered_at_one_revision() {
 }
 
 #[tokio::test]
-async fn a_stream_of_lines_brings_the_whole_range() {
+async fn an_ndjson_stream_returns_the_whole_range() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let puts: Vec<Value> =
@@ -374,7 +379,7 @@ async fn a_stream_of_lines_brings_the_whole_range() {
 }
 
 #[tokio::test]
-async fn ranges_are_deleted_only_where_they_are_named() {
+async fn a_range_delete_needs_an_explicit_range() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for key in ["a/1", "a/2", "b/1", "c"] {
@@ -396,7 +401,7 @@ async fn ranges_are_deleted_only_where_they_are_named() {
 }
 
 #[tokio::test]
-async fn transactions_compare_and_do_in_one_revision() {
+async fn transactions_compare_and_write_in_one_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let a = http.put("a", "1").await;
@@ -437,7 +442,7 @@ async fn transactions_compare_and_do_in_one_revision() {
 }
 
 #[tokio::test]
-async fn wider_transactions_tell_what_was_there_and_keep_it() {
+async fn transactions_support_range_compares_nesting_and_previous_and_kept_values() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let keep = json!({"success": [{"put": {"key": "absent", "keep_value": true}}]}).to_string();
@@ -464,7 +469,7 @@ async fn wider_transactions_tell_what_was_there_and_keep_it() {
     assert_eq!((&body[0]["put"]["prev"]["value"], &body[0]["put"]["version"]), (&json!("one"), &json!(2)));
     assert_eq!(body[1]["put"].get("prev"), None);
     let inner = &body[2]["txn"];
-    assert_eq!(inner["succeeded"], true, "it compares the state before the whole: {inner}");
+    assert_eq!(inner["succeeded"], true, "a nested compare sees the state before the transaction: {inner}");
     let found = &inner["responses"][0]["get"];
     assert_eq!(
         (&found["items"][0]["value"], &found["more"], &found["count"]),
@@ -486,9 +491,12 @@ async fn reads_are_as_fresh_as_asked() {
     assert!(!response.headers().contains_key("quorate-staleness-ms"));
     for query in ["consistency=stale", "consistency=bounded&max_staleness=2s"] {
         let response = http.get(&format!("/v1/kv/k?{query}")).await;
-        let told = header(response.headers(), "quorate-staleness-ms");
-        assert!(response.status() == 200 && (told == "unknown" || told.parse::<u64>().is_ok()), "{query}: {told}");
-        assert!(query == "consistency=stale" || told.parse::<u64>().unwrap() <= 2_000, "{query}: {told}");
+        let reported = header(response.headers(), "quorate-staleness-ms");
+        assert!(
+            response.status() == 200 && (reported == "unknown" || reported.parse::<u64>().is_ok()),
+            "{query}: {reported}"
+        );
+        assert!(query == "consistency=stale" || reported.parse::<u64>().unwrap() <= 2_000, "{query}: {reported}");
     }
     let old = http.get(&format!("/v1/kv/k?revision={}", first.mod_revision)).await;
     assert_eq!(header(old.headers(), "quorate-revision"), first.mod_revision.to_string());
@@ -616,7 +624,7 @@ async fn bad_transactions_get_their_problem_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn the_node_tells_how_it_does() {
+async fn status_health_and_metrics_describe_the_node() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("k", "v").await;
@@ -644,7 +652,7 @@ async fn the_node_tells_how_it_does() {
 }
 
 #[tokio::test]
-async fn the_snapshot_is_the_file_its_digest_says() {
+async fn a_downloaded_snapshot_matches_its_digest() {
     use base64::Engine as _;
     let node = support::single_node().await;
     let http = Http::new(&node.url);
@@ -661,7 +669,7 @@ async fn the_snapshot_is_the_file_its_digest_says() {
 }
 
 #[tokio::test]
-async fn requests_are_named_and_details_told_where_asked() {
+async fn request_ids_are_echoed_and_detail_headers_are_sent_on_request() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let response = http.send("GET", "/v1/kv/none", &[("x-request-id", "my-request")], "").await;
@@ -676,14 +684,14 @@ async fn requests_are_named_and_details_told_where_asked() {
 }
 
 #[tokio::test]
-async fn what_is_over_a_limit_at_a_time_is_refused_with_429() {
+async fn a_stream_beyond_the_concurrency_limit_is_refused_with_429() {
     let node = support::single_node_with(|config| config.streams_max = 1).await;
     let http = Http::new(&node.url);
     for number in 0..24 {
         http.put(&format!("large/{number}"), vec![b'x'; 1024 * 1024]).await;
     }
     let ndjson = &[("accept", "application/x-ndjson")];
-    // The answer is larger than all buffers on the way: as long as it is not read, the stream is open.
+    // The response exceeds all socket buffers, so the stream stays open until it is read.
     let held = http.send("GET", "/v1/kv", ndjson, "").await;
     let second = Refused { headers: ndjson, ..refused("GET", "/v1/kv", 429, "too_many_requests") };
     assert!(http.refused(&second).await.retryable);
@@ -712,15 +720,18 @@ async fn any_node_takes_any_request() {
     let location = header(response.headers(), "location");
     assert_eq!(location, format!("{}/v1/kv/r%2F1", cluster.nodes[leader].url.trim_end_matches('/')));
     assert_eq!(https[leader].send("PUT", "/v1/kv/r%2F1", redirect, "v").await.status(), 201);
-    // The cursor of one node goes on at another.
+    // One node's cursor works at another.
     let page = https[0].list("prefix=n/&limit=2").await;
     let rest = https[1].list(&format!("cursor={}", page.next_cursor.unwrap())).await;
     assert_eq!((rest.revision, rest.items.len()), (page.revision, 1));
     for http in &https {
-        let told: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
-        assert_eq!((told.view, told.leader), (ViewSource::Leader, Some(leader as u64 + 1)));
-        assert_eq!((told.quorum.voters, told.quorum.needed, told.quorum.reachable, told.quorum.spare), (3, 2, 3, 1));
-        assert!(told.members.iter().all(|member| member.reachable && member.lag_entries.is_some()), "{told:?}");
+        let reported: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
+        assert_eq!((reported.view, reported.leader), (ViewSource::Leader, Some(leader as u64 + 1)));
+        assert_eq!(
+            (reported.quorum.voters, reported.quorum.needed, reported.quorum.reachable, reported.quorum.spare),
+            (3, 2, 3, 1)
+        );
+        assert!(reported.members.iter().all(|member| member.reachable && member.lag_entries.is_some()), "{reported:?}");
     }
 }
 
@@ -729,7 +740,7 @@ async fn a_member_that_lost_its_leader_says_so() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let http = Http::new(&cluster.nodes[(leader + 1) % 3].url);
-    // The leader last: with the other one this member could elect another.
+    // Stop the leader last, or the two followers could elect a new one.
     for other in [(leader + 2) % 3, leader] {
         cluster.stop(other).await;
     }
@@ -743,13 +754,16 @@ async fn a_member_that_lost_its_leader_says_so() {
     };
     assert_eq!((status.ready, status.leader), (false, None));
     assert_eq!(status.not_ready_reason.as_deref(), Some("there is no leader at present"));
-    let told: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
-    assert_eq!((told.view, told.leader, told.quorum.reachable, told.quorum.spare), (ViewSource::Local, None, 1, 0));
-    let me = told.members.iter().find(|member| member.id == status.id).unwrap();
-    assert!(me.reachable && told.members.iter().filter(|member| member.reachable).count() == 1, "{told:?}");
+    let reported: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
+    assert_eq!(
+        (reported.view, reported.leader, reported.quorum.reachable, reported.quorum.spare),
+        (ViewSource::Local, None, 1, 0)
+    );
+    let me = reported.members.iter().find(|member| member.id == status.id).unwrap();
+    assert!(me.reachable && reported.members.iter().filter(|member| member.reachable).count() == 1, "{reported:?}");
     let quick = &[("quorate-timeout", "300ms")];
     let refused = http.refused(&Refused { headers: quick, ..refused("GET", "/v1/kv/k", 503, "no_leader") }).await;
-    assert_eq!(refused.leader, None, "a leader that is gone is no place to turn to");
+    assert_eq!(refused.leader, None, "the error must not name a lost leader");
 }
 
 #[tokio::test]
@@ -782,19 +796,19 @@ async fn the_leadership_moves_on_request_through_any_node() {
         }
         http.refused(&refused("GET", "/v1/cluster/leader", 405, "method_not_allowed")).await;
     }
-    // A member that is gone is asked for before anything is begun.
+    // The leader checks that the target is reachable before it starts a transfer.
     let leader = cluster.leader().await;
     let (gone, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let (term, to) = (cluster.nodes[leader].node.status().term, cluster.nodes[gone].node.status().id.get());
     cluster.stop(gone).await;
     let lost = Refused { body: order(to), ..refused("POST", "/v1/cluster/leader", 409, "conflict") };
-    let told = https[other].refused(&lost).await;
-    assert!(told.detail.starts_with(&format!("the leader can't reach n{to}")), "{}", told.detail);
+    let reported = https[other].refused(&lost).await;
+    assert!(reported.detail.starts_with(&format!("the leader can't reach n{to}")), "{}", reported.detail);
     assert_eq!(cluster.nodes[leader].node.status().term, term, "nothing was begun");
 }
 
 #[tokio::test]
-async fn members_are_changed_through_any_node_and_bad_orders_are_told_why() {
+async fn members_are_changed_through_any_node_and_invalid_changes_are_explained() {
     let mut cluster = support::cluster(3).await;
     let https: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
     cluster.leader().await;
@@ -803,20 +817,23 @@ async fn members_are_changed_through_any_node_and_bad_orders_are_told_why() {
     for (http, id) in https.iter().zip([2, 3, 1]) {
         let dry = http.send("DELETE", &format!("{}?dry_run=true", path(id)), &[], "").await;
         assert_eq!(dry.status(), 200);
-        let told: MemberChangeReply = dry.json().await.unwrap();
-        assert_eq!((told.id, told.dry_run, told.done), (Some(id), true, false));
-        assert_eq!((told.before.voters, told.before.spare, told.after.voters, told.after.spare), (3, 1, 2, 0));
-        assert_eq!(told.after.zones.iter().map(|zone| zone.voters).sum::<u64>(), 2);
-        assert!(told.warnings[0].starts_with("2 voters survive no more failures than 1 would"), "{told:?}");
+        let reported: MemberChangeReply = dry.json().await.unwrap();
+        assert_eq!((reported.id, reported.dry_run, reported.done), (Some(id), true, false));
+        assert_eq!(
+            (reported.before.voters, reported.before.spare, reported.after.voters, reported.after.spare),
+            (3, 1, 2, 0)
+        );
+        assert_eq!(reported.after.zones.iter().map(|zone| zone.voters).sum::<u64>(), 2);
+        assert!(reported.warnings[0].starts_with("2 voters survive no more failures than 1 would"), "{reported:?}");
 
         let body = json!({"zone": "dc1", "priority": 0}).to_string();
         let changed = http.send("PATCH", &path(id), &[], body).await;
         assert_eq!(changed.status(), 200);
-        let told: MemberChangeReply = changed.json().await.unwrap();
-        assert_eq!((told.id, told.dry_run, told.done), (Some(id), false, true));
+        let reported: MemberChangeReply = changed.json().await.unwrap();
+        assert_eq!((reported.id, reported.dry_run, reported.done), (Some(id), false, true));
     }
-    let told: ClusterReply = https[0].get("/v1/cluster").await.json().await.unwrap();
-    for member in &told.members {
+    let reported: ClusterReply = https[0].get("/v1/cluster").await.json().await.unwrap();
+    for member in &reported.members {
         assert_eq!((member.zone.as_str(), member.priority, member.pending), ("dc1", 0, None));
         let commit = option_env!("QUORATE_COMMIT").filter(|commit| !commit.is_empty());
         let suffix = commit.map(|commit| format!("+{commit}")).unwrap_or_default();
@@ -849,11 +866,11 @@ async fn members_are_changed_through_any_node_and_bad_orders_are_told_why() {
             "the leader can't reach n4 at 127.0.0.1:1",
         ),
     ] {
-        let told = http.refused(&Refused { body: body.to_owned(), ..refused(method, &path, status, code) }).await;
-        assert!(told.detail.contains(why), "{method} {path} {body}: {}", told.detail);
+        let reported = http.refused(&Refused { body: body.to_owned(), ..refused(method, &path, status, code) }).await;
+        assert!(reported.detail.contains(why), "{method} {path} {body}: {}", reported.detail);
     }
     http.refused(&refused("GET", &path(2), 405, "method_not_allowed")).await;
-    // One is down: another must not go, but the one that is down may.
+    // With one member down, only that member can be removed.
     let leader = cluster.leader().await;
     let (down, up) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop(down).await;
@@ -861,15 +878,19 @@ async fn members_are_changed_through_any_node_and_bad_orders_are_told_why() {
     let lost = refused("DELETE", &dry_run, 409, "would_lose_quorum");
     let deadline = quorate::clock::now() + support::PATIENCE;
     while https[leader].send("DELETE", lost.path, &[], "").await.status() == 200 {
-        assert!(quorate::clock::now() < deadline, "the leader must miss it some time");
+        assert!(quorate::clock::now() < deadline, "the leader does not notice the stopped member");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    let told = https[leader].refused(&lost).await;
-    assert!(told.detail.contains("2 voters would be left, of which 2 must agree, but only 1"), "{}", told.detail);
+    let reported = https[leader].refused(&lost).await;
+    assert!(
+        reported.detail.contains("2 voters would be left, of which 2 must agree, but only 1"),
+        "{}",
+        reported.detail
+    );
     let removed = https[up].send("DELETE", &path(down as u64 + 1), &[], "").await;
     assert_eq!(removed.status(), 200);
-    let told: MemberChangeReply = removed.json().await.unwrap();
-    assert_eq!((told.after.voters, told.after.reachable), (2, 2));
+    let reported: MemberChangeReply = removed.json().await.unwrap();
+    assert_eq!((reported.after.voters, reported.after.reachable), (2, 2));
 }
 
 #[tokio::test]
@@ -891,9 +912,9 @@ async fn a_leader_without_a_quorum_steps_down() {
     };
     assert_eq!((status.ready, status.role, status.leader), (false, NodeRole::Follower, None));
     assert_eq!(status.not_ready_reason.as_deref(), Some("it can't reach a quorum and is no longer the leader"));
-    let told: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
-    assert_eq!((told.view, told.leader), (ViewSource::Local, None));
-    // However long the caller would wait.
+    let reported: ClusterReply = http.get("/v1/cluster").await.json().await.unwrap();
+    assert_eq!((reported.view, reported.leader), (ViewSource::Local, None));
+    // Requests fail at once, however long their timeout.
     let patient = &[("quorate-timeout", "50s")];
     let began = quorate::clock::now();
     let write = Refused { headers: patient, ..refused("PUT", "/v1/kv/k", 503, "no_quorum") };
@@ -908,7 +929,7 @@ async fn a_leader_without_a_quorum_steps_down() {
 }
 
 #[tokio::test]
-async fn web_pages_are_not_served() {
+async fn requests_from_foreign_web_pages_are_refused() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let http = Http::new(&node.url);
     let page = &[("origin", "http://evil.example"), ("content-type", "text/plain")];
@@ -923,7 +944,7 @@ async fn web_pages_are_not_served() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_gets_its_problem_document_too() {
+async fn malformed_http_gets_a_problem_document_too() {
     let node = support::single_node().await;
     let long = "x".repeat(70_000);
     let many: String = (0..200).map(|number| format!("x-{number}: 1\r\n")).collect();
@@ -934,7 +955,7 @@ async fn what_is_no_request_gets_its_problem_document_too() {
         ("GET /v1/kv/a HTTP/1.1\r\nconnection: close\r\n\r\n".to_owned(), 400),
         (format!("GET /v1/kv/{long} HTTP/1.1\r\nhost: x\r\n\r\n"), 414),
         (format!("GET /v1/kv/a HTTP/1.1\r\nhost: x\r\n{many}\r\n"), 431),
-        // Behind a good request on the same connection.
+        // After a valid request on the same connection.
         ("GET /healthz HTTP/1.1\r\nhost: x\r\n\r\nGET /a b HTTP/1.1\r\n\r\n".to_owned(), 400),
     ] {
         let answer = raw(&node.url, &request).await;
@@ -948,7 +969,7 @@ async fn what_is_no_request_gets_its_problem_document_too() {
 }
 
 #[tokio::test]
-async fn a_body_that_only_claims_to_be_large_shuts_out_nobody() {
+async fn a_large_content_length_without_a_body_blocks_no_other_client() {
     let node = support::single_node_with(|api| api.in_flight_bytes_max = 17 * 1024 * 1024).await;
     let http = Http::new(&node.url);
     let address = node.url.trim_start_matches("http://").to_owned();
@@ -959,7 +980,7 @@ async fn a_body_that_only_claims_to_be_large_shuts_out_nobody() {
         idlers.push(stream);
     }
     http.put("k", "x".repeat(4 * 1024 * 1024)).await;
-    // Who waits for leave before sending is refused without being read.
+    // With `Expect: 100-continue`, an oversized body is refused before it is sent.
     let mut stream = tokio::net::TcpStream::connect(&address).await.unwrap();
     let ask = b"PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 99000000\r\n\r\n";
     stream.write_all(ask).await.unwrap();
@@ -969,7 +990,7 @@ async fn a_body_that_only_claims_to_be_large_shuts_out_nobody() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_the_answer_comes_in_time_and_says_what_it_means() {
+async fn without_a_quorum_requests_fail_within_their_deadline_and_state_their_outcome() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let http = Http::new(&cluster.nodes[leader].url);
@@ -995,7 +1016,7 @@ async fn without_a_quorum_the_answer_comes_in_time_and_says_what_it_means() {
         }
         other => panic!("{other}: {problem:?}"),
     }
-    // Two that may take 1.5 s each; without deadlines of their own it would be 5 s.
+    // Two requests of 1.5 s each. With the default deadline they would take 5 s each.
     assert!(began.elapsed() < std::time::Duration::from_secs(9), "{:?}", began.elapsed());
     let ready = Refused { headers: quick, ..refused("GET", "/readyz", 503, "not_ready") };
     http.refused(&ready).await;
@@ -1007,7 +1028,7 @@ async fn without_a_quorum_the_answer_comes_in_time_and_says_what_it_means() {
 }
 
 #[tokio::test]
-async fn places_for_backups_are_declared_changed_and_forgotten() {
+async fn backup_targets_are_added_changed_and_removed() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let folder = tempfile::tempdir().unwrap();
@@ -1022,8 +1043,8 @@ async fn places_for_backups_are_declared_changed_and_forgotten() {
     let block = json!({"name": "main", "url": url, "full": "0 3 * * *"});
     let (status, added) = send("POST", "/v1/backups", block.clone()).await;
     assert_eq!((status, &added["declared"], &added["store"]["made"]), (201, &block, &json!(false)), "{added}");
-    let (_, told) = send("GET", "/v1/backups/main", Value::Null).await;
-    assert_eq!((&told["origin"], &told["declared"]), (&json!("api"), &block), "{told}");
+    let (_, reported) = send("GET", "/v1/backups/main", Value::Null).await;
+    assert_eq!((&reported["origin"], &reported["declared"]), (&json!("api"), &block), "{reported}");
     let (status, changed) = send("PATCH", "/v1/backups/main", json!({"full": null, "durable": false})).await;
     assert_eq!(
         (status, &changed["declared"]),
@@ -1055,14 +1076,14 @@ async fn places_for_backups_are_declared_changed_and_forgotten() {
 }
 
 #[tokio::test]
-async fn without_a_place_for_backups_that_is_told_and_nothing_is_promised() {
+async fn without_a_backup_target_offsite_durability_is_refused() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     assert_eq!(http.get("/v1/backups").await.json::<Value>().await.unwrap(), json!({"backups": []}));
-    let told: Value = http.get("/v1/alarms").await.json().await.unwrap();
+    let reported: Value = http.get("/v1/alarms").await.json().await.unwrap();
     let of_backups = |alarm: &&Value| alarm["name"].as_str().unwrap().starts_with("backup_");
-    assert_eq!(told["alarms"].as_array().unwrap().iter().find(of_backups), None);
-    assert_eq!(told["silent"], json!([]));
+    assert_eq!(reported["alarms"].as_array().unwrap().iter().find(of_backups), None);
+    assert_eq!(reported["silent"], json!([]));
     let before = http.revision().await;
     for case in [
         refused("GET", "/v1/backups/main", 404, "backup_not_found"),
@@ -1081,7 +1102,6 @@ async fn without_a_place_for_backups_that_is_told_and_nothing_is_promised() {
     assert_eq!(http.send("PUT", "/v1/kv/k?durability=quorum", &[], "v").await.status(), 201);
 }
 
-/// How a quota stands, as `GET` tells it.
 async fn quota(http: &Http, path: &str) -> Value {
     let response = http.get(path).await;
     assert_eq!(response.status(), 200, "{path}");
@@ -1095,7 +1115,7 @@ async fn set_quota(http: &Http, path: &str, limit: u64) -> Value {
 }
 
 #[tokio::test]
-async fn a_quota_refuses_what_is_too_much_on_any_node_until_there_is_room() {
+async fn a_full_quota_rejects_writes_on_any_node_until_space_is_freed() {
     let cluster = support::cluster(3).await;
     let [http, other] = [0, 1].map(|at| Http::new(&cluster.nodes[at].url));
     http.put("t/a", "x".repeat(97)).await;
@@ -1124,7 +1144,7 @@ async fn a_quota_refuses_what_is_too_much_on_any_node_until_there_is_room() {
     http.refused(&txn).await;
     assert_eq!(http.revision().await, before, "nothing was changed");
 
-    // What takes no more goes on, and so does the rest once there is room.
+    // Writes that add no bytes under the prefix still succeed, and so do others once space is freed.
     http.put("t/b", "y".repeat(97)).await;
     http.put("u", "y".repeat(500)).await;
     http.txn(json!({"success": [{"delete": {"key": "t/a"}}, {"put": {"key": "t/c", "value": "x".repeat(97)}}]})).await;
@@ -1180,7 +1200,7 @@ async fn bad_quotas_get_their_problem_and_change_nothing() {
         ("/v1/quotas/", "{\"limit_bytes\": 100}", 400, "invalid_key"),
         ("/v1/quotas/%zz", "{\"limit_bytes\": 100}", 400, "invalid_key"),
         (&long, "{\"limit_bytes\": 100}", 400, "invalid_key"),
-        // More is stored.
+        // Limits below the current usage.
         ("/v1/quotas/t/", "{\"limit_bytes\": 99}", 409, "conflict"),
         ("/v1/quotas", "{\"limit_bytes\": 99}", 409, "conflict"),
     ] {
@@ -1191,7 +1211,7 @@ async fn bad_quotas_get_their_problem_and_change_nothing() {
     let status: StatusReply = http.get("/v1/status").await.json().await.unwrap();
     assert_eq!(status.format.unwrap().level, 1, "not even the format level");
     assert_eq!(quota(&http, "/v1/quotas").await["quotas"], json!([]));
-    // At a level that knows quotas it is declared first, and taken back.
+    // Once the format level supports quotas, a quota that is too low is declared first and then rolled back.
     set_quota(&http, "/v1/quotas/other", 1).await;
     let low = Refused { body: "{\"limit_bytes\": 99}".into(), ..refused("PUT", "/v1/quotas/t/", 409, "conflict") };
     let problem = http.refused(&low).await;

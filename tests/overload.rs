@@ -1,7 +1,7 @@
-//! What a running node does with more than it has room for: which requests it refuses, how it tells, what it goes on with.
+//! An overloaded node: which requests it rejects, with which response, and which it keeps serving.
 //!
-//! Method: limits are set low, and held full by requests that can't end yet; what is told by `/metrics` says when they are.
-//! Leaves out: rates and times under a real load; `scripts/overload` measures those.
+//! The tests set low limits, fill them with requests that can't finish yet, and wait for `/metrics` to show that.
+//! `scripts/overload` measures throughput and latency under real load.
 
 #[path = "support/http.rs"]
 #[allow(dead_code, reason = "each test file uses its part")]
@@ -22,17 +22,17 @@ use crate::support::PATIENCE;
 
 const MIB: usize = 1024 * 1024;
 
-/// What is answered whatever the load.
-const SPARED: [&str; 5] = ["/healthz", "/metrics", "/v1/status", "/v1/cluster", "/openapi.json"];
+/// Paths that are served under any load.
+const EXEMPT_PATHS: [&str; 5] = ["/healthz", "/metrics", "/v1/status", "/v1/cluster", "/openapi.json"];
 
-/// The value of one series of a node; 0 while it is not told.
+/// The value of a metric, or 0 if it is not exported yet.
 async fn series(http: &Http, name: &str) -> f64 {
     let text = http.get("/metrics").await.text().await.unwrap();
     let value = |line: &str| line.strip_prefix(name).and_then(|rest| rest.strip_prefix(' '))?.parse().ok();
     text.lines().find_map(value).unwrap_or(0.0)
 }
 
-/// Waits until a series has come this far.
+/// Waits until a metric is at least `least`.
 async fn reached(http: &Http, name: &str, least: f64) {
     let coming = async {
         while series(http, name).await < least {
@@ -43,9 +43,9 @@ async fn reached(http: &Http, name: &str, least: f64) {
 }
 
 /// One connection, kept over several requests.
-struct Wire(TcpStream);
+struct Connection(TcpStream);
 
-impl Wire {
+impl Connection {
     async fn open(http: &Http) -> Self {
         Self(TcpStream::connect(http.url.trim_start_matches("http://")).await.unwrap())
     }
@@ -70,7 +70,7 @@ impl Wire {
         tokio::time::timeout(PATIENCE, reading).await.expect("an answer comes")
     }
 
-    /// Reads a refusal, which must say that nothing was changed and when to come back.
+    /// Reads a 429 response, which must say that nothing was applied and when to retry.
     async fn refusal(&mut self) {
         let (status, head, body) = self.answer().await;
         let shown = String::from_utf8_lossy(&body).into_owned();
@@ -98,32 +98,32 @@ async fn refused(
     problem_of(response, 429, "too_many_requests", path).await
 }
 
-async fn all_spared_answer(http: &Http) {
-    for path in SPARED {
+async fn assert_exempt_paths_are_served(http: &Http) {
+    for path in EXEMPT_PATHS {
         assert_eq!(http.get(path).await.status(), 200, "{path}");
     }
 }
 
 #[tokio::test]
-async fn one_request_too_many_is_refused_on_a_connection_that_stays() {
+async fn a_request_over_the_limit_is_refused_and_its_connection_stays_open() {
     let node = support::single_node_with(|api| api.in_flight_max = 1).await;
     let http = Http::new(&node.url);
     http.put("k", "v").await;
-    let mut waiting = Wire::open(&http).await;
-    // It waits for a revision that comes past the edge, further down.
+    let mut waiting = Connection::open(&http).await;
+    // This read waits for a revision that the test writes below, bypassing the API.
     let next = http.revision().await + 1;
     waiting.send(format!("GET /v1/kv/k?min_revision={next} HTTP/1.1\r\nhost: x\r\nquorate-timeout: 60s\r\n\r\n")).await;
-    // The probe itself is one of the two.
+    // The metrics request is the second one in flight.
     reached(&http, "quorate_http_requests_in_flight", 2.0).await;
 
-    let mut crowd = Wire::open(&http).await;
+    let mut excess = Connection::open(&http).await;
     for _ in 0..3 {
-        crowd.send(put("other", "", 5) + "value").await;
-        crowd.refusal().await;
-        crowd.send("GET /v1/kv/k HTTP/1.1\r\nhost: x\r\n\r\n").await;
-        crowd.refusal().await;
+        excess.send(put("other", "", 5) + "value").await;
+        excess.refusal().await;
+        excess.send("GET /v1/kv/k HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        excess.refusal().await;
     }
-    all_spared_answer(&http).await;
+    assert_exempt_paths_are_served(&http).await;
     assert_eq!(http.get("/readyz").await.status(), 200);
     assert_eq!(series(&http, "quorate_http_requests_refused_total{reason=\"requests\"}").await, 6.0);
 
@@ -131,8 +131,8 @@ async fn one_request_too_many_is_refused_on_a_connection_that_stays() {
     let written = Txn { success: vec![written], ..Txn::default() };
     node.node.write(written, Principal::Anonymous, None, quorate::clock::now() + PATIENCE).await.unwrap();
     assert_eq!(waiting.answer().await.0, 200);
-    crowd.send(put("k", "", 5) + "value").await;
-    assert_eq!(crowd.answer().await.0, 200, "the place is free again");
+    excess.send(put("k", "", 5) + "value").await;
+    assert_eq!(excess.answer().await.0, 200, "the slot is free again");
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
     let value = vec![b'x'; 4 * MIB];
     let mut uploads = Vec::new();
     for upload in 0..4 {
-        let mut wire = Wire::open(&http).await;
+        let mut wire = Connection::open(&http).await;
         wire.send(put(&format!("large/{upload}"), "", value.len())).await;
         // All but the last byte: the memory is taken, and the request can't end.
         wire.send(&value[1..]).await;
@@ -152,21 +152,21 @@ async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
     reached(&http, bodies, 16.0 * MIB as f64).await;
     assert_eq!(series(&http, bodies).await, 16.0 * MIB as f64, "bounded, and counted");
 
-    let mut crowd = Wire::open(&http).await;
-    crowd.send(put("k", "expect: 100-continue\r\n", MIB)).await;
-    crowd.refusal().await;
-    let mut crowd = Wire::open(&http).await;
+    let mut excess = Connection::open(&http).await;
+    excess.send(put("k", "expect: 100-continue\r\n", MIB)).await;
+    excess.refusal().await;
+    let mut excess = Connection::open(&http).await;
     for _ in 0..2 {
-        crowd.send(put("k", "", MIB)).await;
-        crowd.send(vec![b'y'; MIB]).await;
-        crowd.refusal().await;
-        // Nobody knows how long this one gets.
-        crowd.send("PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n").await;
-        crowd.refusal().await;
+        excess.send(put("k", "", MIB)).await;
+        excess.send(vec![b'y'; MIB]).await;
+        excess.refusal().await;
+        // A chunked body, whose length is unknown.
+        excess.send("PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n").await;
+        excess.refusal().await;
     }
-    let told = refused(&http, "PUT", "/v1/kv/k", &[], vec![b'y'; MIB]).await.detail;
-    assert!(told.contains("request bodies"), "{told}");
-    all_spared_answer(&http).await;
+    let detail = refused(&http, "PUT", "/v1/kv/k", &[], vec![b'y'; MIB]).await.detail;
+    assert!(detail.contains("request bodies"), "{detail}");
+    assert_exempt_paths_are_served(&http).await;
     assert!(series(&http, "quorate_http_requests_refused_total{reason=\"body_bytes\"}").await >= 6.0);
     assert_eq!(http.get("/v1/kv/k").await.status(), 404, "nothing was changed by what was refused");
 
@@ -179,15 +179,15 @@ async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
 }
 
 #[tokio::test]
-async fn answers_that_nobody_takes_are_bounded_in_memory() {
+async fn unread_responses_use_bounded_memory() {
     // With this idle timeout the reader below never counts as stalled.
     let limits = (MIB, Duration::from_secs(3_600));
     let node = support::single_node_with(|api| (api.answer_bytes_max, api.idle_timeout) = limits).await;
     let http = Http::new(&node.url);
     http.put("large", vec![b'x'; 4 * MIB]).await;
     http.put("small", "v").await;
-    let mut idle = Wire::open(&http).await;
-    // More than the buffers of the system hold, so that an answer stays behind.
+    let mut idle = Connection::open(&http).await;
+    // More than the socket buffers hold, so that one response stays in memory.
     let requests = 16;
     idle.send("GET /v1/kv/large HTTP/1.1\r\nhost: x\r\n\r\n".repeat(requests)).await;
     let answers = "quorate_http_in_flight_bytes{kind=\"answers\"}";
@@ -204,7 +204,7 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, stuck).await.expect("the reader that does not read is waited for");
+    tokio::time::timeout(PATIENCE, stuck).await.expect("a response gets stuck in memory");
     assert_eq!(series(&http, answers).await, 4.0 * MIB as f64, "one alone may be larger than the limit");
 
     // A request waits for memory until its deadline is near.
@@ -224,7 +224,7 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
     assert_eq!(http.get("/v1/kv/new").await.status(), 404, "nothing was changed by what was refused");
     assert_eq!(http.get("/v1/kv/small").await.status(), 200);
     assert_eq!(http.send("HEAD", "/v1/kv/large", &[], "").await.status(), 200);
-    all_spared_answer(&http).await;
+    assert_exempt_paths_are_served(&http).await;
 
     assert!(unread.bytes().await.unwrap().len() > 4 * MIB);
     for number in 0..requests {
@@ -237,7 +237,7 @@ async fn answers_that_nobody_takes_are_bounded_in_memory() {
 
 #[tokio::test]
 async fn writes_that_would_wait_too_long_are_refused_soon() {
-    // The leader takes writes for a lease without a quorum: long enough to send it one.
+    // A leader without a quorum accepts writes until its lease ends. Long timers leave time to send one.
     let timers =
         Timers { election_min: Duration::from_secs(10), election_max: Duration::from_secs(20), ..Timers::default() };
     let mut cluster = support::cluster_with(3, timers).await;
@@ -247,22 +247,22 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
     }
     let http = Http::new(&cluster.nodes[leader].url);
     let limit = series(&http, "quorate_http_write_bytes_limit").await;
-    // Without a quorum it stays under way for as long as it is waited for.
-    let mut stuck = Wire::open(&http).await;
+    // Without a quorum, this write stays in flight until its timeout.
+    let mut stuck = Connection::open(&http).await;
     let size = limit as usize / 4 * 3;
     stuck.send(put("a", "quorate-timeout: 60s\r\n", size)).await;
     stuck.send(vec![b'x'; size]).await;
     reached(&http, "quorate_http_in_flight_bytes{kind=\"writes\"}", size as f64).await;
 
     let began = quorate::clock::now();
-    let mut crowd = Wire::open(&http).await;
+    let mut excess = Connection::open(&http).await;
     for timeout in ["60s", "1s", "1s"] {
-        crowd.send(put("b", &format!("quorate-timeout: {timeout}\r\n"), size)).await;
-        crowd.send(vec![b'y'; size]).await;
-        crowd.refusal().await;
+        excess.send(put("b", &format!("quorate-timeout: {timeout}\r\n"), size)).await;
+        excess.send(vec![b'y'; size]).await;
+        excess.refusal().await;
     }
-    let told = refused(&http, "PUT", "/v1/kv/b", &[], vec![b'y'; size]).await.detail;
-    assert!(told.contains("too many writes are in flight"), "{told}");
+    let detail = refused(&http, "PUT", "/v1/kv/b", &[], vec![b'y'; size]).await.detail;
+    assert!(detail.contains("too many writes are in flight"), "{detail}");
     assert!(began.elapsed() < PATIENCE / 2, "{:?}", began.elapsed());
     assert_eq!(series(&http, "quorate_http_requests_refused_total{reason=\"write_time\"}").await, 4.0);
     assert_eq!(http.get("/v1/kv/b?consistency=stale").await.status(), 404);
@@ -270,15 +270,15 @@ async fn writes_that_would_wait_too_long_are_refused_soon() {
 }
 
 #[tokio::test]
-async fn a_crowd_of_connections_does_not_shut_out_who_asks_how_the_node_does() {
+async fn monitoring_is_served_beyond_the_connection_limit() {
     let node = support::single_node_with(|api| api.connections_per_ip_max = 2).await;
     let http = Http::new(&node.url);
-    let mut held = [Wire::open(&http).await, Wire::open(&http).await];
+    let mut held = [Connection::open(&http).await, Connection::open(&http).await];
     for wire in &mut held {
         wire.send("GET /v1/kv/k HTTP/1.1\r\nhost: x\r\n\r\n").await;
         assert_eq!(wire.answer().await.0, 404);
     }
-    for path in SPARED {
+    for path in EXEMPT_PATHS {
         let response = http.get(path).await;
         assert_eq!(
             (response.status().as_u16(), header(response.headers(), "connection")),
@@ -287,12 +287,12 @@ async fn a_crowd_of_connections_does_not_shut_out_who_asks_how_the_node_does() {
         );
     }
     for (method, path) in [("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k"), ("GET", "/v1/kv"), ("POST", "/v1/txn")] {
-        let told = refused(&http, method, path, &[], "").await.detail;
-        assert!(told.contains("connections"), "{told}");
+        let detail = refused(&http, method, path, &[], "").await.detail;
+        assert!(detail.contains("connections"), "{detail}");
     }
     assert_eq!(series(&http, "quorate_http_requests_refused_total{reason=\"connections\"}").await, 4.0);
     for wire in &mut held {
         wire.send(put("k", "", 5) + "value").await;
-        assert!([200, 201].contains(&wire.answer().await.0), "who has a place keeps it");
+        assert!([200, 201].contains(&wire.answer().await.0), "an established connection keeps its slot");
     }
 }

@@ -1,8 +1,8 @@
-//! kill -9 against the sled engine: what was flushed is there, batches are whole, and what is lost is a tail.
+//! kill -9 against the sled engine: flushed batches survive, batches are atomic, and only a tail is lost.
 //!
-//! The test starts itself again as a child that commits numbered batches, flushes every few and says so. The parent kills
-//! it at a random moment, opens what is left, checks it, and lets the next child go on from there. The page cache survives
-//! a killed process: this shows the order and the wholeness of batches, not what a power cut does.
+//! The test re-executes itself as a child that commits numbered batches and prints each flush. The parent kills it at a
+//! random moment, checks the store, and lets the next child continue. The page cache survives a kill, so this tests the
+//! order and atomicity of batches, not a power cut.
 
 use std::io::{BufRead, BufReader};
 use std::ops::Bound;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// Tells the child where to write; its absence makes this process the parent.
 const DIRECTORY_VARIABLE: &str = "QUORATE_STORAGE_CRASH_DIRECTORY";
-/// Kills.
+/// The number of kills.
 const ROUNDS: u32 = 12;
 /// Writes of one batch: keys spread over the whole tree, so that a batch touches many leaves.
 const KEYS_PER_BATCH: u64 = 24;
@@ -26,7 +26,7 @@ const KEYS_PER_BATCH: u64 = 24;
 const SLOTS: u64 = 4_000;
 /// The newest batches that keep their log; each batch deletes that of an older one.
 const LOG_KEPT: u64 = 300;
-/// Batches behind each other that one flush covers, at most.
+/// The maximum number of batches per flush.
 const BATCHES_PER_FLUSH_MAX: u64 = 9;
 /// A child that was not killed by then stops itself.
 const BATCHES_MAX: u64 = 1_000_000;
@@ -60,7 +60,7 @@ fn batch(number: u64) -> Vec<Write> {
     writes
 }
 
-/// The newest batch in the store and every check of its state: exactly what the batches up to it leave behind.
+/// Returns the newest batch in the store, after checking that the state is exactly that of the batches up to it.
 fn checked_newest(engine: &dyn Engine) -> u64 {
     let scan = |prefix: &'static [u8], end: &'static [u8]| {
         let scan = Scan {
@@ -100,10 +100,10 @@ fn open(directory: &Path, config: &SledConfig) -> Box<dyn Engine> {
     if let Some(home) = encryption::directory_of(directory) {
         encryption::unlock(&home, Keyring::open(&home, &masters()).expect("its keyring"));
     }
-    storage::open(directory, config).expect("the store opens behind a kill")
+    storage::open(directory, config).expect("the store opens after a kill")
 }
 
-/// The child: goes on behind the newest batch until it is killed.
+/// The child: continues after the newest batch until it is killed.
 fn write_until_killed(directory: &Path) {
     let mut random = rand::rng();
     // Every other child reopens its store at each flush, so that kills also meet closing and opening.
@@ -130,7 +130,7 @@ fn start_child(directory: &Path) -> Child {
         .expect("start the child")
 }
 
-/// The number behind `flushed `. The test harness may print its own words in front of it.
+/// The number after `flushed `. The test harness may print its own output before it.
 fn flushed(line: &str) -> Option<u64> {
     line.split_once("flushed ").and_then(|(_, number)| number.trim().parse().ok())
 }
@@ -158,7 +158,7 @@ fn kill_writers(home: &TempDir) {
     for round in 0..ROUNDS {
         let mut child = start_child(&directory);
         let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-        // A random number of flushes, then a random moment in the work behind them.
+        // Wait for a random number of flushes.
         let mut newest_flushed = before;
         for _ in 0..random.random_range(1..=12) {
             newest_flushed = lines
@@ -167,17 +167,17 @@ fn kill_writers(home: &TempDir) {
                 .find_map(|line| flushed(&line))
                 .expect("the child flushes until it is killed");
         }
-        // Not a wait for something: the moment of the kill itself is what is drawn.
+        // Kill at a random moment.
         std::thread::sleep(Duration::from_micros(random.random_range(0..20_000)));
         child.kill().expect("kill");
         child.wait().expect("reap");
-        // What it still said before it died counts too.
+        // Include flushes that the child reported just before it died.
         newest_flushed = lines.map_while(Result::ok).filter_map(|line| flushed(&line)).last().unwrap_or(newest_flushed);
 
         let engine = open(&directory, &SledConfig::default());
         let newest = checked_newest(&*engine);
         assert!(newest >= newest_flushed, "round {round}: batch {newest_flushed} was flushed, only {newest} is left");
-        assert!(newest >= before, "round {round}: the store went back behind an earlier opening");
+        assert!(newest >= before, "round {round}: the store is older than at an earlier opening");
         before = newest;
     }
     assert!(before > u64::from(ROUNDS), "the children got nothing done");

@@ -1,5 +1,4 @@
-//! The engines against the contract: the conformance suite on both, random histories against a model, and what belongs to
-//! one engine only.
+//! Storage engines: the conformance suite, random histories against a model, and engine-specific behaviour.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -40,7 +39,7 @@ impl Medium for Directory {
     }
 }
 
-/// The same with its keys.
+/// A directory with an encrypted store, and its keyring.
 struct Encrypted(Directory, Arc<Keyring>);
 
 impl Encrypted {
@@ -65,7 +64,7 @@ fn encrypted_sled_conforms() {
 }
 
 #[test]
-fn below_an_encrypted_store_no_row_is_readable_none_changes_unseen_and_none_stays_for_ever() {
+fn an_encrypted_store_hides_its_rows_detects_tampering_and_frees_deleted_rows() {
     let all = |engine: &dyn Engine| {
         let (start, end) = (Bound::Unbounded, Bound::Unbounded);
         engine.scan(Scan { start, end, order: Order::Ascending, limit: ENDLESS, bytes_max: ENDLESS })
@@ -112,7 +111,7 @@ fn memory_conforms() {
     conformance::check(|| Disk(MemoryEngine::new()));
 }
 
-/// A part of such a disk, between two rows that are not in it.
+/// A section of an in-memory engine, between two rows that are outside it.
 struct Part(MemoryEngine);
 
 impl Medium for Part {
@@ -181,7 +180,7 @@ fn a_failed_flush_makes_nothing_durable_and_stays_failed_until_the_crash() {
     disk.fail(FaultPoint::Flush, 1);
     assert!(matches!(disk.flush(), Err(Error::Io { .. })));
     assert!(matches!(disk.flush(), Err(Error::Io { .. })));
-    assert!(matches!(disk.get(b"a"), Err(Error::Io { .. })), "memory may not be believed any more");
+    assert!(matches!(disk.get(b"a"), Err(Error::Io { .. })), "reads fail after a failed flush");
     assert_eq!(disk.crash(0), 0);
     assert_eq!(disk.get(b"a").expect("get"), None);
     disk.flush().expect("flush");
@@ -226,7 +225,7 @@ fn threads_that_come_and_go_share_one_engine() {
     assert_eq!(names(&engine).len(), 32);
 }
 
-/// The files of a store, smallest first, each with its path below the directory.
+/// The files below a directory, sorted by path.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).expect("a directory") {
@@ -241,13 +240,13 @@ fn modified(file: &Path) -> SystemTime {
     std::fs::metadata(file).and_then(|metadata| metadata.modified()).expect("a time")
 }
 
-/// Gives a file these bytes and this time.
+/// Sets a file's contents and modification time.
 fn replace(file: &Path, bytes: &[u8], modified: SystemTime) {
     std::fs::write(file, bytes).expect("write");
     File::options().write(true).open(file).and_then(|file| file.set_modified(modified)).expect("set the time");
 }
 
-/// Copies a store as a careful tool does: with the times of its files.
+/// Copies a store, preserving modification times.
 fn copy_store(from: &Path, to: &Path) {
     for source in files(from) {
         let path = to.join(source.strip_prefix(from).expect("below the root"));
@@ -257,7 +256,7 @@ fn copy_store(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_damaged_store_is_refused_or_an_older_one_but_never_wrong() {
+fn a_corrupt_store_is_refused_or_opens_at_an_older_state_but_returns_no_wrong_data() {
     let pristine = Directory::new();
     let engine = pristine.open().expect("open");
     for number in 0..1_000_u32 {
@@ -278,7 +277,7 @@ fn a_damaged_store_is_refused_or_an_older_one_but_never_wrong() {
             let copy = Directory::new();
             let target = copy.0.path().join("state");
             copy_store(&root, &target);
-            // Bytes that rot leave the time as it is.
+            // Bit rot does not change the modification time.
             replace(&target.join(file.strip_prefix(&root).expect("below the root")), &damaged, modified(&file));
             let verify = SledConfig { verify: true, ..SledConfig::default() };
             let engine = match SledEngine::open(&target, &verify) {
@@ -286,7 +285,7 @@ fn a_damaged_store_is_refused_or_an_older_one_but_never_wrong() {
                 Err(Error::Damaged(_)) => continue,
                 Err(other) => panic!("{} is damaged: {other}", file.display()),
             };
-            // What damage cuts off sled's own log opens as an older store; what is there must be right.
+            // Corruption that truncates sled's own log yields an older state, whose data must be correct.
             for number in 0..1_000_u32 {
                 let key = Bytes::from(format!("key-{number:05}"));
                 let value = engine.get(&key).expect("a verified store can be read");
@@ -312,7 +311,7 @@ fn a_store_killed_before_it_made_its_next_log_keeps_everything() {
         let batch = (0..200).map(|part| Write::Put(format!("{number}-{part:03}").into(), Bytes::from(vec![b'x'; 40])));
         engine.commit(batch.collect()).expect("commit");
         drop(engine);
-        // The next opening moves the log into a snapshot and makes an empty log; then comes the kill.
+        // Opening moves the log into a snapshot and creates an empty log. Simulate a kill between the two.
         drop(directory.open().expect("open"));
         let logs = metadata_files(&directory, "log_");
         assert!(!logs.is_empty());
@@ -324,7 +323,7 @@ fn a_store_killed_before_it_made_its_next_log_keeps_everything() {
 }
 
 #[test]
-fn a_store_without_its_metadata_snapshot_is_damaged() {
+fn a_store_without_its_metadata_snapshot_is_corrupt() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
     engine.commit(vec![put("a")]).expect("commit");
@@ -336,7 +335,7 @@ fn a_store_without_its_metadata_snapshot_is_damaged() {
     assert!(matches!(refused, Err(Error::Damaged(_))), "{refused:?}");
 }
 
-/// Overwrites rows of one size, so that their leaves take turns in the same slots, a flush every few.
+/// Overwrites rows of one size, so that their leaves reuse the same slots. Flushes after each round.
 fn overwrite(engine: &SledEngine, rounds: std::ops::Range<usize>) {
     for round in rounds {
         let row = |at: usize| {
@@ -347,12 +346,12 @@ fn overwrite(engine: &SledEngine, rounds: std::ops::Range<usize>) {
     }
 }
 
-/// A store of which a copy was made, and which was then written to and closed: the copy, and it.
+/// Returns an earlier copy of a store, and the store itself after more writes and a close.
 fn earlier_and_now() -> (Directory, Directory) {
     let (earlier, now) = (Directory::new(), Directory::new());
     let engine = now.open().expect("open");
     overwrite(&engine, 0..20);
-    // The metadata log goes on in the same file only while the store is open.
+    // Copy while the store is open: only then does the metadata log continue in the same file.
     copy_store(&now.0.path().join("state"), &earlier.0.path().join("state"));
     overwrite(&engine, 20..40);
     drop(engine);
@@ -387,7 +386,7 @@ fn an_earlier_copy_of_one_file_of_a_store_is_noticed_before_it_is_read() {
 #[test]
 fn a_store_that_was_copied_with_its_times_or_has_no_stamps_yet_opens() {
     let (earlier, now) = earlier_and_now();
-    // As a kill between two flushes leaves it; as it was closed; as an older program closed it.
+    // Three cases: killed between two flushes, closed cleanly, and closed by a version without stamps.
     for (from, stamped) in [(&earlier, true), (&now, true), (&now, false)] {
         let copy = Directory::new();
         let (from, to) = (from.0.path().join("state"), copy.0.path().join("state"));
@@ -424,18 +423,18 @@ fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
     }
 }
 
-/// Tells the test below that it is the process that is to hang.
+/// Set in the child process whose read is to hang.
 const ENDLESS_VARIABLE: &str = "QUORATE_STORAGE_ENDLESS";
 
-/// Puts all leaves of an earlier day back into a store that has no stamps, and reads it.
+/// Puts outdated leaves into a store without stamps and reads it, which makes sled loop forever.
 #[expect(clippy::exit, reason = "the thread that reads never ends")]
-fn read_what_is_endless() {
+fn read_until_stuck() {
     let (earlier, now) = earlier_and_now();
     let (earlier, now) = (earlier.0.path().join("state"), now.0.path().join("state"));
     for file in files(&earlier.join("slabs")) {
         let target = now.join(file.strip_prefix(&earlier).expect("below the root"));
         let (mut old, new) = (std::fs::read(&file).expect("read"), std::fs::read(&target).expect("read"));
-        // A slot that is missing would be an error, and not what this is about.
+        // Keep the file's length: a missing slot would cause an ordinary error instead.
         old.extend_from_slice(&new[old.len().min(new.len())..]);
         std::fs::write(&target, old).expect("write");
     }
@@ -443,7 +442,7 @@ fn read_what_is_endless() {
     let config = SledConfig {
         endless_after: Duration::from_millis(300),
         on_endless: |_, error| {
-            println!("told: {error}");
+            println!("reported: {error}");
             std::process::exit(i32::from(!matches!(error, Error::Damaged(_))));
         },
         ..SledConfig::default()
@@ -460,20 +459,20 @@ fn read_what_is_endless() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_read_that_never_comes_back_is_told_as_damage() {
+fn a_read_that_never_returns_is_reported_as_corruption() {
     if std::env::var_os(ENDLESS_VARIABLE).is_some() {
-        read_what_is_endless();
+        read_until_stuck();
     }
     let child = std::process::Command::new(std::env::current_exe().expect("the path of this test"))
-        .args(["--exact", "a_read_that_never_comes_back_is_told_as_damage", "--nocapture"])
+        .args(["--exact", "a_read_that_never_returns_is_reported_as_corruption", "--nocapture"])
         .env(ENDLESS_VARIABLE, "1")
         .output()
         .expect("run the child");
-    let told = String::from_utf8_lossy(&child.stdout);
-    assert!(child.status.success() && told.contains("is stuck in a call"), "{told} {child:?}");
+    let stdout = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success() && stdout.contains("is stuck in a call"), "{stdout} {child:?}");
 }
 
-/// A step of a random history. Keys are drawn from few, so that histories meet themselves.
+/// A step of a random history. There are few keys, so that steps overlap.
 #[derive(Debug, Clone)]
 enum Step {
     Commit(Vec<(u16, Option<u8>)>),
@@ -539,7 +538,7 @@ fn replay<M: Medium>(medium: &M, history: Vec<Step>) {
             }
         }
     }
-    let engine = engine.expect("open behind the last step");
+    let engine = engine.expect("open after the last step");
     for number in 0..600 {
         assert_eq!(engine.get(&key_of(number)).expect("get"), model.get(&key_of(number)).cloned());
     }
@@ -578,7 +577,7 @@ fn noise(seed: usize, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_leaf_that_sled_cuts_is_noticed_by_the_flush_that_wrote_it() {
+fn a_leaf_that_sled_truncates_is_detected_by_the_flush_that_wrote_it() {
     let directory = Directory::new();
     let engine = directory.open().unwrap();
     let row = |at: usize, len: usize| Write::Put(format!("row {at}").into(), noise(at, len).into());

@@ -83,14 +83,14 @@ async fn a_jwt_user_is_authenticated_rate_limited_and_audited_across_members() {
     assert_eq!(records.len(), 1, "{text}");
     assert_eq!((&records[0]["node"], &records[0]["status"]), (&json!("n2"), &json!(201)));
     let verified = quorate(&endpoint, &root, &["audit", "verify", "--output", "json"]);
-    let logs = String::from_utf8_lossy(&verified.stdout).into_owned();
-    assert!(verified.status.success() && logs.lines().count() == 3, "{logs}");
+    let chains = String::from_utf8_lossy(&verified.stdout).into_owned();
+    assert!(verified.status.success() && chains.lines().count() == 3, "{chains}");
     let hash =
-        serde_json::from_str::<Value>(logs.lines().nth(1).unwrap()).unwrap()["hash"].as_str().unwrap().to_owned();
+        serde_json::from_str::<Value>(chains.lines().nth(1).unwrap()).unwrap()["hash"].as_str().unwrap().to_owned();
 
     let secrets = [root.splitn(3, '_').nth(2).unwrap(), ada.rsplit('.').next().unwrap()];
     for node in &cluster.nodes {
-        assert!(secrets.iter().all(|secret| !node.said().contains(secret)), "{} logs secrets", node.name);
+        assert!(secrets.iter().all(|secret| !node.logs().contains(secret)), "{} logs secrets", node.name);
     }
 
     // Tamper with a node's audit log: attribute one of ada's records to bob.
@@ -129,8 +129,9 @@ async fn all_members_reject_the_same_writes_when_authentication_is_enabled_under
     });
     let enable = async {
         load.acknowledged(100).await;
-        let order = http().post(cluster.nodes[1].url("/v1/auth/enable")).json(&json!({"user": "root", "token": token}));
-        assert_eq!(order.send().await.unwrap().status(), 201);
+        let admin_request =
+            http().post(cluster.nodes[1].url("/v1/auth/enable")).json(&json!({"user": "root", "token": token}));
+        assert_eq!(admin_request.send().await.unwrap().status(), 201);
     };
     let (refused, ()) = tokio::join!(futures::future::join_all(anonymous), enable);
     // Replaying the log must give the same results as the first time.

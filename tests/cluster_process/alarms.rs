@@ -20,11 +20,11 @@ fn alarms(node: &Member, flags: &[&str]) -> String {
 async fn await_alarm_output(node: &Member, what: &[&str]) {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let said = alarms(node, &[]);
-        if what.iter().all(|what| said.contains(what)) {
+        let output = alarms(node, &[]);
+        if what.iter().all(|what| output.contains(what)) {
             return;
         }
-        assert!(Instant::now() < deadline, "no {what:?}: {said}");
+        assert!(Instant::now() < deadline, "no {what:?}: {output}");
         sleep(POLL).await;
     }
 }
@@ -33,15 +33,15 @@ async fn await_alarm_output(node: &Member, what: &[&str]) {
 async fn await_no_alarms(node: &Member) {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let said = alarms(node, &["--output", "json"]);
-        let reply = serde_json::Deserializer::from_str(&said).into_iter::<AlarmsReply>().next();
+        let output = alarms(node, &["--output", "json"]);
+        let reply = serde_json::Deserializer::from_str(&output).into_iter::<AlarmsReply>().next();
         if let Some(Ok(AlarmsReply { alarms, silent })) = reply
             && silent.is_empty()
             && alarms.iter().all(|alarm| alarm.name.starts_with("disk_"))
         {
             return;
         }
-        assert!(Instant::now() < deadline, "{said}");
+        assert!(Instant::now() < deadline, "{output}");
         sleep(POLL).await;
     }
 }

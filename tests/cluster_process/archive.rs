@@ -224,8 +224,9 @@ async fn a_first_start_warns_of_a_misspelled_variable_but_not_of_corruption() {
     let archived = Archived::start_as("flush_interval = '100ms'", &Settings { env, ..Settings::default() }).await;
     archived.until("the archive exists", |info| info.active.is_some() && info.full.is_some()).await;
     for node in &archived.cluster.nodes {
-        let said = node.said();
-        let warnings: Vec<_> = said.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
+        let logs = node.logs();
+        let warnings: Vec<_> =
+            logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR ")).collect();
         assert!(warnings.iter().any(|line| line.contains("QUORATE_DATADIR")), "{warnings:#?}");
         let reports_corruption = |line: &&str| CORRUPTION_LOG_TARGETS.iter().any(|who| line.contains(who));
         let damage: Vec<_> =
@@ -314,7 +315,9 @@ async fn an_offsite_write_is_acknowledged_only_after_it_is_archived() {
 #[apply(concurrent_test!)]
 async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
-    archived.until("the target is healthy", |info| info.active.is_some() && info.troubles.is_empty() && info.full.is_some()).await;
+    archived
+        .until("the target is healthy", |info| info.active.is_some() && info.troubles.is_empty() && info.full.is_some())
+        .await;
     assert_eq!(alarms(&archived.cluster.nodes[0]).await, Vec::<String>::new());
     let outage = StoreOutage::begin(&archived.folder);
     let mut load = Load::start(&archived.cluster.endpoints(), 2);
@@ -369,7 +372,10 @@ async fn an_emptied_archive_raises_an_alarm_and_confirms_no_write_until_it_is_re
         assert!(machine.reader().view().get(&Key::new(key.to_owned()).unwrap()).unwrap().is_some(), "{key}");
     }
     let active = alarms(&archived.cluster.nodes[2]).await;
-    assert!(active.contains(&"backup_lost".to_owned()), "the alarm must outlast the start of a new archive: {active:?}");
+    assert!(
+        active.contains(&"backup_lost".to_owned()),
+        "the alarm must outlast the start of a new archive: {active:?}"
+    );
 }
 
 #[apply(concurrent_test!)]

@@ -28,8 +28,8 @@ pub(crate) fn quorate(home: &Path, line: &str) -> String {
 }
 
 fn bundle(home: &Path, name: &str, more: &str) -> Bundle {
-    let said = quorate(home, &format!("doctor --bundle {name}{more}"));
-    assert!(said.contains("it has no tokens"), "{said}");
+    let printed = quorate(home, &format!("doctor --bundle {name}{more}"));
+    assert!(printed.contains("it has no tokens"), "{printed}");
     Bundle::unpack(&fs::read(home.join(name)).unwrap())
 }
 

@@ -192,7 +192,7 @@ async fn a_partial_snapshot_is_deleted_once_the_member_catches_up_from_the_log()
     cluster.nodes[behind].ready().await;
     let deadline = Instant::now() + PATIENCE;
     while left.exists() {
-        assert!(Instant::now() < deadline, "it is still there: {}", cluster.nodes[behind].said());
+        assert!(Instant::now() < deadline, "it is still there: {}", cluster.nodes[behind].logs());
         sleep(POLL).await;
     }
     cluster.converged().await;
@@ -209,15 +209,15 @@ async fn installing_a_snapshot_and_shutting_down_log_no_errors() {
     cluster.nodes[behind].start();
     cluster.nodes[behind].ready().await;
     cluster.converged().await;
-    assert!(cluster.nodes[behind].said().contains("installing a snapshot from the leader"));
+    assert!(cluster.nodes[behind].logs().contains("installing a snapshot from the leader"));
     // Stop the leader last, so that it calls members that have stopped.
     let count = cluster.nodes.len();
     for after in 1..=count {
         assert!(cluster.nodes[(leader + after) % count].terminate().await.success());
     }
     for node in &cluster.nodes {
-        let said = node.said();
-        let errors: Vec<_> = said.lines().filter(|line| line.contains(" ERROR ")).collect();
+        let logs = node.logs();
+        let errors: Vec<_> = logs.lines().filter(|line| line.contains(" ERROR ")).collect();
         assert!(errors.is_empty(), "{}: {errors:#?}", node.name);
     }
 }

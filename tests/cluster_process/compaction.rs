@@ -15,8 +15,8 @@ async fn get(node: &Member, query: &str) -> (u16, String) {
 }
 
 async fn compact(node: &Member, revision: u64) -> (u16, String) {
-    let order = http().post(node.url("/v1/compact")).json(&json!({"revision": revision}));
-    let answer = order.timeout(PATIENCE).send().await.unwrap();
+    let request = http().post(node.url("/v1/compact")).json(&json!({"revision": revision}));
+    let answer = request.timeout(PATIENCE).send().await.unwrap();
     (answer.status().as_u16(), answer.text().await.unwrap())
 }
 

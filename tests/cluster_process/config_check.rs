@@ -41,8 +41,8 @@ async fn the_check_rejects_what_serve_rejects() {
     for text in [valid.clone(), format!("\u{feff}{}", valid.replace('\n', "\r\n"))] {
         assert_eq!(check(dir, &text), (Some(0), "node.toml is valid for node n1\n".to_owned()));
     }
-    let (code, said) = quorate(dir, &[], "config check /dev/zero");
-    assert!(code == Some(2) && said.contains("more than the maximum"), "{said}");
+    let (code, output_text) = quorate(dir, &[], "config check /dev/zero");
+    assert!(code == Some(2) && output_text.contains("more than the maximum"), "{output_text}");
     let taken_port = format!("probe_listen = '{}'", taken.local_addr().unwrap());
     for (line, words) in [
         ("rtt = 'soon'", "node.toml:6: "),
@@ -62,11 +62,11 @@ async fn the_check_rejects_what_serve_rejects() {
     }
     assert!(!dir.join("data").exists());
     assert_both_reject(dir, &node, "has no identity");
-    let (code, said) = check(dir, &valid.replace("'data'", "'junk/data'"));
-    assert!(code == Some(2) && said.contains("junk is not a directory"), "{said}");
+    let (code, output_text) = check(dir, &valid.replace("'data'", "'junk/data'"));
+    assert!(code == Some(2) && output_text.contains("junk is not a directory"), "{output_text}");
 
-    let (code, said) = check(dir, &format!("{valid}{taken_port}\nencryption_key_from = 'junk'"));
-    assert!(code == Some(2) && said.ends_with("node.toml has 2 problems\n"), "{said}");
+    let (code, output_text) = check(dir, &format!("{valid}{taken_port}\nencryption_key_from = 'junk'"));
+    assert!(code == Some(2) && output_text.ends_with("node.toml has 2 problems\n"), "{output_text}");
     assert_eq!(quorate(dir, &[], "config check node.toml --settings-only").0, Some(0));
     assert_eq!(quorate(dir, &[], "config check absent.toml").0, Some(2));
 }
@@ -82,8 +82,11 @@ async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory(
         node.client_addr, node.peer_addr
     );
     let valid = format!("{plain}encryption_key_from = '{key}'");
-    let (code, said) = check(dir, &valid);
-    assert!(code == Some(0) && said.contains("is in use; assuming that the running node has it"), "{said}");
+    let (code, output_text) = check(dir, &valid);
+    assert!(
+        code == Some(0) && output_text.contains("is in use; assuming that the running node has it"),
+        "{output_text}"
+    );
     assert!(node.terminate().await.success());
 
     let before = contents(&node.dir);
@@ -94,8 +97,8 @@ async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory(
     assert_both_reject(dir, &valid.replace("name = 'n1'", "name = 'n2'"), "belongs to node n1");
 
     std::fs::remove_dir_all(node.dir.join("log")).unwrap();
-    let (code, said) = check(dir, &valid);
-    assert!(code == Some(0) && said.contains("warning: n1 has lost its log"), "{said}");
+    let (code, output_text) = check(dir, &valid);
+    assert!(code == Some(0) && output_text.contains("warning: n1 has lost its log"), "{output_text}");
     assert_eq!(check(dir, &format!("{valid}\nrejoin = false")).0, Some(2));
 }
 
@@ -103,8 +106,8 @@ async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory(
 async fn the_example_is_completed_by_flags_and_variables_as_for_serve() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path();
-    let (code, said) = check(dir, &quorate(dir, &[], "config example").1);
-    assert!(code == Some(2) && said.contains("--name is missing"), "{said}");
+    let (code, output_text) = check(dir, &quorate(dir, &[], "config example").1);
+    assert!(code == Some(2) && output_text.contains("--name is missing"), "{output_text}");
     let line = "config check node.toml --settings-only --data-dir data --output json";
     let expected = "{\"file\":\"node.toml\",\"name\":\"n7\",\"warnings\":[]}\n";
     assert_eq!(quorate(dir, &[("QUORATE_NAME", "n7")], line), (Some(0), expected.to_owned()));

@@ -22,8 +22,8 @@ async fn a_restore_gets_the_credentials_of_a_context_only_at_its_endpoints() {
     let restore = format!("restore --yes --from {archive} --prefix a/ --replace --into");
     for (more, code, why) in [("", 1, "authentication required"), (" --context test", 2, "not an endpoint of")] {
         let output = run(home, &format!("{restore} {other}{more}"));
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(code) && said.contains(why), "{more}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && stderr.contains(why), "{more}: {stderr}");
     }
     quorate(home, &format!("{restore} {own}"));
     assert_eq!(quorate(home, "get a/1"), "archived");

@@ -67,7 +67,7 @@ async fn sigterm_shuts_a_node_down_cleanly_under_load() {
     let follower = cluster.follower().await;
     for at in [follower, cluster.leader().await] {
         let status = cluster.nodes[at].terminate().await;
-        assert_eq!(status.code(), Some(0), "{}", cluster.nodes[at].said());
+        assert_eq!(status.code(), Some(0), "{}", cluster.nodes[at].logs());
         load.acknowledged(200).await;
         cluster.nodes[at].start();
         cluster.nodes[at].ready().await;
@@ -77,8 +77,8 @@ async fn sigterm_shuts_a_node_down_cleanly_under_load() {
     cluster.nodes.iter_mut().for_each(|node| node.signal("TERM"));
     for node in &mut cluster.nodes {
         let status = node.ended().await;
-        assert_eq!(status.code(), Some(0), "{}", node.said());
-        assert!(!node.said().contains("panicked"), "{}", node.said());
+        assert_eq!(status.code(), Some(0), "{}", node.logs());
+        assert!(!node.logs().contains("panicked"), "{}", node.logs());
     }
     let outcomes = load.stop().await;
     cluster.start_all().await;

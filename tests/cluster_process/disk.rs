@@ -91,9 +91,10 @@ impl Disk {
 
     pub(crate) fn set(&self, fault: Fault) {
         let contents = match fault {
-            Fault::SyncDelay(number) | Fault::FreeBytes(number) | Fault::KillAfter(number) | Fault::ClockAhead(number) => {
-                number.to_string()
-            }
+            Fault::SyncDelay(number)
+            | Fault::FreeBytes(number)
+            | Fault::KillAfter(number)
+            | Fault::ClockAhead(number) => number.to_string(),
             _ => String::new(),
         };
         // Rename, so that the library never sees a partial file.

@@ -12,12 +12,12 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 /// Checks that the process exits because of a log I/O failure.
 async fn assert_exits_on_log_failure(node: &mut Member) {
     let status = node.ended().await;
-    let said = node.said();
-    let last = said.lines().last().unwrap_or_default();
-    assert_eq!(status.code(), Some(4), "{said}");
+    let logs = node.logs();
+    let last = logs.lines().last().unwrap_or_default();
+    assert_eq!(status.code(), Some(4), "{logs}");
     assert!(last.starts_with("quorate: exiting after a local failure: "), "{last}");
     assert!(last.contains("log"), "{last}");
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!logs.contains("panicked"), "{logs}");
 }
 
 #[apply(concurrent_test!)]
@@ -113,9 +113,9 @@ async fn a_start_with_too_few_file_handles_is_refused_and_leaves_the_state_as_it
         std::fs::read_dir(node.dir.join("state")).unwrap().map(|entry| entry.unwrap().file_name()).collect()
     };
     let before = generations(node);
-    let (code, said) = node.refusal().await;
-    assert!(code == Some(2) && said.contains("the open file limit is 60,"), "{code:?}: {said}");
-    assert!(said.contains("nothing was changed") && said.contains("LimitNOFILE="), "{said}");
+    let (code, logs) = node.refusal().await;
+    assert!(code == Some(2) && logs.contains("the open file limit is 60,"), "{code:?}: {logs}");
+    assert!(logs.contains("nothing was changed") && logs.contains("LimitNOFILE="), "{logs}");
     node.settings.prelude = None;
     assert_eq!(generations(node), before, "another state was begun");
     node.start();

@@ -15,9 +15,9 @@ use crate::archive::Archived;
 use crate::catch_up::{counter, put};
 use crate::crashes::WRITERS;
 use crate::load::Load;
-use crate::membership::order;
+use crate::membership::admin_request;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{recover, await_log};
+use crate::recovering::{await_log, recover};
 use crate::returning::returned;
 
 const FLAG: &str = "--encryption-key-from";
@@ -88,7 +88,7 @@ async fn assert_secrets(node: &Member) {
 #[apply(concurrent_test!)]
 async fn a_cluster_is_encrypted_member_by_member_and_no_file_reveals_a_key_or_a_value() {
     let mut cluster = Cluster::start(&Settings::flags(&["--snapshot-log-bytes", "64KiB"])).await;
-    order(&cluster.nodes[0], "PUT", "/v1/quotas/s/", r#"{"limit_bytes":100000}"#).await;
+    admin_request(&cluster.nodes[0], "PUT", "/v1/quotas/s/", r#"{"limit_bytes":100000}"#).await;
     put_secrets(&cluster.nodes[0]).await;
     let (written, deadline) = (cluster.converged().await.applied_index, Instant::now() + PATIENCE);
     for node in &cluster.nodes {
@@ -106,8 +106,8 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_reveals_a_key_or_a_
         node.terminate().await;
         assert!(readable(&node.dir).contains(&"state".to_owned()), "the search finds no plaintext");
         encrypt(node, &source(at as u8));
-        let (code, said) = node.refusal().await;
-        assert!(code == Some(2) && said.contains("only be enabled on an empty directory"), "{said}");
+        let (code, logs) = node.refusal().await;
+        assert!(code == Some(2) && logs.contains("only be enabled on an empty directory"), "{logs}");
         for path in fs::read_dir(&node.dir).unwrap().map(|entry| entry.unwrap().path()) {
             if !KEPT.iter().any(|kept| path.ends_with(kept)) {
                 fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).unwrap();
@@ -159,7 +159,7 @@ async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_chan
     let outcomes = load.stop().await;
 
     let node = &mut cluster.nodes[0];
-    assert!(!node.said().contains(&key(1)) && !node.said().contains(&key(2)));
+    assert!(!node.logs().contains(&key(1)) && !node.logs().contains(&key(2)));
     let contents = |dir: &Path| files(dir).into_iter().map(|file| (fs::read(&file).unwrap(), file)).collect::<Vec<_>>();
     let (before, keyring, aside) = (contents(&node.dir), node.dir.join("keyring"), file.with_file_name("aside"));
     for (has_keyring, flags, expected) in [
@@ -172,9 +172,9 @@ async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_chan
         let place = if has_keyring { &keyring } else { &aside };
         fs::rename(&keyring, place).unwrap();
         node.settings = Settings::flags(flags);
-        let (code, said) = node.refusal().await;
+        let (code, logs) = node.refusal().await;
         fs::rename(place, &keyring).unwrap();
-        assert!(code == Some(2) && said.contains(expected), "{flags:?}: {code:?} {said}");
+        assert!(code == Some(2) && logs.contains(expected), "{flags:?}: {code:?} {logs}");
         assert!(contents(&node.dir) == before, "{flags:?}");
     }
     node.settings = Settings { env: vec![("DATA_KEY".into(), key(2))], ..Settings::flags(&[FLAG, "env:DATA_KEY"]) };
@@ -192,8 +192,8 @@ async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_arc
     get(&archived.cluster.nodes[0], "/v1/snapshot").await;
     archived.cluster.nodes.iter_mut().for_each(Member::kill);
     let survivor = archived.cluster.nodes.swap_remove(0);
-    let (code, said) = recover(&survivor, &[]).unwrap_err();
-    assert!(code == Some(2) && said.contains("is encrypted"), "{said}");
+    let (code, logs) = recover(&survivor, &[]).unwrap_err();
+    assert!(code == Some(2) && logs.contains("is encrypted"), "{logs}");
     let snapshot = recover(&survivor, &[FLAG, &source(1)]).unwrap()["snapshot"].as_str().unwrap().to_owned();
     let mut nodes = Vec::new();
     // An archive does not depend on the nodes' encryption key.
@@ -230,9 +230,9 @@ async fn an_encrypted_directory_of_the_first_format_opens_whole() {
     assert_secrets(node).await;
     assert_eq!(get(node, "/v1/kv/logged").await, "behind the snapshot");
     assert!(
-        !node.said().contains("rebuilding")
-            && !["skipping a", "ignoring the unreadable"].iter().any(|line| node.said().contains(line)),
+        !node.logs().contains("rebuilding")
+            && !["skipping a", "ignoring the unreadable"].iter().any(|line| node.logs().contains(line)),
         "{}",
-        node.said()
+        node.logs()
     );
 }

@@ -36,8 +36,8 @@ fn client() -> reqwest::Client {
     client_builder().build().unwrap()
 }
 
-/// The median time of a request; all must succeed. One that was refused for want of a quorum is asked again: on a machine that
-/// keeps a leader from running for half a second that may be.
+/// The median latency of a request, which must succeed. `no_quorum` is retried, because a busy machine may stall the
+/// leader for half a second.
 pub(crate) async fn median(samples: usize, mut request: impl FnMut(usize) -> reqwest::RequestBuilder) -> Duration {
     let (mut times, mut refused) = (Vec::new(), 0);
     while times.len() < samples {
@@ -56,11 +56,10 @@ pub(crate) async fn median(samples: usize, mut request: impl FnMut(usize) -> req
     times[times.len() / 2]
 }
 
-/// How often a time that is too long is measured again. What else a machine does only adds to it, and not each time; a round
-/// trip too many is there each time.
+/// The attempts at a measurement. Load on the machine slows down some attempts; an extra round trip slows down all.
 const TRIES: usize = 5;
 
-/// The least median of some tries, no more than it takes to find one that is not above `enough`.
+/// The lowest median of several attempts. Stops at the first one that is at most `enough`.
 pub(crate) async fn least_median(
     samples: usize,
     enough: Duration,
@@ -193,7 +192,12 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
     }
     links.heal();
     let outcomes = load.stop().await;
-    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
+    assert!(
+        outcomes.refused.is_empty() && outcomes.unknown.is_empty(),
+        "{:?} {:?}",
+        outcomes.refused,
+        outcomes.unknown
+    );
     cluster.converged().await;
     outcomes.check(&cluster).await;
     Ok(())

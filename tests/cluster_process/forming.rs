@@ -12,8 +12,8 @@ use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 async fn alive(node: &mut Member) {
     let deadline = Instant::now() + PATIENCE;
     while http().get(node.url("/healthz")).send().await.is_err() {
-        assert!(node.is_running(), "{}", node.said());
-        assert!(Instant::now() < deadline, "{}", node.said());
+        assert!(node.is_running(), "{}", node.logs());
+        assert!(Instant::now() < deadline, "{}", node.logs());
         sleep(POLL).await;
     }
 }
@@ -29,9 +29,9 @@ async fn cluster_ids(cluster: &Cluster) -> Vec<u64> {
 
 /// Checks that the process refuses to start, with a one-line error.
 async fn refused(node: &mut Member, expected: &str) {
-    let (code, said) = node.refusal().await;
-    assert_eq!((code, said.lines().count()), (Some(2), 1), "{said}");
-    assert!(said.starts_with("quorate: ") && said.contains(expected), "{said}");
+    let (code, logs) = node.refusal().await;
+    assert_eq!((code, logs.lines().count()), (Some(2), 1), "{logs}");
+    assert!(logs.starts_with("quorate: ") && logs.contains(expected), "{logs}");
 }
 
 #[apply(concurrent_test!)]
@@ -51,7 +51,7 @@ async fn a_cluster_bootstraps_in_any_order_and_only_once() {
     // Restart with `--initial-cluster`, then without it.
     for _ in 0..2 {
         for node in &mut cluster.nodes {
-            assert_eq!(node.terminate().await.code(), Some(0), "{}", node.said());
+            assert_eq!(node.terminate().await.code(), Some(0), "{}", node.logs());
         }
         cluster.start_all().await;
         assert_eq!(cluster_ids(&cluster).await, ids);
@@ -148,8 +148,8 @@ async fn a_second_cluster_is_never_bootstrapped_beside_the_first() {
     }
     for node in &mut second {
         let status = node.ended().await;
-        assert_eq!(status.code(), Some(2), "{}", node.said());
-        assert!(node.said().contains("its directory is empty"), "{}", node.said());
+        assert_eq!(status.code(), Some(2), "{}", node.logs());
+        assert!(node.logs().contains("its directory is empty"), "{}", node.logs());
     }
     cluster.ready().await;
     assert_eq!(cluster_ids(&cluster).await, ids);

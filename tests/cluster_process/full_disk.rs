@@ -170,12 +170,12 @@ async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space(
     let other = node.dir.join("other");
     fs::File::create(&other).unwrap().set_len((DISK_BYTES - DISK_BYTES / 6) as u64).unwrap();
     node.start();
-    while !node.said().contains("too full for the leader's entries") {
+    while !node.logs().contains("too full for the leader's entries") {
         assert!(node.is_running() && Instant::now() < deadline, "it does not reject the entries");
         sleep(POLL).await;
     }
     assert!(node.terminate().await.success(), "the wait does not hold up a shutdown");
-    let waits = |node: &Member| node.said().matches("too full for the leader's entries").count();
+    let waits = |node: &Member| node.logs().matches("too full for the leader's entries").count();
     let before = waits(node);
     node.start();
     while waits(node) == before {
@@ -213,7 +213,7 @@ async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks
     let node = &mut cluster.nodes[0];
     let other = leave_free(node, 500_000);
     for _ in 0..2 {
-        let waits = |node: &Member| node.said().matches("no disk space for a checkpoint").count();
+        let waits = |node: &Member| node.logs().matches("no disk space for a checkpoint").count();
         let (before, deadline) = (waits(node), Instant::now() + PATIENCE);
         node.start();
         while waits(node) == before || stale_read(node).await != 200 {
@@ -371,7 +371,7 @@ async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt
 
     node.start();
     node.ended().await;
-    assert!(node.said().contains("no intact snapshot"), "{}", node.said());
+    assert!(node.logs().contains("no intact snapshot"), "{}", node.logs());
     assert!(!files(&node.dir.join("state/1")).is_empty());
 }
 
@@ -428,5 +428,5 @@ async fn a_start_does_not_sync_the_other_file_systems_of_the_host() {
     node.settings.env.push(("PATH".to_owned(), cluster.dir.path().display().to_string()));
     node.start();
     node.ready().await;
-    assert!(!called.exists() && !node.said().contains("sync command"), "{}", node.said());
+    assert!(!called.exists() && !node.logs().contains("sync command"), "{}", node.logs());
 }

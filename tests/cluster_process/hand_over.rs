@@ -27,8 +27,8 @@ async fn shut_down_leaders() -> Result<(), String> {
         let leader_load = Load::start(&theirs.into_iter().map(|(_, url)| url).collect::<Vec<_>>(), 2);
         load.acknowledged(300).await;
         let status = cluster.nodes[leader].terminate().await;
-        assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].said());
-        assert!(cluster.nodes[leader].said().contains("leadership transferred"));
+        assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].logs());
+        assert!(cluster.nodes[leader].logs().contains("leadership transferred"));
         load.acknowledged(300).await;
         let outcomes = load.stop().await;
         // The transfer is one election. A further election may fail writes, so it voids this attempt.
@@ -92,7 +92,12 @@ async fn transfer_leadership_repeatedly() -> Result<(), String> {
     if elections > 4 {
         return Err(format!("{elections} elections in 4 moves"));
     }
-    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
+    assert!(
+        outcomes.refused.is_empty() && outcomes.unknown.is_empty(),
+        "{:?} {:?}",
+        outcomes.refused,
+        outcomes.unknown
+    );
     outcomes.check(&cluster).await;
     Ok(())
 }

@@ -127,7 +127,8 @@ impl Links {
 
     /// Ends all cuts and packet loss. The delay stays.
     pub(crate) fn heal(&self) {
-        self.conditions.send_modify(|conditions| *conditions = Conditions { delay: conditions.delay, ..Conditions::default() });
+        self.conditions
+            .send_modify(|conditions| *conditions = Conditions { delay: conditions.delay, ..Conditions::default() });
     }
 }
 
@@ -150,7 +151,13 @@ impl FaultReceivers {
     }
 }
 
-async fn relay(listener: TcpListener, target: String, callee: usize, pids: Arc<Mutex<Vec<Option<u32>>>>, faults: FaultReceivers) {
+async fn relay(
+    listener: TcpListener,
+    target: String,
+    callee: usize,
+    pids: Arc<Mutex<Vec<Option<u32>>>>,
+    faults: FaultReceivers,
+) {
     let mut connections = JoinSet::new();
     while let Ok((inbound, from)) = listener.accept().await {
         let (target, mut faults, pids) = (target.clone(), faults.clone(), pids.lock().unwrap().clone());

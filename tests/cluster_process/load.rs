@@ -11,7 +11,7 @@ use quorate::api::model::Record;
 use tokio::time::{Instant, sleep};
 
 use crate::process::{Cluster, Member, PATIENCE, client_builder, http};
-use crate::recorder::{self, Answer, Clients, ClientHandle};
+use crate::recorder::{self, Answer, ClientHandle, Clients};
 
 /// Long, so that the tests notice if one lost write blocks the others.
 const WRITE_DEADLINE: Duration = Duration::from_secs(20);

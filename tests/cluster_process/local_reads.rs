@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::far::{DELAY, RTT, least_median, median, settings};
 use crate::links::Links;
-use crate::membership::{await_members, cluster_of, order, votes};
+use crate::membership::{admin_request, await_members, cluster_of, votes};
 use crate::process::{Cluster, Member, PATIENCE, POLL, client_builder, http};
 
 /// Reads of each kind whose median counts.
@@ -21,7 +21,7 @@ async fn with_a_learner() -> (Cluster, Links, usize) {
     let members = cluster_of(any).await.members;
     let path = format!("/v1/cluster/members/{}", members.iter().find(|member| member.name == name).unwrap().id);
     for change in [r#"{"role":"learner"}"#, r#"{"zone":"dc2"}"#] {
-        order(any, "PATCH", &path, change).await;
+        admin_request(any, "PATCH", &path, change).await;
     }
     let is_learner = |members: &[_]| votes(members, &name) == Some(false);
     let members = await_members(&cluster.nodes[learner], "a learner", is_learner).await;

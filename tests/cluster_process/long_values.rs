@@ -64,6 +64,6 @@ async fn shared_value_files_survive_kills_log_purges_state_loss_and_corruption()
         }
         check(&cluster, written).await;
     }
-    let said = cluster.nodes[0].said();
-    assert!(!said.contains("of values") && !said.contains("value file"), "{said}");
+    let logs = cluster.nodes[0].logs();
+    assert!(!logs.contains("of values") && !logs.contains("value file"), "{logs}");
 }

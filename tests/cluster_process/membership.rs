@@ -38,7 +38,7 @@ pub(crate) fn votes(members: &[MemberInfo], name: &str) -> Option<bool> {
 }
 
 /// Sends an admin request, which must succeed.
-pub(crate) async fn order(at: &Member, method: &str, path: &str, body: &str) {
+pub(crate) async fn admin_request(at: &Member, method: &str, path: &str, body: &str) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let request = at.http().request(method.parse().unwrap(), at.url(path)).body(body.to_owned());
@@ -68,16 +68,16 @@ async fn members_come_and_go_under_load_and_nothing_is_lost() {
     let id = members.iter().find(|member| member.name == "n4").unwrap().id;
     load.acknowledged(200).await;
     let path = format!("/v1/cluster/members/{id}");
-    order(&cluster.nodes[1], "PATCH", &path, r#"{"role":"learner"}"#).await;
+    admin_request(&cluster.nodes[1], "PATCH", &path, r#"{"role":"learner"}"#).await;
     await_members(&cluster.nodes[0], "n4 to learn", |members| votes(members, "n4") == Some(false)).await;
     load.acknowledged(200).await;
-    order(&later, "PATCH", &path, r#"{"role":"voter"}"#).await;
+    admin_request(&later, "PATCH", &path, r#"{"role":"voter"}"#).await;
     await_members(&later, "n4 to vote again", |members| votes(members, "n4") == Some(true)).await;
 
     // Remove the leader. It transfers leadership first, and then reports that it was removed.
     let leader = cluster.leader().await;
     let removed = cluster.nodes[leader].status().await.unwrap();
-    order(&later, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
+    admin_request(&later, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
     await_members(&later, "the leader to be out", |members| votes(members, &removed.name).is_none()).await;
     load.acknowledged(200).await;
     let deadline = Instant::now() + PATIENCE;
@@ -175,7 +175,7 @@ impl Scenario {
         let (path, role) =
             (format!("/v1/cluster/members/{}", self.id(name).await), if vote { "voter" } else { "learner" });
         // Send it to the member itself: any member forwards admin requests.
-        order(self.node(name), "PATCH", &path, &format!(r#"{{"role":"{role}"}}"#)).await;
+        admin_request(self.node(name), "PATCH", &path, &format!(r#"{{"role":"{role}"}}"#)).await;
         await_members(&self.cluster.nodes[0], role, |members| votes(members, name) == Some(vote)).await;
         self.registers.acknowledged(PUTS).await;
     }
@@ -183,7 +183,7 @@ impl Scenario {
     /// Transfers leadership to `name`.
     async fn lead(&mut self, name: &str) {
         let body = format!(r#"{{"to":{}}}"#, self.id(name).await);
-        order(&self.cluster.nodes[0], "POST", "/v1/cluster/leader", &body).await;
+        admin_request(&self.cluster.nodes[0], "POST", "/v1/cluster/leader", &body).await;
         let leader = self.cluster.leader().await;
         assert_eq!(self.name(leader), name);
         self.registers.acknowledged(PUTS).await;
@@ -220,7 +220,7 @@ async fn the_history_is_linearizable_while_members_change_under_load() {
     scenario.lead("n4").await;
     // Remove the leader, which transfers leadership first. It must serve no stale read afterwards.
     let path = format!("/v1/cluster/members/{}", scenario.id("n4").await);
-    order(scenario.node("n1"), "DELETE", &path, "").await;
+    admin_request(scenario.node("n1"), "DELETE", &path, "").await;
     scenario.await_removal("n4").await;
     // Replace a healthy member in one change.
     scenario.join("n5", &["--replaces", "n2"]).await;

@@ -5,14 +5,14 @@ use std::process::{Command, Stdio};
 use quorate::api::model::MemberInfo;
 use tokio::time::{Instant, sleep};
 
-use crate::membership::{await_members, cluster_of, order};
+use crate::membership::{admin_request, await_members, cluster_of};
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address};
 
 /// Waits until a node has stored its advertised addresses. Only then does it detect a change.
 async fn await_stored_addresses(node: &Member) {
     let deadline = Instant::now() + PATIENCE;
     while !node.dir.join("whereabouts").exists() {
-        assert!(Instant::now() < deadline, "{} does not store its addresses:\n{}", node.name, node.said());
+        assert!(Instant::now() < deadline, "{} does not store its addresses:\n{}", node.name, node.logs());
         sleep(POLL).await;
     }
 }
@@ -105,8 +105,8 @@ pub(crate) async fn take_each_others_address(mut cluster: Cluster) {
 /// Waits until the node's log contains `what`.
 async fn await_log(node: &Member, what: &str) {
     let deadline = Instant::now() + PATIENCE;
-    while !node.said().contains(what) {
-        assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.said());
+    while !node.logs().contains(what) {
+        assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.logs());
         sleep(POLL).await;
     }
 }
@@ -136,7 +136,7 @@ async fn an_address_set_by_the_operator_holds_until_the_nodes_own_settings_chang
     let id = cluster.nodes[at].status().await.unwrap().id;
     let set = "http://elsewhere.example:7480";
     let body = format!(r#"{{"client_url":"{set}"}}"#);
-    order(&cluster.nodes[at], "PATCH", &format!("/v1/cluster/members/{id}"), &body).await;
+    admin_request(&cluster.nodes[at], "PATCH", &format!("/v1/cluster/members/{id}"), &body).await;
     cluster.nodes[at].terminate().await;
     cluster.nodes[at].start();
     let command = format!("quorate member set {} --client-url {}", cluster.nodes[at].name, cluster.nodes[at].url(""));

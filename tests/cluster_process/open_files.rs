@@ -44,7 +44,7 @@ async fn idle_clients_never_take_the_files_that_the_store_needs() {
     settings.prelude = Some(FEW_FILES.into());
     let mut cluster = Cluster::start(&settings).await;
     cluster.ready().await;
-    assert!(cluster.nodes[0].said().contains("LimitNOFILE"), "{}", cluster.nodes[0].said());
+    assert!(cluster.nodes[0].logs().contains("LimitNOFILE"), "{}", cluster.nodes[0].logs());
 
     // An established client keeps its connection slot. Use one raw connection, because a pool may open a second one.
     let stream = TcpStream::connect(&cluster.nodes[0].client_addr).await.unwrap();
@@ -56,8 +56,8 @@ async fn idle_clients_never_take_the_files_that_the_store_needs() {
         sender.ready().await.unwrap();
         let answer = sender.send_request(request.body(Full::new(value.clone())).unwrap()).await.unwrap();
         let status = answer.status();
-        let said = answer.into_body().collect().await.unwrap().to_bytes();
-        assert_eq!(status, 201, "{}", said.escape_ascii());
+        let body = answer.into_body().collect().await.unwrap().to_bytes();
+        assert_eq!(status, 201, "{}", body.escape_ascii());
     };
     put(0).await;
     let mut held = Vec::new();
@@ -81,6 +81,6 @@ async fn idle_clients_never_take_the_files_that_the_store_needs() {
     drop(held);
     cluster.converged().await;
     for node in &mut cluster.nodes {
-        assert!(node.is_running(), "{}", node.said());
+        assert!(node.is_running(), "{}", node.logs());
     }
 }

@@ -85,7 +85,7 @@ async fn a_lost_admin_token_is_replaced_through_a_data_directory_and_its_key() {
         let records: Vec<&str> =
             audit.lines().filter(|line| line.contains("auth recover") && line.contains(id)).collect();
         assert!(records.len() == 2 && records[1].contains("\"status\":201"), "{audit}");
-        assert!(!audit.contains(secret) && !node.said().contains(secret));
+        assert!(!audit.contains(secret) && !node.logs().contains(secret));
     }
     assert!(files(&node.dir).iter().all(|file| !file.to_string_lossy().contains("admin-recovery")));
 

@@ -111,7 +111,7 @@ async fn the_probe_port_limits_connections_and_headers_on_its_own() {
 async fn a_probe_port_that_is_taken_stops_the_start_before_anything_is_written() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut cluster = alone(&["--probe-listen", &taken.local_addr().unwrap().to_string()]).await;
-    let (code, said) = cluster.nodes[0].refusal().await;
-    assert!(code == Some(2) && said.contains("give another with --probe-listen"), "{code:?} {said}");
+    let (code, logs) = cluster.nodes[0].refusal().await;
+    assert!(code == Some(2) && logs.contains("give another with --probe-listen"), "{code:?} {logs}");
     assert!(!cluster.nodes[0].dir.exists());
 }

@@ -158,7 +158,7 @@ impl Member {
                 self.child = None;
                 return status;
             }
-            assert!(Instant::now() < deadline, "{} did not end:\n{}", self.name, self.said());
+            assert!(Instant::now() < deadline, "{} did not end:\n{}", self.name, self.logs());
             sleep(POLL).await;
         }
     }
@@ -171,7 +171,7 @@ impl Member {
         self.start();
         self.settings.env = before;
         let status = self.ended().await;
-        (status.code(), self.said())
+        (status.code(), self.logs())
     }
 
     /// Sends SIGTERM and waits for the exit.
@@ -181,7 +181,7 @@ impl Member {
     }
 
     /// The node's standard error, across restarts.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn logs(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
@@ -199,8 +199,8 @@ impl Member {
             if asked.is_ok_and(|answer| answer.status() == 200) {
                 return;
             }
-            assert!(self.is_running(), "{} has ended:\n{}", self.name, self.said());
-            assert!(Instant::now() < deadline, "{} is not ready:\n{}", self.name, self.said());
+            assert!(self.is_running(), "{} has ended:\n{}", self.name, self.logs());
+            assert!(Instant::now() < deadline, "{} is not ready:\n{}", self.name, self.logs());
             sleep(POLL).await;
         }
     }
@@ -213,8 +213,8 @@ impl Drop for Member {
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            let said = self.said();
-            let lines: Vec<_> = said.lines().collect();
+            let logs = self.logs();
+            let lines: Vec<_> = logs.lines().collect();
             eprintln!("--- end of the log of {}:\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
         }
     }

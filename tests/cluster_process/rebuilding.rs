@@ -26,10 +26,10 @@ async fn purged_beyond(cluster: &Cluster, at: usize, index: u64) {
 /// Waits until a node has written `more` further snapshots.
 async fn snapshots(cluster: &Cluster, at: usize, more: usize) {
     let deadline = Instant::now() + PATIENCE;
-    let written = || cluster.nodes[at].said().matches("snapshot written and verified").count();
+    let written = || cluster.nodes[at].logs().matches("snapshot written and verified").count();
     let wanted = written() + more;
     while written() < wanted {
-        assert!(Instant::now() < deadline, "no snapshots are written: {}", cluster.nodes[at].said());
+        assert!(Instant::now() < deadline, "no snapshots are written: {}", cluster.nodes[at].logs());
         sleep(POLL).await;
     }
 }
@@ -49,8 +49,8 @@ async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     let outcomes = load.stop().await;
     cluster.converged().await;
     outcomes.check(&cluster).await;
-    let said = cluster.nodes[away].said();
-    assert!(said.contains("installing a snapshot from the leader"), "{said}");
+    let logs = cluster.nodes[away].logs();
+    assert!(logs.contains("installing a snapshot from the leader"), "{logs}");
     assert!(cluster.nodes[away].status().await.unwrap().purged_index > Some(had), "its old log is still there");
 
     // The installed snapshot survives a restart.
@@ -187,9 +187,9 @@ async fn a_node_that_can_not_be_rebuilt_says_so() {
     snapshot_files(&cluster.nodes[at].dir).iter().for_each(|file| flip(file));
     fs::remove_dir_all(cluster.nodes[at].dir.join("state")).unwrap();
     cluster.nodes[at].settings.flags.push("--rejoin=false".into());
-    let (code, said) = cluster.nodes[at].refusal().await;
-    assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-    assert!(said.starts_with("quorate: the state can't be rebuilt"), "{said}");
+    let (code, logs) = cluster.nodes[at].refusal().await;
+    assert_eq!((code, logs.lines().count()), (Some(4), 1), "{logs}");
+    assert!(logs.starts_with("quorate: the state can't be rebuilt"), "{logs}");
 }
 
 /// The newest chunk of a node's log.
@@ -232,9 +232,9 @@ async fn a_torn_log_tail_is_repaired_and_a_corrupt_middle_is_refused() {
     flip(&chunk);
     let damaged = fs::read(&chunk).unwrap();
     cluster.nodes[at].settings.flags.push("--rejoin=false".into());
-    let (code, said) = cluster.nodes[at].refusal().await;
-    assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-    assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
+    let (code, logs) = cluster.nodes[at].refusal().await;
+    assert_eq!((code, logs.lines().count()), (Some(4), 1), "{logs}");
+    assert!(logs.starts_with("quorate: the log is corrupt at byte"), "{logs}");
     assert_eq!(fs::read(&chunk).unwrap(), damaged, "a refused start has changed the log");
 
     // The others keep working without the node, and it starts again once its log is intact.
@@ -273,6 +273,6 @@ async fn a_leader_with_corrupt_snapshots_still_catches_a_follower_up() {
     cluster.start_all().await;
     cluster.converged().await;
     outcomes.check(&cluster).await;
-    assert!(cluster.nodes[away].said().contains("installing a snapshot from the leader"));
-    assert!(others.iter().any(|other| cluster.nodes[*other].said().contains("skipping a corrupt snapshot")));
+    assert!(cluster.nodes[away].logs().contains("installing a snapshot from the leader"));
+    assert!(others.iter().any(|other| cluster.nodes[*other].logs().contains("skipping a corrupt snapshot")));
 }

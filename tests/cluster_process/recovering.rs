@@ -38,8 +38,8 @@ pub(crate) fn recover(node: &Member, flags: &[&str]) -> Result<Value, (Option<i3
 /// Waits until the node's log contains `what`.
 pub(crate) async fn await_log(node: &Member, what: &str) {
     let deadline = Instant::now() + PATIENCE;
-    while !node.said().contains(what) {
-        assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.said());
+    while !node.logs().contains(what) {
+        assert!(Instant::now() < deadline, "{} never said {what:?}:\n{}", node.name, node.logs());
         sleep(POLL).await;
     }
 }
@@ -140,7 +140,12 @@ async fn assert_old_members_are_rejected(cluster: &mut Cluster, term: u64) {
     assert!(code == Some(2) && refused.contains("its directory is empty"), "{refused}");
 
     let outcomes = load.stop().await;
-    assert!(outcomes.refused.is_empty() && outcomes.unknown.is_empty(), "{:?} {:?}", outcomes.refused, outcomes.unknown);
+    assert!(
+        outcomes.refused.is_empty() && outcomes.unknown.is_empty(),
+        "{:?} {:?}",
+        outcomes.refused,
+        outcomes.unknown
+    );
     let status = cluster.nodes[2].status().await.unwrap();
     assert_eq!((status.role, status.term), (NodeRole::Leader, term), "it was disturbed");
     cluster.nodes[1].kill();
@@ -187,9 +192,9 @@ async fn nodes_that_all_lost_their_log_tails_recover_from_the_longest_log() {
         file.set_len(file.metadata().unwrap().len() - bytes).unwrap();
     }
     for node in &mut cluster.nodes {
-        let (code, said) = node.refusal().await;
-        assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-        assert!(said.contains("fsynced bytes after that offset are missing") && said.contains("recover'"), "{said}");
+        let (code, logs) = node.refusal().await;
+        assert_eq!((code, logs.lines().count()), (Some(4), 1), "{logs}");
+        assert!(logs.contains("fsynced bytes after that offset are missing") && logs.contains("recover'"), "{logs}");
     }
 
     let facts: Vec<Value> = cluster.nodes.iter().map(|node| recover(node, &[]).unwrap()).collect();

@@ -9,11 +9,11 @@ use crate::process::{Cluster, Member, Settings, address, files, http};
 
 /// Checks that the process refuses to start, with this exit code and a one-line error.
 async fn refused(node: &mut Member, code: i32, expected: &str) {
-    let (ended, said) = node.refusal().await;
-    assert_eq!(ended, Some(code), "{said}");
-    assert_eq!(said.lines().count(), 1, "more than one line: {said}");
-    assert!(said.starts_with("quorate: ") && said.contains(expected), "expected \"{expected}\": {said}");
-    assert!(!said.contains("panicked"), "{said}");
+    let (ended, logs) = node.refusal().await;
+    assert_eq!(ended, Some(code), "{logs}");
+    assert_eq!(logs.lines().count(), 1, "more than one line: {logs}");
+    assert!(logs.starts_with("quorate: ") && logs.contains(expected), "expected \"{expected}\": {logs}");
+    assert!(!logs.contains("panicked"), "{logs}");
 }
 
 #[apply(concurrent_test!)]

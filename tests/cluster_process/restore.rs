@@ -311,7 +311,10 @@ async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
     let (code, report) = restore(&[]);
     assert_eq!(code, Some(0), "{report}");
     let report: Value = serde_json::from_str(&report).unwrap();
-    assert_eq!((&report["keys"], &report["replaced"], &report["revision"]), (&(2 * ENTRIES).into(), &0.into(), &1.into()));
+    assert_eq!(
+        (&report["keys"], &report["replaced"], &report["revision"]),
+        (&(2 * ENTRIES).into(), &0.into(), &1.into())
+    );
     let deadline = Instant::now() + PATIENCE;
     while value(&running.nodes[0], ENTRIES, "second").await.is_none() {
         assert!(Instant::now() < deadline);
@@ -324,7 +327,10 @@ async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
     let (code, report) = restore(&["--replace", "--to-index", &index]);
     assert_eq!(code, Some(0), "{report}");
     let report: Value = serde_json::from_str(&report).unwrap();
-    assert_eq!((&report["keys"], &report["replaced"], &report["revision"]), (&6.into(), &(2 * ENTRIES).into(), &2.into()));
+    assert_eq!(
+        (&report["keys"], &report["replaced"], &report["revision"]),
+        (&6.into(), &(2 * ENTRIES).into(), &2.into())
+    );
     assert_eq!(value(&running.nodes[0], 4, "first").await, None);
     // If the archive has no such keys at that point, which may be a typo, nothing is deleted.
     let begin = site.meta.position.unwrap().index.get().to_string();

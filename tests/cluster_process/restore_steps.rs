@@ -168,8 +168,8 @@ impl Drill {
         command.args(["backup", "drill", &site.url, "--by-node", "n1", "--identity"]).arg(&site.key);
         command.arg("--scratch").arg(&scratch).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let order = json!({"options": {}, "bandwidth": bytes_per_second, "parent": std::process::id()});
-        child.stdin.take().unwrap().write_all(order.to_string().as_bytes()).unwrap();
+        let parameters = json!({"options": {}, "bandwidth": bytes_per_second, "parent": std::process::id()});
+        child.stdin.take().unwrap().write_all(parameters.to_string().as_bytes()).unwrap();
         Self { child, scratch }
     }
 
@@ -209,7 +209,9 @@ async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let nice =
         |stat: &str| stat.rsplit_once(')').unwrap().1.split_whitespace().nth(16).unwrap().parse::<i32>().unwrap();
     // The drill must be the OOM killer's first choice, and have a lower CPU priority.
-    while slow.proc_file("oom_score_adj").trim() != "1000" || nice(&slow.proc_file("stat")) <= nice(&own_proc_file("stat")) {
+    while slow.proc_file("oom_score_adj").trim() != "1000"
+        || nice(&slow.proc_file("stat")) <= nice(&own_proc_file("stat"))
+    {
         assert!(slow.child.try_wait().unwrap().is_none(), "it ended");
         assert!(Instant::now() < deadline, "{} {}", slow.proc_file("oom_score_adj"), slow.proc_file("stat"));
         sleep(POLL).await;

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::crashes::WRITERS;
 use crate::load::{Load, Outcomes};
-use crate::membership::{await_members, cluster_of, order, votes};
+use crate::membership::{admin_request, await_members, cluster_of, votes};
 use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
 use crate::rebuilding::{chunk, flip};
 
@@ -58,7 +58,7 @@ async fn a_member_that_lost_its_data_rejoins_and_replaces_its_old_id() {
         let old = cluster.nodes[at].status().await.unwrap().id;
         // A zone that the operator has set must survive the rejoin.
         let path = format!("/v1/cluster/members/{old}");
-        order(&cluster.nodes[at], "PATCH", &path, &format!(r#"{{"zone":"dc{number}"}}"#)).await;
+        admin_request(&cluster.nodes[at], "PATCH", &path, &format!(r#"{{"zone":"dc{number}"}}"#)).await;
         cluster.nodes[at].kill();
         corrupt(&cluster.nodes[at].dir);
         // Only an empty disk needs `--initial-cluster`. Otherwise the node finds its peers in its directory.
@@ -108,10 +108,10 @@ async fn without_a_quorum_a_corrupt_member_keeps_its_data_and_reports_why() {
     let before = contents(&cluster.nodes[at].dir);
     // One of the others is there, but two of three are needed.
     cluster.nodes[(at + 1) % 3].start();
-    let (code, said) = cluster.nodes[at].refusal().await;
-    assert_eq!((code, said.lines().count()), (Some(4), 1), "{said}");
-    assert!(said.starts_with("quorate: the log is corrupt at byte"), "{said}");
-    assert!(said.contains("could not join the cluster"), "{said}");
+    let (code, logs) = cluster.nodes[at].refusal().await;
+    assert_eq!((code, logs.lines().count()), (Some(4), 1), "{logs}");
+    assert!(logs.starts_with("quorate: the log is corrupt at byte"), "{logs}");
+    assert!(logs.contains("could not join the cluster"), "{logs}");
     assert!(before == contents(&cluster.nodes[at].dir), "the data directory was changed");
 
     cluster.nodes[(at + 2) % 3].start();
@@ -163,7 +163,7 @@ async fn interrupt_rejoin(cluster: &mut Cluster, at: usize) -> bool {
     cluster.nodes[at].start();
     let deadline = Instant::now() + PATIENCE;
     while !cluster.nodes[at].dir.join("identity").exists() {
-        assert!(Instant::now() < deadline, "it gets no identity: {}", cluster.nodes[at].said());
+        assert!(Instant::now() < deadline, "it gets no identity: {}", cluster.nodes[at].logs());
         sleep(Duration::from_millis(1)).await;
     }
     cluster.nodes[at].kill();

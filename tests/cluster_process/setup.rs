@@ -25,8 +25,8 @@ async fn the_setup_secret_is_required_for_the_first_administrator_and_useless_af
     let (file, secret) = (tempfile::NamedTempFile::new().unwrap(), "5e".repeat(32));
     let mut cluster = alone(&["--setup-secret-file", file.path().to_str().unwrap()]).await;
     std::fs::write(&file, "hunter2").unwrap();
-    let (code, said) = cluster.nodes[0].refusal().await;
-    assert!(code == Some(2) && said.contains("32 to 256 characters") && !said.contains("hunter2"), "{said}");
+    let (code, logs) = cluster.nodes[0].refusal().await;
+    assert!(code == Some(2) && logs.contains("32 to 256 characters") && !logs.contains("hunter2"), "{logs}");
     std::fs::write(&file, format!("\u{feff}{secret}\r\n")).unwrap();
     cluster.start_all().await;
     let node = &cluster.nodes[0];
@@ -34,16 +34,16 @@ async fn the_setup_secret_is_required_for_the_first_administrator_and_useless_af
     assert_eq!(quorate(node, &secret, "auth user set ada --role admin").0, Some(0));
     for words in ["auth enable", "auth user set eve --role admin", "auth token create --user ada", "compact 1"] {
         for token in ["", &secret[1..]] {
-            let (code, _, said) = quorate(node, token, words);
-            assert!(code == Some(1) && said.contains("setup secret"), "{words}: {code:?} {said}");
+            let (code, _, logs) = quorate(node, token, words);
+            assert!(code == Some(1) && logs.contains("setup secret"), "{words}: {code:?} {logs}");
         }
     }
-    let (code, root, said) = quorate(node, &secret, "auth enable");
-    assert_eq!(code, Some(0), "{said}");
+    let (code, root, logs) = quorate(node, &secret, "auth enable");
+    assert_eq!(code, Some(0), "{logs}");
     assert_eq!([&secret, &root].map(|token| quorate(node, token, "auth user list").0), [Some(1), Some(0)]);
-    let (code, _, said) = quorate(node, "", &format!("auth status --token {}", root.trim()));
-    assert!(code == Some(2) && said.contains("in the process list"), "{said}");
-    assert!(!node.said().contains(&secret));
+    let (code, _, logs) = quorate(node, "", &format!("auth status --token {}", root.trim()));
+    assert!(code == Some(2) && logs.contains("in the process list"), "{logs}");
+    assert!(!node.logs().contains(&secret));
 }
 
 #[apply(concurrent_test!)]
@@ -53,8 +53,8 @@ async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
     let node = &cluster.nodes[0];
     await_log(node, "open_access").await;
     for words in ["status", "alarms"] {
-        let (_, out, said) = quorate(node, "", words);
-        assert!(format!("{out}{said}").contains("can read and change everything"), "{words}: {out}{said}");
+        let (_, out, logs) = quorate(node, "", words);
+        assert!(format!("{out}{logs}").contains("can read and change everything"), "{words}: {out}{logs}");
     }
 }
 

@@ -34,8 +34,8 @@ fn put(node: &Member, trace: u8) -> reqwest::RequestBuilder {
 }
 
 fn slow_lines(node: &Member) -> Vec<Value> {
-    let said = node.said();
-    let lines = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let logs = node.logs();
+    let lines = logs.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     lines.filter(|line| line["message"] == "slow request").collect()
 }
 
@@ -51,7 +51,7 @@ async fn logged(node: &Member, trace: u8) -> Value {
             assert!((sum - line["took_ms"].as_f64().unwrap()).abs() < 1.0, "the stages add up: {line}");
             return line;
         }
-        assert!(Instant::now() < deadline, "request {trace} was not logged:\n{}", node.said());
+        assert!(Instant::now() < deadline, "request {trace} was not logged:\n{}", node.logs());
         sleep(POLL).await;
     }
 }

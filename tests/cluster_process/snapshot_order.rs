@@ -80,11 +80,11 @@ async fn the_log_is_purged_only_after_a_snapshot_is_durable() {
     for (disk, node) in disks.iter().zip(&cluster.nodes) {
         let (removed, named) = check(&node.name, &disk.trace());
         println!("{}: {named} snapshots, {removed} pieces of log removed", node.name);
-        assert!(removed > 0 && named > 0, "{}: {}", node.name, node.said());
+        assert!(removed > 0 && named > 0, "{}: {}", node.name, node.logs());
     }
     let received = |event: &Event| event.path.to_string_lossy().contains("incoming-");
     let trace = disks[away].trace();
-    assert!(trace.events.iter().filter(is_snapshot).any(received), "{}", cluster.nodes[away].said());
+    assert!(trace.events.iter().filter(is_snapshot).any(received), "{}", cluster.nodes[away].logs());
 }
 
 #[apply(concurrent_test!)]
@@ -95,10 +95,10 @@ async fn no_node_exits_for_lack_of_space_for_a_snapshot() {
     disks.iter().for_each(|disk| disk.set(Fault::SnapshotsFull));
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     let deadline = Instant::now() + PATIENCE;
-    while !cluster.nodes.iter().all(|node| node.said().contains("no disk space for a snapshot")) {
-        assert!(Instant::now() < deadline, "no node noticed: {}", cluster.nodes[0].said());
+    while !cluster.nodes.iter().all(|node| node.logs().contains("no disk space for a snapshot")) {
+        assert!(Instant::now() < deadline, "no node noticed: {}", cluster.nodes[0].logs());
         for node in &mut cluster.nodes {
-            assert!(node.is_running(), "{} has ended:\n{}", node.name, node.said());
+            assert!(node.is_running(), "{} has ended:\n{}", node.name, node.logs());
         }
         sleep(POLL).await;
     }
@@ -108,7 +108,7 @@ async fn no_node_exits_for_lack_of_space_for_a_snapshot() {
         sleep(Duration::from_millis(100)).await;
     }
     for node in &mut cluster.nodes {
-        assert!(node.is_running(), "{} has ended:\n{}", node.name, node.said());
+        assert!(node.is_running(), "{} has ended:\n{}", node.name, node.logs());
     }
     disks.iter().for_each(|disk| disk.clear(Fault::SnapshotsFull));
     let outcomes = load.stop().await;

@@ -105,8 +105,7 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
     // Switch the clients to https:// before plaintext is disabled.
     cluster.nodes.iter_mut().for_each(|node| node.settings.tls = Some(ca.client()));
     let mut encrypted = Registers::start_with(Access { tls: Some(ca.client()), token: None }, &cluster.endpoints());
-    let alone =
-        |node: &Member| Settings { flags: ca.flags(&node.name), tls: Some(ca.client()), ..Settings::default() };
+    let alone = |node: &Member| Settings { flags: ca.flags(&node.name), tls: Some(ca.client()), ..Settings::default() };
     restart_each(&mut cluster, &mut encrypted, alone).await;
     encrypted.judge(&cluster).await;
 
@@ -176,7 +175,7 @@ async fn certificates_change_under_load_without_a_failed_request() {
     cluster.nodes.iter().for_each(|node| ca.issue(&node.name, 50));
     let deadline = Instant::now() + PATIENCE;
     while expiry(&cluster.nodes[0]).await == before {
-        assert!(Instant::now() < deadline, "the new certificate is not loaded:\n{}", cluster.nodes[0].said());
+        assert!(Instant::now() < deadline, "the new certificate is not loaded:\n{}", cluster.nodes[0].logs());
         for node in &cluster.nodes {
             // Each request uses a new connection and is not retried.
             let answer = node.http().put(node.url("/v1/kv/key")).body("value").send().await.unwrap();
@@ -211,8 +210,7 @@ async fn a_member_with_a_certificate_from_another_ca_is_rejected_and_the_term_st
     assert_eq!(asked.status(), 503, "it can't be ready without the others");
     // With its own certificate it is a member again.
     cluster.nodes[at].terminate().await;
-    let settings =
-        Settings { flags: ca.flags(&cluster.nodes[at].name), tls: Some(ca.client()), ..Settings::default() };
+    let settings = Settings { flags: ca.flags(&cluster.nodes[at].name), tls: Some(ca.client()), ..Settings::default() };
     cluster.nodes[at].settings = settings;
     cluster.nodes[at].start();
     cluster.nodes[at].ready().await;
@@ -329,7 +327,7 @@ async fn doctor_finds_a_node_that_missed_a_step_of_a_ca_rotation_before_any_rest
     for warning in ["n2: new connections to n1 fail", "n3: this node would not start with its certificate files"] {
         until(warning, async || doctor().contains(warning)).await;
     }
-    assert!(cluster.nodes[1].said().contains("certificate_rejected"));
+    assert!(cluster.nodes[1].logs().contains("certificate_rejected"));
     std::fs::copy(&both, path("ca.crt")).unwrap();
     cluster.nodes.iter_mut().for_each(|node| node.signal("HUP"));
     until("the end of the alarms", async || !doctor().contains("restart no member")).await;

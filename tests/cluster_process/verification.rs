@@ -23,7 +23,7 @@ use crate::catch_up::{counter, put};
 use crate::encryption::source;
 use crate::load::Load;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, address, files, http};
-use crate::recovering::{recover, await_log};
+use crate::recovering::{await_log, recover};
 
 const KEY: &str = "config/secret-name";
 const VALUE: &str = "the right value";
@@ -312,7 +312,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     fs::remove_dir_all(&earlier).unwrap();
     let mut lifetime = Duration::from_millis(40);
     while node.dir.join("quarantined.json").exists() {
-        assert!(lifetime < PATIENCE, "it is not repaired:\n{}", node.said());
+        assert!(lifetime < PATIENCE, "it is not repaired:\n{}", node.logs());
         node.start();
         sleep(lifetime).await;
         let read = stale_read(node, "").await;

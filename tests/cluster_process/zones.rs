@@ -3,7 +3,7 @@
 use tokio::time::{Instant, sleep};
 
 use crate::catch_up::{counter, put};
-use crate::membership::{await_members, cluster_of, order};
+use crate::membership::{admin_request, await_members, cluster_of};
 use crate::process::{Cluster, PATIENCE, POLL, Settings, http};
 
 /// Compresses well.
@@ -21,7 +21,7 @@ async fn name_zone(cluster: &Cluster, at: usize, zone: &str) {
     let (name, any) = (&cluster.nodes[at].name, &cluster.nodes[0]);
     let members = cluster_of(any).await.members;
     let id = members.iter().find(|member| member.name == *name).unwrap().id;
-    order(any, "PATCH", &format!("/v1/cluster/members/{id}"), &format!(r#"{{"zone":"{zone}"}}"#)).await;
+    admin_request(any, "PATCH", &format!("/v1/cluster/members/{id}"), &format!(r#"{{"zone":"{zone}"}}"#)).await;
     await_members(any, zone, |members| members.iter().any(|member| member.id == id && member.zone == zone)).await;
 }
 

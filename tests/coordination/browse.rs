@@ -9,7 +9,7 @@ use quorate::wire::{OlderVersions, VersionKind};
 use serde_json::{Value, json};
 
 use crate::http::{Http, refused};
-use crate::mirrors::{ran, said};
+use crate::mirrors::{cli_output, run_cli};
 use crate::syncs::{newest_level, until};
 use crate::users::{ask, node_with_auth, user};
 use crate::{client, key, support};
@@ -68,9 +68,9 @@ async fn a_level_of_the_tree_is_listed_in_pages_at_one_revision_on_any_member() 
             "{query}"
         );
     }
-    assert_eq!(said(&second, "list a/ --delimiter /"), "a/\tv\na/b/\na/c\tv\na/\\xff/\na/\\xff\\xff\tv\n");
-    assert_eq!(said(&second, "list --delimiter / --desc --keys-only --limit 1"), "b\n");
-    let printed: Value = serde_json::from_str(&said(&second, "list a/ --delimiter / --output json")).unwrap();
+    assert_eq!(cli_output(&second, "list a/ --delimiter /"), "a/\tv\na/b/\na/c\tv\na/\\xff/\na/\\xff\\xff\tv\n");
+    assert_eq!(cli_output(&second, "list --delimiter / --desc --keys-only --limit 1"), "b\n");
+    let printed: Value = serde_json::from_str(&cli_output(&second, "list a/ --delimiter / --output json")).unwrap();
     let mut whole = get(&second, "/v1/kv?prefix=a/&delimiter=/").await;
     whole.as_object_mut().unwrap().remove("next_cursor");
     assert_eq!(printed, whole);
@@ -110,11 +110,11 @@ async fn a_history_has_deletes_and_ends_where_it_was_compacted() {
     let (put, delete) = (VersionKind::Put, VersionKind::Delete);
     assert_eq!(versions, [(4, put, Some(&b"4"[..])), (3, delete, None), (2, put, Some(b"\xFF"))]);
     assert_eq!((page.older, page.compacted_revision), (OlderVersions::Compacted, 2));
-    let text = said(&http, "history k");
+    let text = cli_output(&http, "history k");
     assert!(text.starts_with("4\t2") && text.contains("\tdelete\n2\t") && text.contains("were compacted"), "{text}");
-    let printed: Value = serde_json::from_str(&said(&http, "history k --limit 2 --output json")).unwrap();
+    let printed: Value = serde_json::from_str(&cli_output(&http, "history k --limit 2 --output json")).unwrap();
     assert_eq!((column(&printed["versions"], "mod_revision"), &printed["older"]), (json!([4, 3]), &json!("kept")));
-    let (code, text) = ran(&http, Path::new("."), "history absent");
+    let (code, text) = run_cli(&http, Path::new("."), "history absent");
     assert!(code == Some(1) && text.contains("no key 'absent' since revision 2"), "{text}");
 
     for (path, status, code) in [
@@ -138,7 +138,7 @@ async fn a_page_of_large_versions_ends_at_its_byte_limit() {
     }
     let page = client.history_page(&name, ListOptions::default()).await.unwrap().value;
     assert_eq!((&page.key, page.versions.len(), page.next_revision), (name.as_bytes(), 2, Some(1)));
-    let printed = said(&Http::new(&node.url), "list --contains A/. --keys-only");
+    let printed = cli_output(&Http::new(&node.url), "list --contains A/. --keys-only");
     assert_eq!(printed, "a/../\\xff\n");
 }
 
@@ -163,7 +163,7 @@ async fn a_search_and_the_locks_of_a_large_store_take_bounded_steps() {
     put_all(&http, (0..10_000).map(|number| format!("k/{number:05}")), 0xAB).await;
     let page = client.locks_page(b"", None).await.unwrap().value;
     assert!(page.locks.is_empty() && page.next_cursor.is_some());
-    assert!(said(&http, "locks").contains("z/Needle  171"));
+    assert!(cli_output(&http, "locks").contains("z/Needle  171"));
     let lease = client.lease_details(LeaseId::ZERO).await.unwrap().value.leases.remove(0);
     assert_eq!((lease.key_count, lease.more_keys, lease.keys.len()), (100, true, 3));
 }
@@ -204,7 +204,7 @@ async fn a_follower_lists_locks_and_leases_with_their_remaining_time() {
     let leases = get(&http, "/v1/leases?details=true&limit=2").await;
     assert_eq!((column(&leases["leases"], "key_count"), &leases["more"]), (json!([3, 2]), &json!(true)));
     assert_eq!(leases["leases"][1]["keys"], json!(["jobs/2", "mixed/2"]));
-    assert!(said(&http, "lease list --details").starts_with("LEASE  TTL  LEFT"));
+    assert!(cli_output(&http, "lease list --details").starts_with("LEASE  TTL  LEFT"));
 }
 
 #[tokio::test]

@@ -77,15 +77,15 @@ async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
     let mut following = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut errors = BufReader::new(following.stderr.take().unwrap());
     let http = Http::new(&node.url);
-    let said = tokio::task::spawn_blocking(move || {
-        let (mut said, mut line) = (String::new(), String::new());
+    let stderr = tokio::task::spawn_blocking(move || {
+        let (mut stderr, mut line) = (String::new(), String::new());
         while !line.contains("caught up with revision 9") && errors.read_line(&mut line).unwrap() > 0 {
-            said.push_str(&line);
+            stderr.push_str(&line);
             line = if line.contains("caught up with revision 9") { line } else { String::new() };
         }
-        said
+        stderr
     });
-    let said = tokio::time::timeout(PATIENCE, said).await.expect("the import catches up").unwrap();
+    let stderr = tokio::time::timeout(PATIENCE, stderr).await.expect("the import catches up").unwrap();
     let keys = http.list("prefix=old/").await.items;
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let keys: Vec<_> = keys.iter().map(|item| (text(&item.key), text(item.value.as_ref().unwrap()))).collect();
@@ -93,14 +93,14 @@ async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
     let ended = Command::new("kill").args(["-INT", &following.id().to_string()]).status().unwrap();
     let output = tokio::task::spawn_blocking(move || following.wait_with_output().unwrap()).await.unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
-    assert!(ended.success() && output.status.success(), "{said}");
+    assert!(ended.success() && output.status.success(), "{stderr}");
     let lines: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(
         (&lines[0]["written"], &lines[1]["followed_to"], &lines[1]["changes"]),
         (&json!(3), &json!(9), &json!(5))
     );
-    assert!(said.contains("keys with leases were skipped (1)"), "{said}");
-    assert!(said.contains("the key 'old/z' got a lease in etcd"), "{said}");
+    assert!(stderr.contains("keys with leases were skipped (1)"), "{stderr}");
+    assert!(stderr.contains("the key 'old/z' got a lease in etcd"), "{stderr}");
     assert_eq!(lines[1]["deleted_for_lease"], 1);
     assert_eq!(lines[0]["file"], etcd.url.replace("://", "://***@"));
 }

@@ -100,7 +100,8 @@ async fn a_webhook_gets_the_existing_keys_and_then_every_change_signed() {
     }
     let newest = http.revision().await;
     let found =
-        until("the feed catches up", async || syncs(&http).await.into_iter().find(|sync| sync.revision == newest)).await;
+        until("the feed catches up", async || syncs(&http).await.into_iter().find(|sync| sync.revision == newest))
+            .await;
     let shown_url = format!("{}/***?***", receiver.url);
     assert_eq!((found.state, found.sink, found.trouble), (SyncState::Following, Some(shown_url), None));
     let ended = http.send("DELETE", "/v1/syncs/hook", &[], "").await;

@@ -15,7 +15,7 @@ fn run(url: &str, folder: &Path, arguments: &[&str]) -> Output {
     command.output().unwrap()
 }
 
-async fn ran(url: &str, folder: &Path, arguments: &[&str]) -> (Option<i32>, Value, String) {
+async fn run_cli(url: &str, folder: &Path, arguments: &[&str]) -> (Option<i32>, Value, String) {
     let (url, folder) = (url.to_owned(), folder.to_owned());
     let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
     let running = tokio::task::spawn_blocking(move || {
@@ -32,31 +32,35 @@ async fn an_invalid_file_imports_nothing_and_an_interrupted_import_resumes() {
     let (http, folder) = (Http::new(&node.url), folder.path());
     let lines: String = (0..1_200).map(|at| format!("{{\"key\":\"k/{at:04}\",\"value\":\"{at}\"}}\n")).collect();
     std::fs::write(folder.join("broken.jsonl"), format!("{lines}{{\"key\"\n")).unwrap();
-    let (code, _, said) = ran(&node.url, folder, &["import", "broken.jsonl"]).await;
-    assert!(code == Some(2) && said.contains("line 1201: column 6"), "{code:?} {said}");
+    let (code, _, stderr) = run_cli(&node.url, folder, &["import", "broken.jsonl"]).await;
+    assert!(code == Some(2) && stderr.contains("line 1201: column 6"), "{code:?} {stderr}");
     assert_eq!(http.revision().await, 0, "nothing was written");
 
     std::fs::write(folder.join("keys.jsonl"), &lines).unwrap();
     // Simulate an import that was interrupted after these keys.
     http.put("k/0000", "0").await;
     http.put("k/0700", "700").await;
-    let (code, report, said) = ran(&node.url, folder, &["import", "keys.jsonl"]).await;
-    assert_eq!((code, &report["written"], &report["same"]), (Some(0), &1_198.into(), &2.into()), "{said}");
+    let (code, report, stderr) = run_cli(&node.url, folder, &["import", "keys.jsonl"]).await;
+    assert_eq!((code, &report["written"], &report["same"]), (Some(0), &1_198.into(), &2.into()), "{stderr}");
     let revision = http.revision().await;
-    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
-    assert_eq!((&report["same"], http.revision().await), (&1_200.into(), revision), "what is there is not written again");
+    let (_, report, _) = run_cli(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
+    assert_eq!(
+        (&report["same"], http.revision().await),
+        (&1_200.into(), revision),
+        "what is there is not written again"
+    );
 
     http.put("k/0500", "another").await;
-    let (code, _, said) = ran(&node.url, folder, &["import", "keys.jsonl"]).await;
-    assert!(code == Some(1) && said.contains("'k/0500': it has another value"), "{code:?} {said}");
-    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "skip"]).await;
+    let (code, _, stderr) = run_cli(&node.url, folder, &["import", "keys.jsonl"]).await;
+    assert!(code == Some(1) && stderr.contains("'k/0500': it has another value"), "{code:?} {stderr}");
+    let (_, report, _) = run_cli(&node.url, folder, &["import", "keys.jsonl", "--existing", "skip"]).await;
     assert_eq!(report["skipped"], 1);
     assert_eq!(http.get("/v1/kv/k/0500").await.text().await.unwrap(), "another");
-    let (_, report, _) = ran(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
+    let (_, report, _) = run_cli(&node.url, folder, &["import", "keys.jsonl", "--existing", "replace"]).await;
     assert_eq!(report["replaced"], 1);
 
-    let (code, _, said) = ran(&node.url, folder, &["export", "--prefix", "k/", "again.jsonl"]).await;
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = run_cli(&node.url, folder, &["export", "--prefix", "k/", "again.jsonl"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
     assert_eq!(std::fs::read_to_string(folder.join("again.jsonl")).unwrap(), lines);
 }
 
@@ -68,11 +72,11 @@ async fn a_value_above_the_clusters_limit_fails_the_import_before_any_write() {
     std::fs::write(folder.path().join("keys.jsonl"), lines).unwrap();
     let (few, many) =
         (support::single_node().await, support::single_node_with(|api| api.value_bytes_max = 6 << 20).await);
-    let (code, _, said) = ran(&few.url, folder.path(), &["import", "keys.jsonl"]).await;
-    assert!(code == Some(1) && said.contains("--value-bytes-max"), "{code:?} {said}");
+    let (code, _, stderr) = run_cli(&few.url, folder.path(), &["import", "keys.jsonl"]).await;
+    assert!(code == Some(1) && stderr.contains("--value-bytes-max"), "{code:?} {stderr}");
     assert_eq!(Http::new(&few.url).revision().await, 0, "nothing was written");
-    let (code, report, said) = ran(&many.url, folder.path(), &["import", "keys.jsonl"]).await;
-    assert_eq!((code, &report["written"]), (Some(0), &2.into()), "{said}");
+    let (code, report, stderr) = run_cli(&many.url, folder.path(), &["import", "keys.jsonl"]).await;
+    assert_eq!((code, &report["written"]), (Some(0), &2.into()), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -87,11 +91,12 @@ async fn a_dry_run_predicts_the_import_and_writes_nothing() {
         (&["replace", "--dry-run"], [2, 1, 1, 0], 2),
         (&["replace"], [2, 1, 1, 0], 3),
     ] {
-        let (_, report, said) = ran(&node.url, folder, &[&["import", ".env", "--existing"], flags].concat()).await;
+        let (_, report, stderr) =
+            run_cli(&node.url, folder, &[&["import", ".env", "--existing"], flags].concat()).await;
         assert_eq!(
             ["written", "replaced", "same", "skipped"].map(|name| report[name].as_u64()),
             counts.map(Some),
-            "{said}"
+            "{stderr}"
         );
         assert_eq!(http.revision().await, revision, "{flags:?}");
     }
@@ -105,8 +110,8 @@ const ETCD_SNAPSHOT: &[u8] = include_bytes!("etcd-3.4.snapshot.zst");
 async fn the_newest_values_of_an_etcd_snapshot_are_imported() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("etcd.db"), zstd::decode_all(ETCD_SNAPSHOT).unwrap()).unwrap();
-    let (code, _, said) = ran(&node.url, folder.path(), &["import", "etcd.db", "--prefix", "old/"]).await;
-    assert!(code == Some(0) && said.contains("leases were skipped (1)"), "{said}");
+    let (code, _, stderr) = run_cli(&node.url, folder.path(), &["import", "etcd.db", "--prefix", "old/"]).await;
+    assert!(code == Some(0) && stderr.contains("leases were skipped (1)"), "{stderr}");
     let mut expected: Vec<_> = (0..100).map(|at| (format!("k/{at:03}"), format!("{at}"))).collect();
     expected[1].1 = "anew".to_owned();
     expected.remove(2);
@@ -120,7 +125,7 @@ async fn a_folder_is_imported_and_each_export_has_the_format_of_its_name() {
     let folder = folder.path();
     std::fs::create_dir(folder.join("settings")).unwrap();
     std::fs::write(folder.join("settings/A"), "1").unwrap();
-    let (code, _, stderr) = ran(&node.url, folder, &["import", "settings"]).await;
+    let (code, _, stderr) = run_cli(&node.url, folder, &["import", "settings"]).await;
     assert!(code == Some(0) && stderr.contains("read as a folder"), "{stderr}");
     for (name, start) in [
         ("out.csv", &b"key,value,encoding\nA,1,\n"[..]),
@@ -130,9 +135,9 @@ async fn a_folder_is_imported_and_each_export_has_the_format_of_its_name() {
         ("out.json", b"{\"key\":\"A\",\"value\":\"1\"}\n"),
         ("out.csv.gz", b"\x1f\x8b"),
     ] {
-        let (code, _, stderr) = ran(&node.url, folder, &["export", name]).await;
+        let (code, _, stderr) = run_cli(&node.url, folder, &["export", name]).await;
         assert!(code == Some(0) && std::fs::read(folder.join(name)).unwrap().starts_with(start), "{name}: {stderr}");
-        let (_, result, stderr) = ran(&node.url, folder, &["import", name]).await;
+        let (_, result, stderr) = run_cli(&node.url, folder, &["import", name]).await;
         assert_eq!((&result["same"], &result["written"]), (&1.into(), &0.into()), "{name}: {stderr}");
     }
 }

@@ -11,21 +11,21 @@ use serde_json::json;
 
 use crate::http::Http;
 use crate::support::{self, PATIENCE};
-use crate::syncs::{add, equal, caught_up, pairs, syncs, until};
+use crate::syncs::{add, caught_up, equal, pairs, syncs, until};
 use crate::users::{ask, node_with_auth, user};
 
 /// Runs a command, and returns its exit code and all output. Blocking is safe: members have their own threads.
-pub(crate) fn ran(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
+pub(crate) fn run_cli(http: &Http, folder: &Path, line: &str) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let output = command.args(["--endpoint", &http.url]).args(line.split(' ')).current_dir(folder).output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
 /// The output of a command that must succeed.
-pub(crate) fn said(http: &Http, line: &str) -> String {
-    let (code, said) = ran(http, Path::new("."), line);
-    assert_eq!(code, Some(0), "{line}: {said}");
-    said
+pub(crate) fn cli_output(http: &Http, line: &str) -> String {
+    let (code, output) = run_cli(http, Path::new("."), line);
+    assert_eq!(code, Some(0), "{line}: {output}");
+    output
 }
 
 pub(crate) async fn await_sync_error(http: &Http, by: &str) {
@@ -44,9 +44,9 @@ async fn rejoin_saves_the_differing_keys_to_a_file() {
     http.put("k/alone", "1").await;
     there.put("copy/newer", "2").await;
     let rejoin = |from: &str, file: &str| {
-        let (code, said) =
-            ran(&http, folder.path(), &format!("sync rejoin k --from {from} --data copy/=k/ --save {file}"));
-        (code, said, fs::read_to_string(folder.path().join(file)).unwrap())
+        let (code, output) =
+            run_cli(&http, folder.path(), &format!("sync rejoin k --from {from} --data copy/=k/ --save {file}"));
+        (code, output, fs::read_to_string(folder.path().join(file)).unwrap())
     };
     let (code, output, saved) = rejoin(&old.url, "all.jsonl");
     assert!(
@@ -54,7 +54,7 @@ async fn rejoin_saves_the_differing_keys_to_a_file() {
         "{output}"
     );
     assert_eq!(saved.lines().count(), 602);
-    assert!(said(&http, "sync promote k").contains("its first copy was not finished"));
+    assert!(cli_output(&http, "sync promote k").contains("its first copy was not finished"));
 
     let (code, output, saved) = rejoin(&new.url, "lost.jsonl");
     assert!(code == Some(0) && output.contains("differed (2)"), "{output}");
@@ -82,8 +82,11 @@ async fn any_member_reports_the_lag_and_last_contact_of_a_lost_source() {
     let metrics = leader.get("/metrics").await.text().await.unwrap();
     assert!(metrics.contains("quorate_sync_behind_bytes{sync=\"k\"} 100"), "{metrics}");
     for line in ["sync list", "status", "sync promote k"] {
-        let output = said(&follower, line);
-        assert!(output.contains(" 1 (about 100 B") && output.contains("the source was last seen at 2"), "{line}: {output}");
+        let output = cli_output(&follower, line);
+        assert!(
+            output.contains(" 1 (about 100 B") && output.contains("the source was last seen at 2"),
+            "{line}: {output}"
+        );
     }
 }
 
@@ -98,7 +101,7 @@ async fn a_source_that_comes_back_empty_deletes_nothing() {
     drop(source);
     fs::remove_dir_all(folder.path().join("data")).unwrap();
     let _empty = start_process(folder.path(), &address, "").await;
-    said(&http, "sync verify k");
+    cli_output(&http, "sync verify k");
     await_sync_error(&http, "add it again with overwrite").await;
     assert_eq!(pairs(&http, "k/").await, [("1".to_owned(), "1".to_owned())]);
 }
@@ -112,7 +115,7 @@ async fn a_source_with_authentication_is_mirrored_once_the_token_file_allows_rea
     fs::create_dir_all(&files).unwrap();
     fs::write(files.join("token"), "quorate_0123456789abcdef_AAAA").unwrap();
     ask(&there, &root, "PUT", "/v1/kv/k/1", json!(1)).await;
-    said(&http, &format!("sync add k --from {} --data k/ --remote-token-file token", there.url));
+    cli_output(&http, &format!("sync add k --from {} --data k/ --remote-token-file token", there.url));
     await_sync_error(&http, "token").await;
     fs::write(files.join("token"), bearer.trim_start_matches("Bearer ")).unwrap();
     until("it is copied", async || (pairs(&http, "k/").await.len() == 1).then_some(())).await;
@@ -124,7 +127,7 @@ async fn a_source_with_authentication_is_mirrored_once_the_token_file_allows_rea
 async fn a_periodic_mirror_applies_changes_once_per_period() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
-    said(&http, &format!("sync add k --from {} --data k/ --period 1s", source.url));
+    cli_output(&http, &format!("sync add k --from {} --data k/ --period 1s", source.url));
     caught_up(&http, &there).await;
     let began = quorate::clock::now();
     for value in ["1", "2", "3"] {
@@ -165,13 +168,13 @@ async fn a_node_declares_its_configured_syncs_and_logs_the_first_keys_that_it_re
         format!("[[sync]]\nname = 'k'\nsource = ['{}']\ndata = [{{ from = 'k/', into = 'copy/' }}]", source.url);
     let (_node, http) = start_process(folder.path(), &free_address(), &block).await;
     caught_up(&http, &there).await;
-    said(&http, "sync pause k");
+    cli_output(&http, "sync pause k");
     for number in 10..22 {
         there.put(&format!("k/{number}"), "missed").await;
     }
     let compact = json!({ "revision": there.revision().await }).to_string();
     assert_eq!(there.send("POST", "/v1/compact", &[], compact).await.status(), 200);
-    said(&http, "sync resume k");
+    cli_output(&http, "sync resume k");
     equal((&there, "k/"), (&http, "copy/")).await;
     let log = async || fs::read_to_string(folder.path().join("log")).ok().filter(|log| log.contains("copy/19"));
     let log = until("the keys are named", log).await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::browse::{column, get};
 use crate::http::{Http, Refused, refused};
-use crate::mirrors::said;
+use crate::mirrors::cli_output;
 use crate::syncs::{add, caught_up, newest_level, until};
 use crate::users::{ask, node_with_auth, user};
 use crate::{client, support};
@@ -18,7 +18,7 @@ async fn a_user_learns_the_permissions_of_all_own_roles_and_the_mirrors_among_th
     let there = Http::new(&source.url);
     let open = get(&there, "/v1/auth/permissions").await;
     assert_eq!((&open["enabled"], &open["admin"]), (&json!(false), &json!(true)));
-    assert!(said(&there, "auth permissions").starts_with("authentication is disabled"));
+    assert!(cli_output(&there, "auth permissions").starts_with("authentication is disabled"));
     let data = json!([{ "from": "shop/" }, { "from": "hidden/" }]);
     assert_eq!(ask(&http, &root, "PUT", "/v1/syncs/m", json!({ "source": [source.url], "data": data })).await.0, 201);
     let read = json!({ "right": "read", "prefix": "shop/a" });
@@ -44,7 +44,7 @@ async fn a_dry_run_of_a_transfer_changes_nothing_and_is_refused_like_a_transfer(
     let id = cluster.nodes[target].node.status().id;
     let preview = until("the target is ready", async || client.preview_leadership_transfer(id).await.ok()).await.value;
     assert_eq!((preview.to.id, preview.would_move), (id.get(), preview.leader.id != id.get()));
-    assert!(said(&http, &format!("leader transfer {id} --dry-run")).starts_with("dry run: "));
+    assert!(cli_output(&http, &format!("leader transfer {id} --dry-run")).starts_with("dry run: "));
     let after = get(&http, "/v1/cluster").await;
     assert!(after["leader"] != id.get() || !preview.would_move, "{after}");
     assert_eq!((&after["zones"][0]["voters"], &after["zones"][0]["may_fail"]), (&json!(3), &json!(false)));
@@ -96,7 +96,10 @@ async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() 
         let time = humantime::format_rfc3339_millis(
             std::time::UNIX_EPOCH + std::time::Duration::from_millis(archive.windows[0].to.time_unix_ms.unwrap()),
         );
-        said(&follower, &format!("restore plan --from {} --cluster {} --to-time {time}", archive.url, archive.cluster));
+        cli_output(
+            &follower,
+            &format!("restore plan --from {} --cluster {} --to-time {time}", archive.url, archive.cluster),
+        );
     }
     std::fs::rename(folder.path().join("mounted"), folder.path().join("gone")).unwrap();
     follower.refused(&refused("GET", "/v1/backups/main/windows", 409, "conflict")).await;

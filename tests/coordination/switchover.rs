@@ -9,9 +9,9 @@ use quorate::types::{ClusterId, Revision};
 use serde_json::{Value, json};
 
 use crate::http::Http;
-use crate::mirrors::{await_sync_error, ran, said};
+use crate::mirrors::{await_sync_error, cli_output, run_cli};
 use crate::support::{self, PATIENCE, TestNode};
-use crate::syncs::{add, alarm, equal, caught_up, newest_level, pairs, syncs, until};
+use crate::syncs::{add, alarm, caught_up, equal, newest_level, pairs, syncs, until};
 use crate::users::{ask, node_with_auth, user};
 
 /// A source, and a cluster that mirrors its prefix `k/`.
@@ -43,7 +43,7 @@ impl Pair {
         let files = self.mirror.data.join("sync-files");
         fs::create_dir_all(&files).unwrap();
         fs::write(files.join("token"), bearer.trim_start_matches("Bearer ")).unwrap();
-        said(&self.here, &format!("sync add k --from {} --data k/ --remote-token-file token", self.source.url));
+        cli_output(&self.here, &format!("sync add k --from {} --data k/ --remote-token-file token", self.source.url));
         until("it follows", async || (syncs(&self.here).await[0].state == SyncState::Following).then_some(())).await;
     }
 
@@ -67,7 +67,7 @@ impl Pair {
     }
 
     async fn refuses_switch(&self, because: &str) {
-        let (code, output) = ran(&self.here, Path::new("."), "sync switch k");
+        let (code, output) = run_cli(&self.here, Path::new("."), "sync switch k");
         assert!(code == Some(1) && output.contains("nothing was changed") && output.contains(because), "{output}");
         assert_ne!(syncs(&self.here).await[0].state, SyncState::Switching);
     }
@@ -89,7 +89,7 @@ async fn a_stuck_or_paused_mirror_refuses_to_switch_and_the_source_stays_writabl
     pair.start().await;
     pair.block().await;
     pair.refuses_switch("the quota").await;
-    said(&pair.here, "sync pause k");
+    cli_output(&pair.here, "sync pause k");
     pair.refuses_switch("it is paused").await;
     pair.there.put("k/1", "1").await;
 }
@@ -150,7 +150,7 @@ async fn a_lock_keeps_its_holder_and_token_across_a_switch_and_later_tokens_are_
     let (_, held) = post(&pair.there, "/v1/locks/k/lock", json!({ "ttl_seconds": 300 })).await;
     for (writable, old) in [(&pair.here, &pair.there), (&pair.there, &pair.here)] {
         caught_up(writable, old).await;
-        assert!(said(writable, "sync switch k").contains("is switched"));
+        assert!(cli_output(writable, "sync switch k").contains("is switched"));
         assert_eq!(old.send("PUT", "/v1/kv/k/x", &[], "x").await.status(), 409);
         assert_eq!(writable.get("/v1/locks/k/lock").await.json::<Value>().await.unwrap(), held);
         assert_eq!(post(writable, "/v1/locks/k/lock", json!({ "ttl_seconds": 300 })).await.1["code"], "lock_held");
@@ -180,7 +180,7 @@ async fn after_a_promotion_keys_and_locks_of_other_users_expire_and_tokens_are_h
     let other_key = format!("/v1/leases/{}?key=k/ttl", held["lease"]);
     assert_ne!(ask(&pair.there, &reader, "GET", &other_key, Value::Null).await.0, 200);
     drop(pair.source);
-    said(&pair.here, "sync promote k");
+    cli_output(&pair.here, "sync promote k");
     assert_eq!(ttl_of(&pair.here, "k/ttl").await, 600);
     let (status, next) = post(&pair.here, "/v1/locks/k/lock", json!({ "ttl_seconds": 30, "wait_seconds": 25 })).await;
     assert!(status == 200 && next["fencing_token"].as_u64() > held["fencing_token"].as_u64(), "{next} after {held}");
@@ -200,7 +200,7 @@ async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_befor
     pair.there.txn(json!({ "success": [{ "delete": { "key": "k/a" } }, { "delete": { "key": "k/c" } }] })).await;
     assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":100}"#).await.status(), 200);
     equal((&pair.there, "k/"), (&pair.here, "k/")).await;
-    said(&pair.here, "sync promote k");
+    cli_output(&pair.here, "sync promote k");
     assert_eq!(ttl_of(&pair.here, "k/b").await, 600);
 }
 
@@ -214,11 +214,11 @@ async fn locks_with_the_large_and_negative_lease_ids_of_etcd_survive_a_promotion
         locks.push((id, post(&pair.there, &format!("/v1/locks/k/{id}"), json!({ "lease": id })).await.1));
     }
     equal((&pair.there, "k/"), (&pair.here, "k/")).await;
-    said(&pair.here, "sync promote k");
+    cli_output(&pair.here, "sync promote k");
     for (id, held) in locks {
         assert_eq!(pair.here.get(&format!("/v1/locks/k/{id}")).await.json::<Value>().await.unwrap(), held);
         assert_eq!(
-            said(&pair.here, &format!("lease keepalive {id} --once")).trim(),
+            cli_output(&pair.here, &format!("lease keepalive {id} --once")).trim(),
             format!("lease {id} expires in 10m")
         );
     }
@@ -228,14 +228,14 @@ async fn locks_with_the_large_and_negative_lease_ids_of_etcd_survive_a_promotion
 async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorded() {
     let pair = Pair::new().await;
     pair.start().await;
-    assert!(!said(&pair.here, "sync promote k").contains("may not expire"));
+    assert!(!cli_output(&pair.here, "sync promote k").contains("may not expire"));
     // This mirror never reaches a source. Its progress is what a copy below level 9 leaves.
     add(&pair.here, "/v1/syncs/old", &[&pair.mirror.url], "old/", "old/").await;
     let was = pair.mirror.node.mirrors().get("old").unwrap().progress.clone();
     let now = Progress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };
     let take = MirrorChange::Take { name: "old".into(), was, steps: vec![MirrorStep { now, writes: Vec::new() }] };
     pair.mirror.node.change_mirrors(take, quorate::clock::now() + PATIENCE).await.unwrap();
-    assert!(said(&pair.here, "sync promote old").contains("may not expire"));
+    assert!(cli_output(&pair.here, "sync promote old").contains("may not expire"));
 }
 
 #[tokio::test]

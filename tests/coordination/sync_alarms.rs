@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::http::Http;
-use crate::mirrors::{await_sync_error, ran, said};
+use crate::mirrors::{await_sync_error, cli_output, run_cli};
 use crate::support;
-use crate::syncs::{add, alarm, equal, caught_up, syncs, until};
+use crate::syncs::{add, alarm, caught_up, equal, syncs, until};
 
 #[tokio::test]
 async fn a_key_that_is_invalid_under_the_new_prefix_stops_only_the_mirror_until_it_is_deleted() {
@@ -52,16 +52,16 @@ async fn missing_files_are_refused_when_a_sync_is_added_and_raise_an_alarm_on_ea
     };
     let (http, receiver) = (Http::new(&leader.url), support::single_node().await);
     let line = format!("sync add hook --to {} --data k/ --changes-only --secret-file hook.secret", receiver.url);
-    let (code, output) = ran(&http, Path::new("."), &line);
+    let (code, output) = run_cli(&http, Path::new("."), &line);
     assert!(code != Some(0) && output.contains("hook.secret") && syncs(&http).await.is_empty(), "{output}");
     provide(leader);
-    said(&http, &line);
+    cli_output(&http, &line);
     assert!(alarm(follower, "sync_files_missing").await.contains("hook.secret"));
     provide(follower);
     let is_over = || follower.node.own_alarms().iter().all(|alarm| alarm.name != "sync_files_missing");
     until("the alarm ends", async || is_over().then_some(())).await;
 
-    said(&http, "sync pause hook");
+    cli_output(&http, "sync pause hook");
     assert!(alarm(leader, "sync_paused").await.contains("'recover' or 'restore'"));
 }
 
@@ -92,7 +92,7 @@ async fn secrets_in_urls_and_files_appear_in_no_listing_error_alarm_or_audit_rec
     }
     let audited =
         async || Some(http.get("/v1/audit").await.text().await.unwrap()).filter(|log| log.contains("\"sink\""));
-    outputs.extend([until("the request is audited", audited).await, said(&http, "sync list")]);
+    outputs.extend([until("the request is audited", audited).await, cli_output(&http, "sync list")]);
     for output in outputs {
         assert!(!output.contains("hunter2"), "{output}");
     }

@@ -91,8 +91,10 @@ async fn a_mirror_copies_existing_keys_and_then_applies_every_change_once() {
     assert_eq!((found.trouble, first_copy.equal, first_copy.repaired), (None, 700, 0));
     there.put("other", "changes nothing here").await;
     let newest = there.revision().await;
-    until("progress advances without mirrored changes", async || (syncs(&http).await[0].revision == newest).then_some(()))
-        .await;
+    until("progress advances without mirrored changes", async || {
+        (syncs(&http).await[0].revision == newest).then_some(())
+    })
+    .await;
 
     let read_only = refused("PUT", "/v1/kv/copy/x", 409, "conflict");
     let reply = http.refused(&Refused { body: "x".into(), ..read_only }).await;

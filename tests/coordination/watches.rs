@@ -237,7 +237,10 @@ async fn no_change_is_missed_or_delivered_twice_across_a_failover() {
         while settled < until.load(Ordering::Relaxed) {
             match messages.next().await.unwrap().unwrap() {
                 WatchMessage::Changes { revision, events } => {
-                    assert!(revision > settled, "revision {revision} was delivered already, or settled before: {settled}");
+                    assert!(
+                        revision > settled,
+                        "revision {revision} was delivered already, or settled before: {settled}"
+                    );
                     settled = revision;
                     delivered.extend(events.into_iter().map(|event| (revision, event)));
                 }

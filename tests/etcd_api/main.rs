@@ -1,4 +1,4 @@
-//! etcd's v3 API, asked of running nodes through gRPC and the JSON gateway.
+//! etcd's v3 API, tested against running nodes through gRPC and the JSON gateway.
 
 #[path = "../support/http.rs"]
 mod http;

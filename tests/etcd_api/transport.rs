@@ -204,7 +204,7 @@ async fn writes_beyond_the_write_limit_wait_instead_of_failing() {
 }
 
 #[tokio::test]
-async fn a_stream_ends_at_its_deadline_without_a_leader_on_request_and_when_the_node_stops() {
+async fn a_stream_ends_at_its_deadline_on_leader_loss_with_hasleader_and_when_the_node_stops() {
     let mut cluster = support::cluster_with(3, Timers::default()).await;
     let client = connect(&cluster.nodes[0].url);
     let mut patient = watch(&client, "a").await.unwrap();

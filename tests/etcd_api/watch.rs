@@ -337,7 +337,7 @@ async fn a_watch_ends_rather_than_lose_previous_values_or_buffer_for_a_stalled_c
     let end = watches.next().await;
     assert!(end.canceled && end.events.is_empty() && end.cancel_reason.contains("of revision 52 are too large"));
 
-    // What the node has not buffered for it is gone after this.
+    // Compaction removes the events that the node has not buffered for the stalled client.
     compact(&client, 52).await;
     until_removed(&http).await;
     let mut last = 1;

@@ -8,11 +8,11 @@ use quorate::types::Selector;
 
 use super::*;
 
-/// The first byte of what members ask each other for the time, and which byte of the answer tells of a disk that is nearly full.
+/// The first byte of the peer echo request. Byte `IS_SHORT` of its response is the flag for a nearly full disk.
 const ECHO: u8 = 0xF8;
 const IS_SHORT: usize = 11;
 
-/// A member that says what it is told to say of its disk.
+/// A peer handler whose flag for a nearly full disk is set by the test.
 struct Disk(Arc<dyn PeerHandler>, Arc<AtomicBool>);
 
 impl PeerHandler for Disk {
@@ -28,7 +28,7 @@ impl PeerHandler for Disk {
     }
 }
 
-/// Writes until it goes as it should.
+/// Repeats a put until its result is the wanted one, or the time is up.
 async fn until(node: &Node, wanted: impl Fn(&Result<Revision, WriteError>) -> bool) -> Result<Revision, WriteError> {
     let deadline = Node::deadline_in(PATIENCE);
     loop {
@@ -41,14 +41,14 @@ async fn until(node: &Node, wanted: impl Fn(&Result<Revision, WriteError>) -> bo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn puts_stop_while_no_majority_has_room_and_deletes_go_on() {
+async fn puts_stop_while_no_majority_has_disk_space_and_deletes_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let names = ["n1", "n2", "n3"];
     let (sockets, first) = listeners(&names).await;
     let full = names.map(|_| Arc::new(AtomicBool::new(false)));
     let starting = names.iter().zip(sockets).zip(&full).map(|((name, socket), full)| {
         let full = full.clone();
-        start_behind(config(dir.path(), name, &first), socket, |handler| Arc::new(Disk(handler, full)))
+        start_wrapped(config(dir.path(), name, &first), socket, |handler| Arc::new(Disk(handler, full)))
     });
     let nodes = futures::future::try_join_all(starting).await.unwrap();
     let node = &nodes[0].node;
@@ -62,7 +62,7 @@ async fn puts_stop_while_no_majority_has_room_and_deletes_go_on() {
     let delete = Txn { success: vec![TxnOp::Delete { selector: Selector::Key(key("k")) }], ..Txn::default() };
     node.write(delete, Principal::Anonymous, None, Node::deadline_in(PATIENCE)).await.unwrap();
 
-    // One that has none ends alone, and the others go on.
+    // One full disk alone does not stop writes.
     full[1].store(false, Ordering::Relaxed);
     until(node, Result::is_ok).await.unwrap();
     for node in nodes {

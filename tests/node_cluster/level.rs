@@ -12,7 +12,7 @@ use quorate::types::{Selector, WallTime};
 
 use super::*;
 
-/// The first byte of what members ask each other for the time and the level that they know.
+/// The first byte of the peer echo request, which asks for a member's clock and supported format level.
 const ECHO: u8 = 0xF8;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -20,16 +20,16 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 /// The first message that a member of the first version could not have read.
 type Unread = Arc<OnceLock<Bytes>>;
 
-/// A member that knows the messages of the first version (`c32aca7`) alone, and to this question sends back what it gets.
+/// Simulates the first version (`c32aca7`): accepts only its messages, and returns an echo request unchanged.
 struct FirstVersion(Arc<dyn PeerHandler>, Unread);
 
 impl PeerHandler for FirstVersion {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let is_known = match &request[..] {
             [ECHO, ..] => return Box::pin(std::future::ready(Some(request))),
-            // Each with its format: forming, group and archive; transfer and membership.
+            // Tag and format version of: bootstrap, group and archive; transfer and membership.
             [0xF0 | 0xF1 | 0xF4, 2, ..] | [0xF2 | 0xF3, 1, ..] => true,
-            // Raft: cluster, sender, addressee, and one of ten requests. Within a data centre none is packed.
+            // Raft: cluster, sender, recipient, and one of ten request tags. Nothing is compressed within a zone.
             [2, 0, body @ ..] => postcard::from_bytes::<[u64; 4]>(body).is_ok_and(|[.., tag]| tag < 10),
             _ => false,
         };
@@ -41,7 +41,7 @@ impl PeerHandler for FirstVersion {
     }
 }
 
-/// Three members, of which the last is of the first version, and where they are.
+/// Three members, the last of which acts as the first version, and their peer addresses.
 async fn mixed(dir: &Path, unread: &Unread) -> ([TestNode; 3], BTreeMap<String, String>) {
     raise_file_limit();
     let (mut sockets, first) = listeners(&["n1", "n2", "n3"]).await;
@@ -51,12 +51,12 @@ async fn mixed(dir: &Path, unread: &Unread) -> ([TestNode; 3], BTreeMap<String, 
     let (n1, n2, n3) = tokio::join!(
         start(config("n1"), sockets.pop().unwrap()),
         start(config("n2"), second),
-        start_behind(config("n3"), third, older),
+        start_wrapped(config("n3"), third, older),
     );
     ([n1, n2, n3].map(Result::unwrap), first)
 }
 
-/// Puts the monotonic clock forward; it goes on from there, as sockets and disks take their time.
+/// Advances the monotonic clock. It keeps running afterwards, because sockets and disks need real time.
 async fn skip(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -71,7 +71,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// Removes `k` and answers what it was, which takes level 4.
+/// Deletes `k` and returns its previous value, which needs level 4.
 fn take_k() -> Txn {
     Txn { success: vec![TxnOp::Take { selector: Selector::Key(key("k")) }], ..Txn::default() }
 }
@@ -80,7 +80,7 @@ async fn write(node: &Node, txn: Txn) -> Result<TxnReply, WriteError> {
     node.write(txn, Principal::Anonymous, None, Node::deadline_in(PATIENCE)).await
 }
 
-/// Why the level is not raised.
+/// Tries to raise the level, and returns the reason for the refusal.
 async fn refusal(node: &TestNode) -> String {
     let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(Duration::from_secs(1))).await.unwrap_err();
     assert!(matches!(refused, WriteError::LevelHeldBack { .. }), "{refused}");
@@ -88,7 +88,7 @@ async fn refusal(node: &TestNode) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
+async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
     let dir = tempfile::tempdir().unwrap();
     let unread = Unread::default();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &unread)).await;
@@ -104,7 +104,7 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
     n1.node.compact(Revision::ZERO, Node::deadline_in(PATIENCE)).await.unwrap();
     assert_eq!(unread.get(), None, "the first version can't read this");
 
-    // Upgraded; but while it is away nobody knows what it will come back with.
+    // Upgrade n3. While it is down, the others can't know which version it will run.
     n3.stop().await;
     let why = refusal(&n1).await;
     assert!(why.contains("n3 does not answer"), "{why}");
@@ -119,7 +119,7 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
         assert_eq!(node.node.levels().level, Level::COMPACTION);
         assert_eq!(get(&node.node, "k", Consistency::Linearizable).await.as_deref(), Some("1"));
     }
-    // The first transaction that takes the next level brings it.
+    // The first transaction that needs a higher level raises it.
     let reply = write(&n2.node, take_k()).await.unwrap();
     let [OpReply::Taken { records }] = &reply.responses[..] else { panic!("{reply:?}") };
     assert_eq!(records[0].value, "1");
@@ -136,7 +136,7 @@ async fn the_level_is_raised_once_every_member_is_there_and_knows_it() {
 async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
-    // Asked at once, when they may not have heard yet who the members are.
+    // Ask at once, when the nodes may not know the membership yet.
     for node in [&n2, &n1] {
         let refused = node.node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap_err();
         assert!(refused.to_string().contains("n3 runs a version"), "{refused}");
@@ -157,7 +157,7 @@ async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
 }
 
 #[tokio::test]
-async fn the_leader_gives_up_old_history_by_itself_and_ends_no_stream_by_that() {
+async fn automatic_compaction_does_not_end_open_streams() {
     let dir = tempfile::tempdir().unwrap();
     let (mut sockets, first) = listeners(&["n1"]).await;
     let n1 = start(config(dir.path(), "n1", &first), sockets.remove(0)).await.unwrap();
@@ -170,7 +170,7 @@ async fn the_leader_gives_up_old_history_by_itself_and_ends_no_stream_by_that() 
     later.set_wall(WallTime::new(quorate::clock::wall().get() + HOUR.as_secs() * 1_000));
     let later = later.enter();
     skip(HOUR).await;
-    until("history is given up", || node.status().compacted_revision == kept).await;
+    until("history is compacted", || node.status().compacted_revision == kept).await;
     drop(later);
     node.may_hold(oldest).unwrap();
     node.compact(kept, Node::deadline_in(PATIENCE)).await.unwrap();

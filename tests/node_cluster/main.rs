@@ -73,7 +73,7 @@ fn config(dir: &Path, name: &str, first: &BTreeMap<String, String>) -> NodeConfi
     }
 }
 
-/// Listeners on free ports, and the list of first members that goes with them.
+/// Listeners on free ports, and the matching initial member list.
 async fn listeners(names: &[&str]) -> (Vec<TcpListener>, BTreeMap<String, String>) {
     let mut first = BTreeMap::new();
     let mut listeners = Vec::new();
@@ -86,22 +86,22 @@ async fn listeners(names: &[&str]) -> (Vec<TcpListener>, BTreeMap<String, String
 }
 
 async fn start(config: NodeConfig, listener: TcpListener) -> Result<TestNode, StartError> {
-    start_behind(config, listener, |handler| handler).await
+    start_wrapped(config, listener, |handler| handler).await
 }
 
-/// Starts a node whose answers to others go through something.
-async fn start_behind(
+/// Starts a node with a wrapper around its peer handler.
+async fn start_wrapped(
     config: NodeConfig,
     listener: TcpListener,
-    behind: impl FnOnce(Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler>,
+    wrap: impl FnOnce(Arc<dyn PeerHandler>) -> Arc<dyn PeerHandler>,
 ) -> Result<TestNode, StartError> {
-    let figures = Metrics::new();
-    let metrics = figures.register(TransportMetrics::register);
+    let registry = Metrics::new();
+    let metrics = registry.register(TransportMetrics::register);
     let node = Node::open(&config, Arc::new(TcpTransport::new(metrics.clone())))?;
     let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-    let handler = behind(node.peer_handler());
+    let handler = wrap(node.peer_handler());
     listener::serve(listener, handler, ListenerLimits::default(), metrics, stop.clone(), &tasks);
-    let started = node.start(&config, &figures).await;
+    let started = node.start(&config, &registry).await;
     let node = TestNode { node, stop, tasks };
     match started {
         Ok(()) => Ok(node),
@@ -112,8 +112,7 @@ async fn start_behind(
     }
 }
 
-/// Three nodes have some three hundred files open, and tests run side by side: more than the 1,024 that a process often begins with,
-/// though it may have more.
+/// Three nodes keep about 300 files open, so parallel tests exceed the usual soft limit of 1,024.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     const ENOUGH: u64 = 16_384;
@@ -138,7 +137,7 @@ async fn rebind(address: &str) -> TcpListener {
     let address: SocketAddr = address.parse().unwrap();
     let deadline = Node::deadline_in(PATIENCE);
     loop {
-        // Somebody's outgoing connection may have got the port meanwhile.
+        // An outgoing connection may have taken the port meanwhile.
         match TcpListener::bind(address).await {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && quorate::clock::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -177,7 +176,7 @@ fn logs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_form_once_and_serve_through_any_of_them() {
+async fn three_nodes_bootstrap_once_and_serve_through_any_of_them() {
     logs();
     let dir = tempfile::tempdir().unwrap();
     let (sockets, first) = listeners(&["n1", "n2", "n3"]).await;
@@ -219,7 +218,7 @@ async fn three_nodes_form_once_and_serve_through_any_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_log_lost_its_contents_does_not_begin_anew() {
+async fn a_node_whose_log_was_zeroed_refuses_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let (sockets, first) = listeners(&["n1"]).await;
     let configs = || vec![config(dir.path(), "n1", &first)];
@@ -231,7 +230,7 @@ async fn a_node_whose_log_lost_its_contents_does_not_begin_anew() {
         let len = path.metadata().unwrap().len();
         std::fs::write(&path, vec![0; usize::try_from(len).unwrap()]).unwrap();
     }
-    // Whoever watches over it starts it again.
+    // A second start, as by a supervisor, must fail too.
     for _ in 0..2 {
         let socket = rebind(&configs()[0].member.peer_addr).await;
         let error = start(configs().remove(0), socket).await.err().expect("its votes are lost");

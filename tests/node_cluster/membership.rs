@@ -96,7 +96,7 @@ impl Group {
         (names(voters), names(learners))
     }
 
-    /// Waits until a node sees these voters and learners, and nothing is wished for any more.
+    /// Waits until a node sees exactly these voters and learners.
     async fn await_roles(&self, at: &str, voters: &[&str], learners: &[&str]) {
         let names = |some: &[&str]| some.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
         let expected = (names(voters), names(learners));
@@ -120,7 +120,7 @@ impl Group {
         let deadline = Node::deadline_in(PATIENCE);
         loop {
             match self.node(at).change_members(&change, options, deadline).await {
-                // What the leader does by itself is a change, too, and may not have come to its end.
+                // A membership change that the leader started itself may still be in progress.
                 Err(MemberError::Busy) if quorate::clock::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -129,15 +129,15 @@ impl Group {
         }
     }
 
-    /// The first answer of a node that is the leader's: on a busy machine none may come in time.
-    async fn told_by_leader(&self, at: &str) -> ClusterStatus {
+    /// Polls a node until its cluster status comes from the leader, whose reply may be late on a busy machine.
+    async fn leader_view(&self, at: &str) -> ClusterStatus {
         let deadline = Node::deadline_in(PATIENCE);
         loop {
-            let told = self.node(at).cluster().await.unwrap();
-            if told.source == Source::Leader {
-                return told;
+            let reply = self.node(at).cluster().await.unwrap();
+            if reply.source == Source::Leader {
+                return reply;
             }
-            assert!(quorate::clock::now() < deadline, "no leader answers {at}: {told:?}");
+            assert!(quorate::clock::now() < deadline, "no leader answers {at}: {reply:?}");
         }
     }
 
@@ -148,14 +148,13 @@ impl Group {
     }
 }
 
-/// Waits for something to become true.
-async fn until<F: Future<Output = bool>>(what: &str, mut is_so: impl FnMut() -> F) {
+async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
     let looking = async {
-        while !is_so().await {
+        while !holds().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, looking).await.unwrap_or_else(|_| panic!("in vain waited for {what}"));
+    tokio::time::timeout(PATIENCE, looking).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 fn votes(votes: bool) -> MemberPatch {
@@ -173,7 +172,7 @@ async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
     let id = group.id("n4").await;
     assert!(id.get() > 3, "{id}");
 
-    // Each order through another node.
+    // Send each change through a different node.
     let demoted = group.change("n2", Change::Update(id, votes(false)), PLAIN).await.unwrap();
     assert_eq!((demoted.before.voters, demoted.after.voters, demoted.done), (4, 3, true));
     group.await_roles("n4", &["n1", "n2", "n3"], &["n4"]).await;
@@ -201,14 +200,14 @@ async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_tells_the_figures_and_changes_nothing() {
+async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     // A new cluster writes one entry by itself.
     until("the level to rise", || async { group.any().levels().level == quorate::state::Level::NEWEST }).await;
     let before = group.any().status().last_log_index;
-    let told = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
-    assert_eq!((told.before.voters, told.before.needed, told.after.voters, told.after.needed), (3, 2, 2, 2));
-    assert_eq!(told.warnings.len(), 2, "{:?}", told.warnings);
+    let reply = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
+    assert_eq!((reply.before.voters, reply.before.needed, reply.after.voters, reply.after.needed), (3, 2, 2, 2));
+    assert_eq!(reply.warnings.len(), 2, "{:?}", reply.warnings);
     let new = NewMember { name: "n9".into(), peer_addr: "127.0.0.1:1".into(), votes: true, ..NewMember::default() };
     let refused = group.change("n1", Change::Add(new), DRY).await.unwrap_err();
     assert!(
@@ -220,7 +219,7 @@ async fn a_dry_run_tells_the_figures_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_removed_hands_over_first() {
+async fn a_leader_that_is_removed_transfers_leadership_first() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
     let id = group.id(&leader).await;
@@ -258,7 +257,7 @@ async fn a_change_that_would_lose_the_quorum_is_refused_and_one_that_does_not_is
             _ => None,
         }
     };
-    // Not before the leader has missed the other one.
+    // The refusal comes only once the leader has noticed the stopped member.
     until("a refusal", || async { refusal().await.is_some() }).await;
     let why = refusal().await.unwrap();
     assert!(why.contains("2 voters would be left, of which 2 must agree, but only 1 of them can be reached"), "{why}");
@@ -286,9 +285,9 @@ async fn a_member_that_was_away_when_it_was_removed_learns_it_when_it_comes_back
     group.finish().await;
 }
 
-/// Its flags call it a first member, and an empty directory can't tell that it was removed.
+/// Its flags still list it as an initial member, and an empty directory has no record of the removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_member_that_was_removed_joins_anew_once_its_directory_is_empty() {
+async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let id = group.id("n3").await;
     group.change("n1", Change::Remove(id), PLAIN).await.unwrap();
@@ -310,7 +309,7 @@ async fn one_member_takes_the_place_of_another_in_one_change() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let old = group.id("n3").await;
     group.stop("n3").await;
-    // It waits to be added by hand: nobody is where it asks.
+    // Nothing listens at the join address, so the node waits to be added manually.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let origin = Origin::Join(Join { addresses: vec!["127.0.0.1:1".into()], votes: true, replaces: None });
@@ -328,14 +327,14 @@ async fn one_member_takes_the_place_of_another_in_one_change() {
     let added = group.change("n2", add.clone(), PLAIN).await.unwrap();
     assert_eq!((added.before.voters, added.after.voters), (3, 3));
     group.await_roles("n1", &["n1", "n2", "n5"], &[]).await;
-    // The same order again comes to the same.
+    // The request is idempotent.
     assert_eq!(group.change("n1", add, PLAIN).await.unwrap().id, added.id);
     starting.abort();
     group.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_may_not_come_are_told_why() {
+async fn adding_a_foreign_or_misnamed_node_is_refused_with_the_reason() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let other = Group::form(&["m1"]).await;
     let add = |name: &str, address: &str| {
@@ -368,7 +367,7 @@ async fn the_leadership_goes_to_a_voter_that_is_preferred_and_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_asked_right_behind_an_acknowledged_change_shows_it_on_every_node() {
+async fn an_acknowledged_change_is_visible_on_every_node_at_once() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let mut ids = Vec::new();
     for name in group.nodes.keys() {
@@ -376,21 +375,21 @@ async fn what_is_asked_right_behind_an_acknowledged_change_shows_it_on_every_nod
     }
     for round in 0..12 {
         let (at, (_, id)) = (&ids[round % 3].0, &ids[(round / 3) % 3]);
-        // What they were asked before must not be what they answer.
+        // Fill any caches, to check that they are not served after the change.
         futures::future::join_all(group.nodes.values().map(|node| node.node.cluster())).await;
         let zone = format!("dc{round}");
         let patch = MemberPatch { zone: Some(zone.clone()), ..MemberPatch::default() };
         group.change(at, Change::Update(*id, patch), PLAIN).await.unwrap();
         for name in group.nodes.keys() {
-            let members = group.told_by_leader(name).await.members;
+            let members = group.leader_view(name).await.members;
             let member = members.iter().find(|member| member.id == *id).unwrap();
             assert_eq!(member.member.zone, zone, "on {name}, changed through {at}");
         }
         let moved = group.node(at).transfer_leadership(*id, Node::deadline_in(PATIENCE)).await.unwrap();
         for name in group.nodes.keys() {
-            let told = group.told_by_leader(name).await;
+            let reply = group.leader_view(name).await;
             // Unless somebody else was elected since.
-            assert!(told.leader == Some(*id) || told.term > moved.term, "on {name}: {moved:?}, {told:?}");
+            assert!(reply.leader == Some(*id) || reply.term > moved.term, "on {name}: {moved:?}, {reply:?}");
         }
     }
     group.finish().await;
@@ -427,7 +426,7 @@ async fn a_member_moves_to_another_address_where_it_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_member_is_taken_out_where_that_is_wanted() {
+async fn a_silent_member_is_removed_if_the_policy_says_so() {
     logs();
     let dir = tempfile::tempdir().unwrap();
     let names = ["n1", "n2", "n3", "n4"];
@@ -447,9 +446,9 @@ async fn a_silent_member_is_taken_out_where_that_is_wanted() {
     group.finish().await;
 }
 
-/// The flags of its first day say nothing of a later one.
+/// The original `--replaces` must not apply to a later rejoin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_other() {
+async fn a_node_that_rejoins_without_its_disk_replaces_only_itself() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     group.stop("n1").await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -460,11 +459,11 @@ async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_othe
     let node = start(config.clone(), listener).await.map_err(|error| error.to_string()).unwrap();
     group.nodes.insert("n4".into(), node);
     group.await_roles("n2", &["n2", "n3", "n4"], &[]).await;
-    // The machine that it replaced is mended, and is a member again.
+    // The machine that n4 replaced is repaired and joins again.
     group.erase("n1").await;
     group.join("n1", true).await.unwrap();
     group.await_roles("n2", &["n1", "n2", "n3", "n4"], &[]).await;
-    let (mended, old) = (group.id("n1").await, group.id("n4").await);
+    let (repaired, old) = (group.id("n1").await, group.id("n4").await);
     let zone = MemberPatch { zone: Some("dc4".into()), ..MemberPatch::default() };
     group.change("n2", Change::Update(old, zone), PLAIN).await.unwrap();
 
@@ -474,12 +473,12 @@ async fn a_node_that_comes_back_without_its_disk_takes_its_own_place_and_no_othe
     group.nodes.insert("n4".into(), node);
     until("n4 to have another id", || async { group.id("n4").await != old }).await;
     group.await_roles("n2", &["n1", "n2", "n3", "n4"], &[]).await;
-    assert_eq!(group.id("n1").await, mended, "it took the place of another");
+    assert_eq!(group.id("n1").await, repaired, "n4 replaced n1 again");
     let members = group.any().cluster().await.unwrap().members;
     let new = members.iter().find(|member| member.member.name == "n4").unwrap();
-    assert_eq!(new.member.zone, "dc4", "what an operator has set is to stay");
+    assert_eq!(new.member.zone, "dc4", "the zone set by the operator survives");
 
-    // Without a vote as well, though its flags ask for one.
+    // A learner rejoins as a learner, although its flags ask for a vote.
     let old = group.id("n4").await;
     group.change("n2", Change::Update(old, votes(false)), PLAIN).await.unwrap();
     group.await_roles("n2", &["n1", "n2", "n3"], &["n4"]).await;

@@ -4,7 +4,7 @@ use quorate::state::Quota;
 
 use super::*;
 
-/// Declarations, each with a move of the leadership.
+/// Each round declares a quota during a leadership transfer.
 const ROUNDS: usize = 6;
 
 /// Keys that are counted in each round.
@@ -24,7 +24,7 @@ async fn quotas_are_counted_exactly_while_the_leadership_moves_and_writes_go_on(
         let (node, prefix) = (&nodes[round % 3].node, format!("{round}/"));
         let declared = async {
             let quota = node.set_quota(prefix.clone().into(), 10_000, false, Node::deadline_in(PATIENCE)).await;
-            // Nobody may know whether it was proposed; the same again comes to the same.
+            // The transfer may interrupt the request, which is idempotent.
             if matches!(quota, Err(WriteError::OutcomeUnknown(_) | WriteError::NoLeader | WriteError::NoQuorum)) {
                 return node.set_quota(prefix.clone().into(), 10_000, false, Node::deadline_in(PATIENCE)).await;
             }
@@ -33,18 +33,18 @@ async fn quotas_are_counted_exactly_while_the_leadership_moves_and_writes_go_on(
         let moved = nodes[(round + 1) % 3].node.transfer_leadership(ids[round % 3], Node::deadline_in(PATIENCE));
         let key = format!("{round}/new");
         let written = put(&nodes[(round + 2) % 3].node, &key, "meanwhile");
-        // Where it is not moved, because another one is elected, it is counted all the same.
+        // The transfer may fail because of an election. The quota must be counted either way.
         let (quota, _, _) = tokio::join!(declared, moved, written);
         assert!(quota.unwrap().used_bytes.is_some(), "{prefix} was counted");
     }
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for node in &nodes {
         let quotas = node.node.quotas(Node::deadline_in(PATIENCE)).await.unwrap();
-        told.push(quotas.iter().collect::<Vec<Quota>>());
+        reported.push(quotas.iter().collect::<Vec<Quota>>());
     }
-    assert_eq!(told[0].len(), ROUNDS);
-    assert!(told.iter().all(|others| *others == told[0]), "{told:?}");
-    for Quota { prefix, used_bytes, .. } in told.remove(0) {
+    assert_eq!(reported[0].len(), ROUNDS);
+    assert!(reported.iter().all(|others| *others == reported[0]), "{reported:?}");
+    for Quota { prefix, used_bytes, .. } in reported.remove(0) {
         let stored = nodes[0].node.stored_bytes(prefix.clone(), Node::deadline_in(PATIENCE)).await.unwrap();
         assert_eq!(used_bytes, Some(stored), "{prefix:?}");
     }

@@ -16,10 +16,10 @@ use crate::network::MachineIndex;
 use crate::plan::{MACHINES, Plan};
 use crate::world::World;
 
-/// A client waits so long for an answer, in milliseconds.
+/// The deadline of a client's operation.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// How much longer than it waits an answer may take: a node that works through its queue, on a disk that is slow.
+/// How many milliseconds a response may exceed its deadline, as when a node works through its queue on a slow disk.
 const ANSWER_SLACK: u64 = 1_000;
 
 /// A reader that learns of no new revision reads again after this many steps.
@@ -36,8 +36,8 @@ enum Habit {
 
 pub(crate) struct Client {
     pub(crate) busy: Option<Op>,
-    /// What it is to ask for again.
-    again: Option<Op>,
+    /// The operation to retry.
+    retry: Option<Op>,
     next_at: u64,
     habit: Habit,
     /// The step of its last operation, and the newest revision known then.
@@ -50,32 +50,32 @@ impl Client {
         let pinned =
             plan.writers.iter().copied().map(Habit::Writer).chain(plan.readers.iter().copied().map(Habit::Reader));
         let client =
-            |habit| Self { busy: None, again: None, next_at: plan.clients_from, habit, last: (0, Revision::ZERO) };
+            |habit| Self { busy: None, retry: None, next_at: plan.clients_from, habit, last: (0, Revision::ZERO) };
         std::iter::repeat_n(Habit::Random, plan.clients).chain(pinned).map(client).collect()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.busy.is_none() && self.again.is_none()
+        self.busy.is_none() && self.retry.is_none()
     }
 
-    /// Nobody will answer what it has asked for; gives that if it does not ask again.
+    /// Abandons the pending operation, which will get no response. Returns it unless it will be retried.
     pub(crate) fn give_up(&mut self) -> Option<Op> {
         let op = self.busy.take()?;
         if !op.is_open(None) {
             return Some(op);
         }
-        self.again = Some(op);
+        self.retry = Some(op);
         None
     }
 }
 
 impl World {
-    /// Whoever asks hears something in time, from a process that runs.
-    pub(crate) fn look_at_waiting(&self) -> Result<(), Violation> {
+    /// Checks that every request to a running process gets a response in time.
+    pub(crate) fn check_deadlines(&self) -> Result<(), Violation> {
         let patience = u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX) + ANSWER_SLACK;
         for op in self.clients.iter().filter_map(|client| client.busy.as_ref()) {
             let machine = &self.machines[op.place];
-            // Who slept has slept through the deadline.
+            // Count from the end of a pause: a paused process can't meet its deadline.
             let asked = op.asked.max(machine.paused_until);
             if machine.runs() && self.now > asked + patience {
                 let what = format!("{op:?} is not answered after {} ms", self.now - op.asked);
@@ -85,18 +85,18 @@ impl World {
         Ok(())
     }
 
-    /// Those who are free ask for something; in the end only for what they have asked for before.
-    pub(crate) fn clients_call(&mut self, anew: bool) {
+    /// Idle clients send their next operation. Without `may_start`, they only retry.
+    pub(crate) fn clients_call(&mut self, may_start: bool) {
         for number in 0..self.clients.len() {
             let client = &mut self.clients[number];
-            if client.busy.is_some() || client.next_at > self.now || !(anew || client.again.is_some()) {
+            if client.busy.is_some() || client.next_at > self.now || !(may_start || client.retry.is_some()) {
                 continue;
             }
             let place = match client.habit {
                 Habit::Random => self.random.random_range(0..MACHINES),
                 Habit::Writer(place) | Habit::Reader(place) => place,
             };
-            if let Some(op) = client.again.take() {
+            if let Some(op) = client.retry.take() {
                 let op = Op { place, asked: self.now, repeats: op.repeats + 1, ..op };
                 self.call(number, op);
                 continue;
@@ -114,9 +114,19 @@ impl World {
                 Habit::Reader(_) => clients::get(self.plan.reader_consistency),
             };
             let suspended = self.machines[place].suspended;
-            let (called, is_named) = (self.now, self.checks.keeps_answers());
-            let op =
-                Op { id: self.ops, place, what, called, asked: called, repeats: 0, is_named, floor, oldest, suspended };
+            let (called, is_idempotent) = (self.now, self.checks.stores_responses());
+            let op = Op {
+                id: self.ops,
+                place,
+                what,
+                called,
+                asked: called,
+                repeats: 0,
+                is_idempotent,
+                floor,
+                oldest,
+                suspended,
+            };
             self.call(number, op);
         }
     }
@@ -128,13 +138,13 @@ impl World {
         } else {
             client.next_at = self.now + 5;
             if op.repeats > 0 {
-                // Nobody was there to ask: that does not count.
-                client.again = Some(Op { repeats: op.repeats - 1, ..op });
+                // No process runs on that machine, so this attempt does not count.
+                client.retry = Some(Op { repeats: op.repeats - 1, ..op });
             }
         }
     }
 
-    pub(crate) fn hear_clients(&mut self) -> Result<(), Violation> {
+    pub(crate) fn collect_responses(&mut self) -> Result<(), Violation> {
         let ends: BTreeMap<u64, End> = std::mem::take(&mut *self.ends.lock()).into_iter().collect();
         for (id, end) in ends {
             let Some(number) =
@@ -154,7 +164,7 @@ impl World {
             }
             self.trace.note(&[self.now, id], end.to_string().as_bytes());
             if op.is_open(Some(&end)) {
-                self.clients[number].again = Some(op);
+                self.clients[number].retry = Some(op);
                 continue;
             }
             let end = match end {

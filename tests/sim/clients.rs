@@ -30,14 +30,14 @@ pub(crate) struct Op {
     pub(crate) place: MachineIndex,
     pub(crate) what: OpKind,
     pub(crate) called: u64,
-    /// When it was asked for the last time, and how often before.
+    /// The step of the latest attempt. `repeats` counts the earlier ones.
     pub(crate) asked: u64,
     pub(crate) repeats: u32,
-    /// Whether it is done once, however often it is asked for.
-    pub(crate) is_named: bool,
-    /// The newest revision that anybody was told of before it was called.
+    /// Whether the format level guarantees that retries are applied only once.
+    pub(crate) is_idempotent: bool,
+    /// The newest revision that any client had seen before the call.
     pub(crate) floor: Revision,
-    /// The oldest one that can be read, as far as an operator was told before it was called.
+    /// The newest acknowledged compaction before the call.
     pub(crate) oldest: Revision,
     /// The steps for which its machine's monotonic clock has stopped.
     pub(crate) suspended: u64,
@@ -52,7 +52,7 @@ pub(crate) enum OpKind {
         at: Option<Revision>,
         of: ReadScope,
     },
-    /// A lease is to be kept alive.
+    /// A lease keepalive.
     Keep(LeaseId),
 }
 
@@ -63,27 +63,27 @@ pub(crate) enum ReadScope {
     All,
 }
 
-/// How it ended.
+/// The outcome of an operation.
 #[derive(Debug, Clone)]
 pub(crate) enum End {
     Written(TxnReply),
-    /// For sure it was not done and will not be.
+    /// The write was not applied, and never will be.
     Refused(String),
-    /// It may have been done, or be done later.
+    /// The write may have been applied, or may be applied later.
     Unknown(String),
     Found {
         revision: Revision,
         records: Vec<Record>,
     },
-    /// A read of a revision that was given up; the oldest is this one.
+    /// The revision was compacted. Holds the oldest readable one.
     Compacted(Revision),
-    /// A read without an answer, or a lease that may not be kept alive.
+    /// A read or a keepalive failed.
     Failed(String),
-    /// The lease has all of its time again.
+    /// The lease was renewed.
     Kept,
 }
 
-/// In few words; the same words for the same ending.
+/// A short, deterministic form for the trace.
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -98,10 +98,10 @@ impl fmt::Display for End {
     }
 }
 
-/// Where operations put how they ended.
+/// The outcomes of finished operations, by operation id.
 pub(crate) type Ends = Arc<Mutex<Vec<(u64, End)>>>;
 
-/// The most times that a write is asked for again.
+/// The maximum number of retries of a write.
 const REPEATS_MAX: u32 = 6;
 
 /// How long leases last, in milliseconds.
@@ -111,15 +111,15 @@ pub(crate) const LEASE_MS: u64 = 700;
 const LEASED_KEYS: usize = 4;
 
 impl Op {
-    /// Whether what it ended with may be asked for again; or that nobody heard how.
+    /// Whether to retry after this outcome. `None` means that no response arrived.
     pub(crate) fn is_open(&self, end: Option<&End>) -> bool {
-        let may_repeat = self.is_named && self.repeats < REPEATS_MAX && matches!(self.what, OpKind::Write(_));
-        // That an attempt was refused tells nothing of those before.
+        let may_repeat = self.is_idempotent && self.repeats < REPEATS_MAX && matches!(self.what, OpKind::Write(_));
+        // A rejected retry says nothing about the earlier attempts.
         may_repeat
             && (self.repeats > 0 && matches!(end, Some(End::Refused(_))) || matches!(end, None | Some(End::Unknown(_))))
     }
 
-    /// Its name. With a planted bug each attempt has another one.
+    /// The idempotency key. With the planted bug, each attempt has a different one.
     fn request(&self, planted: Option<Planted>) -> RequestId {
         let attempt = if planted == Some(Planted::DoubleApply) { self.repeats } else { 0 };
         RequestId { key: format!("{} {attempt}", self.id), fingerprint: u128::from(self.id) }
@@ -130,10 +130,9 @@ pub(crate) fn key(number: usize) -> Key {
     Key::new(format!("k{number:03}")).expect("short and not empty")
 }
 
-/// Keys that begin so are only put and read, for the judge that knows nothing else.
+/// The prefix of keys that are only put and read, for the black-box linearizability checker.
 pub(crate) const PLAIN: &str = "h";
 
-/// How many of them there are.
 const PLAIN_KEYS: usize = 3;
 
 /// The operation of a client that only writes.
@@ -209,7 +208,7 @@ pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision,
     }
 }
 
-/// The least revision that a read names: what its client knew, in a third of those that need not be fresh.
+/// A read's `min_revision`. A third of the stale and bounded reads use the newest revision that the client knew.
 pub(crate) fn min_revision(op: &Op) -> Option<Revision> {
     match &op.what {
         OpKind::Read { consistency: Consistency::Stale | Consistency::Bounded { .. }, at: None, .. } => {
@@ -219,13 +218,13 @@ pub(crate) fn min_revision(op: &Op) -> Option<Revision> {
     }
 }
 
-/// Has a machine do it; `false` if no process runs there.
+/// Starts the operation on a machine. Returns `false` if no process runs there.
 pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, planted: Option<Planted>) -> bool {
     let (id, mut what, ends, request) = (op.id, op.what.clone(), Arc::clone(ends), op.request(planted));
     let min_revision = min_revision(op);
     let lies = match planted {
         Some(Planted::StaleRead) => id.is_multiple_of(8),
-        Some(Planted::StaleReadBehindJump) => machine.skew != 0,
+        Some(Planted::StaleReadAfterClockJump) => machine.skew != 0,
         _ => false,
     };
     if let (true, OpKind::Read { consistency, .. }) = (lies, &mut what) {
@@ -237,14 +236,14 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
         .within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let end = carry_out(&node, (principal, request), what, min_revision, patience).await;
+                let end = execute(&node, (principal, request), what, min_revision, patience).await;
                 ends.lock().push((id, end));
             });
         })
         .is_some()
 }
 
-async fn carry_out(
+async fn execute(
     node: &Node,
     (principal, request): (Principal, RequestId),
     what: OpKind,

@@ -91,7 +91,7 @@ pub(crate) fn plan(seed: u64) -> Option<Plan> {
     Some(Plan { seed, settings, clients: 0, writers: vec![corrupt[0]], readers: vec![0], access: None, ..base })
 }
 
-/// The rows that end with a value, without it.
+/// The rows that end with `value`, with that suffix stripped.
 fn rows_with(engine: &MemoryEngine, value: &str) -> Vec<(Bytes, Vec<u8>)> {
     let all =
         Scan { start: Unbounded, end: Unbounded, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX };
@@ -173,6 +173,6 @@ impl World {
 #[test]
 fn corruption_stays_in_the_replicas_that_have_it() {
     let reports: Vec<_> = (1_000..1_040).filter_map(plan).map(|plan| run_through(&plan)).collect();
-    assert!(reports.iter().all(|report| report.came_about.archived.2 > 0), "every archive is restored");
+    assert!(reports.iter().all(|report| report.coverage.archived.2 > 0), "every archive is restored");
     assert!(reports.iter().map(|report| report.measures.repairs).sum::<u64>() >= 4);
 }

@@ -93,8 +93,8 @@ impl Roles {
 
 /// Every sync of these disks takes `sync` steps.
 pub(crate) fn slow_disks(at: u64, places: impl IntoIterator<Item = MachineIndex>, sync: u64, steps: u64) -> Schedule {
-    let mood = DiskBehaviour { sync: (sync, sync), work: 0 };
-    places.into_iter().map(|place| (at, Fault::SlowDisk { place, mood, steps })).collect()
+    let behaviour = DiskBehaviour { sync: (sync, sync), work: 0 };
+    places.into_iter().map(|place| (at, Fault::SlowDisk { place, behaviour, steps })).collect()
 }
 
 /// All connections between `one` and each of `others` are reset, whichever side opens them.
@@ -158,14 +158,14 @@ impl Episode {
             }
             Self::UnnoticedTransfer => {
                 let late = at_followers(10, &|from| Fault::SlowLink { from, to: leader, delay: 200, steps: 500 });
-                let unheard = at_followers(10, &|from| Fault::Reset { from, to: leader, steps: 500 });
-                (vec![late, unheard, vec![(10, Fault::Transfer { to: follower })]], 800)
+                let undelivered = at_followers(10, &|from| Fault::Reset { from, to: leader, steps: 500 });
+                (vec![late, undelivered, vec![(10, Fault::Transfer { to: follower })]], 800)
             }
             Self::OnlyOnePromise => {
                 // A writer at the follower stops first, so that no log grows after the follower's.
-                let unheard = vec![(0, Fault::Reset { from: follower, to: leader, steps: 100 })];
+                let undelivered = vec![(0, Fault::Reset { from: follower, to: leader, steps: 100 })];
                 let parts =
-                    vec![unheard, resets(100, leader, [follower], 1_600), resets(850, leader, roles.others(), 850)];
+                    vec![undelivered, resets(100, leader, [follower], 1_600), resets(850, leader, roles.others(), 850)];
                 (parts, 1_700 + RECOVERY_STEPS)
             }
             Self::LeaderCannotCall => (

@@ -17,8 +17,8 @@ use crate::plan::{Fault, LEADER, MACHINES, PREFIXES};
 use crate::store::StoreBehaviour;
 use crate::world::World;
 
-/// How long an operator's order may take.
-const ORDER: Duration = Duration::from_secs(10);
+/// The timeout of an admin request.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A fault in progress, with its end time.
 pub(crate) struct ActiveFault {
@@ -38,14 +38,14 @@ enum FaultEffect {
 }
 
 impl World {
-    /// A fault begins.
-    pub(crate) fn strike(&mut self, fault: &Fault) -> Result<(), Violation> {
+    /// Injects a fault.
+    pub(crate) fn inject(&mut self, fault: &Fault) -> Result<(), Violation> {
         let fault = &self.resolve(fault);
         let strikes = self.takes_effect(fault);
         self.struck.0 += u64::from(strikes);
         self.struck.1 += 1;
-        let idle = if strikes { "" } else { ", in vain" };
-        self.trace.tell(self.now, format!("{fault:?}{idle}"));
+        let idle = if strikes { "" } else { ", without effect" };
+        self.trace.log(self.now, format!("{fault:?}{idle}"));
         match fault {
             Fault::Kill { place, back_after } => self.crash(*place, Crash::Kill, Some(self.now + back_after))?,
             Fault::Restart { place, back_after } => {
@@ -75,9 +75,9 @@ impl World {
             Fault::Corrupt { place } => self.corrupt(*place)?,
             Fault::Clock { place, by_ms } => self.machines[*place].skew = *by_ms,
             Fault::Transfer { .. } | Fault::Snapshot { .. } | Fault::Remove { .. } | Fault::Vote { .. } => {
-                self.order(fault);
+                self.send_admin_request(fault);
             }
-            Fault::Compact { place, kept } => self.give_up_history(*place, *kept),
+            Fault::Compact { place, kept } => self.request_compaction(*place, *kept),
             Fault::FirstRevision { place } => self.take_first_revision(*place),
             Fault::Quota { place, prefix, limit, force } => self.limit(*place, PREFIXES[*prefix], *limit, *force),
             Fault::Join { place } => {
@@ -102,7 +102,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether there is anything for a fault to strike.
+    /// Whether a fault has a target, such as a running process.
     fn takes_effect(&self, fault: &Fault) -> bool {
         let runs = |place: &MachineIndex| self.machines[*place].runs();
         match fault {
@@ -116,7 +116,7 @@ impl World {
         }
     }
 
-    /// The same fault, with the machine that leads in the place of [`LEADER`].
+    /// The fault with [`LEADER`] replaced by the current leader's machine.
     fn resolve(&self, fault: &Fault) -> Fault {
         let leads = |machine: &&Machine| {
             machine.within(|node, _| node.status().role == Role::Leader).is_some_and(|leads| leads)
@@ -126,7 +126,7 @@ impl World {
         fault.places().into_iter().filter(|place| **place == LEADER).for_each(|place| *place = leader);
         match &mut fault {
             Fault::OneWay { from, to, .. } if from == to => *to = (*to + 1) % self.plan.settings.founders,
-            // On a machine without a process these do nothing: the next one that has one takes its place.
+            // These faults need a running process, so use the next machine that has one.
             Fault::Kill { place, .. }
             | Fault::Restart { place, .. }
             | Fault::PowerCut { place, .. }
@@ -144,7 +144,7 @@ impl World {
         fault
     }
 
-    /// A fault that ends by itself begins.
+    /// Starts a fault that lasts for a number of steps.
     fn begin(&mut self, fault: &Fault) {
         let (steps, what) = match fault {
             Fault::Partition { side, steps } => {
@@ -166,17 +166,17 @@ impl World {
                 self.wire.delays[*from][*to] += delay;
                 (*steps, FaultEffect::SlowLink(*from, *to, *delay))
             }
-            Fault::Storm { weather, steps } => {
-                self.wire.set_weather(*weather);
-                (*steps, FaultEffect::Storm(*weather))
+            Fault::Storm { link_conditions, steps } => {
+                self.wire.set_link_conditions(*link_conditions);
+                (*steps, FaultEffect::Storm(*link_conditions))
             }
-            Fault::SlowDisk { place, mood, steps } => {
-                self.machines[*place].mood = *mood;
-                (*steps, FaultEffect::SlowDisk(*place, *mood))
+            Fault::SlowDisk { place, behaviour, steps } => {
+                self.machines[*place].behaviour = *behaviour;
+                (*steps, FaultEffect::SlowDisk(*place, *behaviour))
             }
-            Fault::Store { mood, steps } => {
-                self.store.set_mood(*mood);
-                (*steps, FaultEffect::Store(*mood))
+            Fault::Store { behaviour, steps } => {
+                self.store.set_behaviour(*behaviour);
+                (*steps, FaultEffect::Store(*behaviour))
             }
             Fault::StoreCut { place, steps } => {
                 self.store.cut(*place, true);
@@ -189,16 +189,16 @@ impl World {
                 self.wire.cut(*from, *to, true);
             }
         }
-        self.under.push(ActiveFault { until: self.now + steps, what });
+        self.active_faults.push(ActiveFault { until: self.now + steps, what });
     }
 
-    /// Faults whose time is over end.
+    /// Ends the faults that have expired.
     pub(crate) fn end_faults(&mut self) {
         let now = self.now;
         let (over, lasting) =
-            std::mem::take(&mut self.under).into_iter().partition(|under: &ActiveFault| under.until <= now);
-        self.under = lasting;
-        over.into_iter().for_each(|under| self.end(under.what));
+            std::mem::take(&mut self.active_faults).into_iter().partition(|active: &ActiveFault| active.until <= now);
+        self.active_faults = lasting;
+        over.into_iter().for_each(|active| self.end(active.what));
     }
 
     fn end(&mut self, what: FaultEffect) {
@@ -207,43 +207,46 @@ impl World {
             FaultEffect::Reset(from, to) => self.wire.end_reset(from, to),
             FaultEffect::BlockCalls(from, to) => self.wire.block_calls(from, to, false),
             FaultEffect::SlowLink(from, to, delay) => self.wire.delays[from][to] -= delay,
-            // Where several overlap, the youngest of those that are left goes on.
+            // If several overlap, the newest remaining one applies.
             FaultEffect::Storm(_) => {
-                let storm = |under: &ActiveFault| match under.what {
-                    FaultEffect::Storm(weather) => Some(weather),
+                let storm = |active: &ActiveFault| match active.what {
+                    FaultEffect::Storm(link_conditions) => Some(link_conditions),
                     _ => None,
                 };
-                self.wire.set_weather(self.under.iter().rev().find_map(storm).unwrap_or(self.plan.weather));
+                self.wire.set_link_conditions(
+                    self.active_faults.iter().rev().find_map(storm).unwrap_or(self.plan.link_conditions),
+                );
             }
             FaultEffect::SlowDisk(place, _) => {
-                let slow = |under: &ActiveFault| match under.what {
-                    FaultEffect::SlowDisk(other, mood) if other == place => Some(mood),
+                let slow = |active: &ActiveFault| match active.what {
+                    FaultEffect::SlowDisk(other, behaviour) if other == place => Some(behaviour),
                     _ => None,
                 };
-                self.machines[place].mood = self.under.iter().rev().find_map(slow).unwrap_or(self.plan.mood);
+                self.machines[place].behaviour =
+                    self.active_faults.iter().rev().find_map(slow).unwrap_or(self.plan.behaviour);
             }
             FaultEffect::Store(_) => {
-                let away = |under: &ActiveFault| match under.what {
-                    FaultEffect::Store(mood) => Some(mood),
+                let away = |active: &ActiveFault| match active.what {
+                    FaultEffect::Store(behaviour) => Some(behaviour),
                     _ => None,
                 };
-                self.store.set_mood(self.under.iter().rev().find_map(away).unwrap_or(self.plan.store));
+                self.store.set_behaviour(self.active_faults.iter().rev().find_map(away).unwrap_or(self.plan.store));
             }
             FaultEffect::StoreCut(place) => self.store.cut(place, false),
         }
     }
 
-    /// Nothing goes wrong any more.
-    pub(crate) fn mend(&mut self) -> Result<(), Violation> {
-        self.trace.tell(self.now, "all is mended".into());
-        for under in std::mem::take(&mut self.under) {
-            self.end(under.what);
+    /// Ends all faults and restarts the members that are down.
+    pub(crate) fn heal_all(&mut self) -> Result<(), Violation> {
+        self.trace.log(self.now, "all faults have ended".into());
+        for active in std::mem::take(&mut self.active_faults) {
+            self.end(active.what);
         }
-        self.store.set_mood(StoreBehaviour { refused: 0, unanswered: 0, ..self.plan.store });
-        self.wire.set_weather(LinkConditions { lost: 0, doubled: 0, late: 0, ..self.plan.weather });
+        self.store.set_behaviour(StoreBehaviour { refused: 0, unanswered: 0, ..self.plan.store });
+        self.wire.set_link_conditions(LinkConditions { lost: 0, doubled: 0, late: 0, ..self.plan.link_conditions });
         for place in 0..MACHINES {
             let machine = &mut self.machines[place];
-            machine.spare_disk();
+            machine.cancel_disk_failure();
             machine.paused_until = machine.paused_until.min(self.now + 1);
             if !machine.runs() && self.members[place] {
                 self.boot(place)?;
@@ -252,15 +255,15 @@ impl World {
         Ok(())
     }
 
-    /// An operator has a machine give up history, but for so many revisions before the newest that anybody was told of.
-    fn give_up_history(&mut self, place: MachineIndex, kept: u64) {
+    /// Requests a compaction that keeps `kept` revisions before the newest one that any client has seen.
+    fn request_compaction(&mut self, place: MachineIndex, kept: u64) {
         let revision = Revision::new(self.checks.floor().get().saturating_sub(kept));
         self.checks.compaction_ordered(revision);
         let answers = Arc::clone(&self.compactions);
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let answer = node.compact(revision, Node::deadline_in(ORDER)).await;
+                let answer = node.compact(revision, Node::deadline_in(ADMIN_TIMEOUT)).await;
                 answers.lock().push((revision, answer));
             });
         });
@@ -271,7 +274,7 @@ impl World {
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let deadline = Node::deadline_in(ORDER);
+                let deadline = Node::deadline_in(ADMIN_TIMEOUT);
                 if node.raise_level(Level::CHECKED_APPLY, deadline).await.is_ok() {
                     let _ = node.write(Txn::default(), Principal::System, None, deadline).await;
                 }
@@ -279,12 +282,12 @@ impl World {
         });
     }
 
-    /// An operator has a machine declare a quota, or forget it. What becomes of it is seen in the log.
+    /// Sets or removes a quota. The invariants see the outcome in the log.
     fn limit(&self, place: MachineIndex, prefix: &'static str, limit: Option<u64>, force: bool) {
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let (prefix, deadline) = (Bytes::from_static(prefix.as_bytes()), Node::deadline_in(ORDER));
+                let (prefix, deadline) = (Bytes::from_static(prefix.as_bytes()), Node::deadline_in(ADMIN_TIMEOUT));
                 match limit {
                     Some(limit) => drop(node.set_quota(prefix, limit, force, deadline).await),
                     None => drop(node.remove_quota(prefix, deadline).await),
@@ -293,8 +296,8 @@ impl World {
         });
     }
 
-    /// An operator orders something, from the first machine that runs.
-    fn order(&mut self, fault: &Fault) {
+    /// Sends an admin request: a snapshot, a leadership transfer or a membership change.
+    fn send_admin_request(&mut self, fault: &Fault) {
         let id_of = |place: MachineIndex| {
             let id = self.machines[place].within(|node, _| node.status().id)?;
             (id.get() != 0).then_some(id)
@@ -303,7 +306,7 @@ impl World {
             Fault::Snapshot { place } => {
                 self.machines[*place].within(|node, runtime| {
                     let node = node.clone();
-                    runtime.spawn(async move { drop(node.snapshot(Node::deadline_in(ORDER)).await) });
+                    runtime.spawn(async move { drop(node.snapshot(Node::deadline_in(ADMIN_TIMEOUT)).await) });
                 });
                 return;
             }
@@ -321,8 +324,8 @@ impl World {
         self.machines[from].within(|node, runtime| {
             let node = node.clone();
             runtime.spawn(async move {
-                let deadline = Node::deadline_in(ORDER);
-                // What becomes of it is seen in the log.
+                let deadline = Node::deadline_in(ADMIN_TIMEOUT);
+                // The invariants see the outcome in the log.
                 match change {
                     Some(change) => drop(node.change_members(&change, ChangeOptions::default(), deadline).await),
                     None => drop(node.transfer_leadership(id, deadline).await),

@@ -45,13 +45,13 @@ use crate::plan::MACHINES;
 use crate::store::Store;
 use crate::syncs::{self, Outside};
 
-/// Where all wall clocks stand at the beginning, in milliseconds: a day in 2026.
+/// The initial time of all wall clocks, in milliseconds: a day in 2026.
 pub(crate) const WALL_BEGIN: u64 = 1_780_000_000_000;
 
 /// The batches of a checkpoint: records, pointers and the marker.
 const CHECKPOINT_BATCHES: u64 = 3;
 
-/// What an engine says that was made to fail.
+/// The error text of an injected engine fault.
 const INJECTED: &str = "injected fault";
 
 /// What nodes are started with.
@@ -60,50 +60,49 @@ pub(crate) struct Settings {
     pub(crate) timers: Timers,
     pub(crate) snapshot_log_bytes: u64,
     pub(crate) overlay_bytes: usize,
-    /// Machines that form the cluster; those behind them join.
+    /// The number of machines that bootstrap the cluster. The others join.
     pub(crate) founders: usize,
-    /// How they archive, if they do.
     pub(crate) archive: Option<Archiving>,
     pub(crate) geography: Geography,
     pub(crate) read_leases: bool,
 }
 
-/// How nodes archive.
+/// The settings of the backup target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Archiving {
-    /// What was written is archived after so many steps.
+    /// The flush interval, in steps.
     pub(crate) flush: u64,
     pub(crate) flush_bytes: u64,
-    /// When full snapshots are.
+    /// The cron schedule of full snapshots.
     pub(crate) full: &'static str,
 }
 
 /// The simulated behaviour of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DiskBehaviour {
-    /// A sync takes from the first to the second, in steps.
+    /// The minimum and maximum duration of an fsync, in steps.
     pub(crate) sync: (u64, u64),
-    /// The longest other blocking work takes, in steps.
+    /// The maximum duration of other blocking work, in steps.
     pub(crate) work: u64,
 }
 
 /// What a crash leaves of the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Crash {
-    /// The process was killed: all that was handed to the system is there.
+    /// The process was killed. Unsynced writes survive.
     Kill,
-    /// Power was cut: of what was not synced, this part in a thousand is there.
+    /// Power was cut. This many thousandths of the unsynced writes survive.
     PowerCut(u32),
 }
 
-/// What is done to a disk while no process runs.
+/// Corruption of a disk while no process runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
     /// The newest snapshot file is gone.
     NoSnapshot,
-    /// It ends early.
+    /// The newest snapshot file is truncated.
     ShortSnapshot,
-    /// A bit of it is another.
+    /// One bit of the newest snapshot file is flipped.
     FlippedSnapshot,
     /// The state engine is empty.
     NoState,
@@ -114,26 +113,26 @@ pub(crate) enum Damage {
 }
 
 struct Process {
-    /// Before the runtime, whose end it would outlive.
+    /// Declared before the runtime, so that it is dropped first.
     node: Node,
     handler: Arc<dyn PeerHandler>,
     /// Its HTTP API, in a run with users.
     router: Option<Router>,
     metrics: Metrics,
-    /// What has threads of its own on a real machine. Before the runtime as well.
+    /// Work that has its own threads on a real machine. Also dropped before the runtime.
     threads: LocalSet,
     runtime: Runtime,
     epoch: Instant,
     /// The step at which it began, plus the steps for which it was suspended.
     begun_at: u64,
-    /// What goes through a pipe is answered one by one.
+    /// A queue per pipe, whose requests are handled in order.
     pipes: BTreeMap<u64, mpsc::UnboundedSender<Packet>>,
-    /// How its start ended.
+    /// The result of `Node::start`.
     started: Arc<Mutex<Option<Result<(), String>>>>,
 }
 
-/// What an operator would write of the one place for backups.
-fn place_for_backups(archiving: &Archiving) -> TargetSettings {
+/// The settings of the run's only backup target.
+fn backup_target(archiving: &Archiving) -> TargetSettings {
     let schedule = |text: &str| text.parse().expect("a schedule");
     TargetSettings {
         name: "main".into(),
@@ -145,7 +144,7 @@ fn place_for_backups(archiving: &Archiving) -> TargetSettings {
         full: schedule(archiving.full),
         flush_interval: Duration::from_millis(archiving.flush),
         flush_bytes: archiving.flush_bytes,
-        // Packing a large object takes two threads that wait for each other.
+        // No merging: compressing a large object needs two real threads.
         merge_interval: Duration::ZERO,
         bandwidth: None,
         durable: true,
@@ -172,10 +171,10 @@ fn verification() -> VerifyConfig {
 pub(crate) struct Machine {
     pub(crate) place: MachineIndex,
     pub(crate) log: MemoryLog,
-    pub(crate) mood: DiskBehaviour,
+    pub(crate) behaviour: DiskBehaviour,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) skew: i64,
-    /// Until when its process stands still.
+    /// The step until which its process is paused.
     pub(crate) paused_until: u64,
     /// Whether that pause is a suspend, in which the monotonic clock stops.
     pub(crate) is_suspended: bool,
@@ -183,23 +182,23 @@ pub(crate) struct Machine {
     pub(crate) suspended: u64,
     /// See [`Geography::clock_rates`].
     clock_rate: u64,
-    /// When its process is started again; `None` if it runs, or is not to.
+    /// When its process restarts; `None` if it runs or stays down.
     pub(crate) back_at: Option<u64>,
-    /// A planted bug: it says that it has synced, and has not.
+    /// A planted bug: fsync reports success without syncing.
     pub(crate) lies: bool,
     /// The next sync of the log fails.
     disk_fails: bool,
-    /// Counts the processes.
+    /// The number of processes started so far.
     pub(crate) lives: u64,
-    /// Set while a process may end by a failure of its disk.
+    /// Set after an injected disk failure, which allows the process to exit.
     was_failed: bool,
-    /// Set from damage to its disk until that is wiped: its process may refuse to serve.
+    /// Set from a corruption of the disk until it is wiped. The process may then refuse to serve.
     pub(crate) is_damaged: bool,
-    /// Its disk was emptied: what runs here from then on asks to be taken in.
+    /// The disk was wiped, so later processes join instead of bootstrapping.
     pub(crate) was_emptied: bool,
-    /// When its disk lost something that it had, the last time.
-    pub(crate) harmed_at: Option<u64>,
-    /// Set once the process that was told to end has.
+    /// The last step at which the disk lost data.
+    pub(crate) lost_data_at: Option<u64>,
+    /// Present during a graceful shutdown, and true once that has finished.
     ended: Option<Arc<AtomicBool>>,
     /// The source and the sink of syncs, in a run with users.
     pub(crate) outside: Option<Outside>,
@@ -213,17 +212,17 @@ pub(crate) struct Machine {
     pub(crate) engines: MemoryEngines,
     folder: PathBuf,
     random: SmallRng,
-    /// When the orders that wait for the disk are done.
+    /// The completion step of each pending disk operation.
     due: VecDeque<u64>,
     process: Option<Process>,
 }
 
 impl Machine {
-    pub(crate) fn new(place: MachineIndex, home: &Path, seed: u64, mood: DiskBehaviour, store: &Store) -> Self {
+    pub(crate) fn new(place: MachineIndex, home: &Path, seed: u64, behaviour: DiskBehaviour, store: &Store) -> Self {
         Self {
             place,
             log: MemoryLog::held(),
-            mood,
+            behaviour,
             skew: 0,
             paused_until: 0,
             is_suspended: false,
@@ -236,7 +235,7 @@ impl Machine {
             was_failed: false,
             is_damaged: false,
             was_emptied: false,
-            harmed_at: None,
+            lost_data_at: None,
             ended: None,
             outside: None,
             is_mirrored: false,
@@ -257,7 +256,7 @@ impl Machine {
         let origin = if self.place < settings.founders && !self.was_emptied {
             Origin::FirstMembers(founders)
         } else {
-            // Whoever of them is a member by then.
+            // List all other machines, since any of them may be a member by then.
             let addresses = (0..MACHINES).filter(|place| *place != self.place).map(address).collect();
             Origin::Join(Join { addresses, votes: true, replaces: None })
         };
@@ -279,24 +278,21 @@ impl Machine {
             engines: Engines::Memory(self.engines.clone()),
         };
         let stores = Stores::Given(Arc::clone(&self.store));
-        let places = settings.archive.iter().map(place_for_backups).collect();
+        let places = settings.archive.iter().map(backup_target).collect();
         let archive = ArchiveConfig { places, stores, ..ArchiveConfig::default() };
         let policy = MemberPolicy::default();
-        // What is damaged here is no file that could be put aside.
+        // Rejoining would quarantine files, but the corrupt data here is in memory.
         let rejoins = !self.is_damaged;
         NodeConfig { data_dir: self.folder.clone(), member, origin, rejoins, policy, raft, archive }
     }
 
-    /// Starts a process.
-    ///
-    /// # Errors
-    /// Why the node can't be opened.
+    /// Starts a process. Fails if the node can't be opened.
     pub(crate) fn boot(&mut self, now: u64, settings: &Settings, outbox: &Outbox) -> Result<(), String> {
         assert!(self.process.is_none(), "one process at a time");
         let config = self.config(settings);
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
         self.clock_rate = settings.geography.clock_rates[self.place];
-        self.tell_host(now);
+        self.update_host(now);
         let _host = self.host.enter();
         let inside = runtime.enter();
         let node = Node::open(&config, outbox.transport(self.place)).map_err(|error| error.to_string())?;
@@ -306,11 +302,11 @@ impl Machine {
         }
         let metrics = Metrics::new();
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
-        let (told, outside, registry) = (Arc::clone(&started), self.outside.clone(), metrics.clone());
+        let (outcome, outside, registry) = (Arc::clone(&started), self.outside.clone(), metrics.clone());
         runtime.spawn(async move {
             let result = starting.start(&config, &registry).await;
             let outside = outside.filter(|_| result.is_ok());
-            *told.lock() = Some(result.map_err(|error| error.to_string()));
+            *outcome.lock() = Some(result.map_err(|error| error.to_string()));
             if let Some(outside) = outside {
                 Box::pin(syncs::run(starting, outside)).await;
             }
@@ -342,7 +338,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The time that this machine's clocks count in so many steps.
+    /// The time that this machine's clocks count in `steps` steps.
     fn counted(&self, steps: u64) -> Duration {
         Duration::from_millis(steps * self.clock_rate / TRUE_RATE)
     }
@@ -353,14 +349,14 @@ impl Machine {
         self.process.as_ref().and_then(of_process).unwrap_or_default()
     }
 
-    fn tell_host(&self, now: u64) {
+    fn update_host(&self, now: u64) {
         let wall = (WALL_BEGIN + now).saturating_add_signed(self.skew);
         self.host.set_wall(WallTime::new(wall));
         self.host.set_uptime(self.counted(now));
-        self.host.set_pause(Duration::from_millis(self.mood.work));
+        self.host.set_pause(Duration::from_millis(self.behaviour.work));
     }
 
-    /// The next sync of the log fails, or one of the next batches of the state: then a checkpoint ends in its middle.
+    /// Fails either the next fsync of the log, or one of the state's next batches, which interrupts a checkpoint.
     pub(crate) fn fail_disk(&mut self) {
         self.disk_fails = self.random.random_bool(0.5);
         if !self.disk_fails {
@@ -369,42 +365,42 @@ impl Machine {
         }
     }
 
-    /// What is to fail and has not does not fail any more.
-    pub(crate) fn spare_disk(&mut self) {
+    /// Cancels a disk failure that has not happened yet.
+    pub(crate) fn cancel_disk_failure(&mut self) {
         self.disk_fails = false;
         self.engines.all().iter().for_each(|engine| engine.fail(FaultPoint::Commit, u64::MAX));
     }
 
-    /// Whether a process may end for this reason: its disk has failed.
+    /// Whether an injected disk failure explains an exit for this reason.
     pub(crate) fn may_end(&self, reason: &str) -> bool {
         self.was_failed || reason.contains(INJECTED)
     }
 
-    /// Tells the process to end; [`Self::has_ended`] says when it has.
+    /// Starts a graceful shutdown. [`Self::has_ended`] reports its completion.
     pub(crate) fn stop(&mut self) {
-        let (ended, told) = (Arc::new(AtomicBool::new(false)), self.ended.is_some());
-        let tell = Arc::clone(&ended);
-        let telling = self.within(|node, runtime| {
+        let (ended, is_stopping) = (Arc::new(AtomicBool::new(false)), self.ended.is_some());
+        let done = Arc::clone(&ended);
+        let spawned = self.within(|node, runtime| {
             let node = node.clone();
-            if !told {
+            if !is_stopping {
                 runtime.spawn(async move {
                     node.hand_over().await;
                     node.stop().await;
-                    tell.store(true, Ordering::Relaxed);
+                    done.store(true, Ordering::Relaxed);
                 });
             }
         });
-        if telling.is_some() && !told {
+        if spawned.is_some() && !is_stopping {
             self.ended = Some(ended);
         }
     }
 
-    /// Whether the process was told to end and has.
+    /// Whether a graceful shutdown has finished.
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.as_ref().is_some_and(|ended| ended.load(Ordering::Relaxed))
     }
 
-    /// The process is gone at once.
+    /// Kills the process.
     pub(crate) fn crash(&mut self, how: Crash) {
         let Some(process) = self.process.take() else { return };
         let _host = self.host.enter();
@@ -414,7 +410,7 @@ impl Machine {
             drop((node, handler, router, metrics, threads));
         }
         drop(runtime);
-        // What was to begin never does.
+        // Discard threads that were spawned but have not started.
         drop(self.host.take_threads());
         let (keep_log, keep_state) = match how {
             Crash::Kill => (usize::MAX, usize::MAX),
@@ -431,10 +427,10 @@ impl Machine {
         (self.disk_fails, self.was_failed, self.ended) = (false, false, None);
     }
 
-    /// The disk is empty from now on; the process must be gone.
+    /// Wipes the disk. No process may be running.
     pub(crate) fn wipe(&mut self, now: u64) {
         assert!(self.process.is_none(), "a process uses the disk");
-        (self.was_emptied, self.harmed_at) = (true, Some(now));
+        (self.was_emptied, self.lost_data_at) = (true, Some(now));
         self.log = MemoryLog::held();
         self.engines = MemoryEngines::default();
         if self.folder.exists() {
@@ -442,7 +438,7 @@ impl Machine {
         }
     }
 
-    /// Damages the disk; the process must be gone. `false` if there was nothing to damage.
+    /// Corrupts the disk. No process may be running. Returns `false` if there was nothing to corrupt.
     pub(crate) fn damage(&mut self, what: Damage, now: u64) -> bool {
         assert!(self.process.is_none(), "a process uses the disk");
         let mut snapshots = self.snapshots();
@@ -467,7 +463,7 @@ impl Machine {
                 std::fs::write(&newest, bytes).expect("a file");
             }
         }
-        (self.is_damaged, self.harmed_at) = (true, Some(now));
+        (self.is_damaged, self.lost_data_at) = (true, Some(now));
         true
     }
 
@@ -484,7 +480,7 @@ impl Machine {
         files
     }
 
-    /// Its state as a process would find it that starts now; two while one replaces the other.
+    /// The stored state, as a starting process would find it. There are two while one replaces the other.
     pub(crate) fn states(&self) -> impl Iterator<Item = StateMachine> {
         let open = |engine| StateMachine::open(Arc::new(engine), StateConfig::new(64 << 20, 0));
         self.engines.all().into_iter().map(move |engine| open(engine).expect("memory does not fail"))
@@ -507,7 +503,7 @@ impl Machine {
         self.level.store(level.get(), Ordering::Relaxed);
     }
 
-    /// How the start of this process ended; `None` while it has not.
+    /// The result of this process's start; `None` while it is starting.
     pub(crate) fn started(&self) -> Option<Result<(), String>> {
         self.process.as_ref().and_then(|process| process.started.lock().clone())
     }
@@ -557,11 +553,11 @@ impl Machine {
         queue.send(packet.clone()).is_ok()
     }
 
-    /// Lets the disk do what is due.
+    /// Completes the disk operations that are due.
     fn drive_disk(&mut self, now: u64) {
         while self.due.len() < self.log.orders() {
-            let done = now + self.random.random_range(self.mood.sync.0..=self.mood.sync.1);
-            // The writer does one after the other.
+            let done = now + self.random.random_range(self.behaviour.sync.0..=self.behaviour.sync.1);
+            // The log writer completes operations in order.
             let done = self.due.back().map_or(done, |before| done.max(*before));
             self.due.push_back(done);
         }
@@ -581,14 +577,14 @@ impl Machine {
         }
     }
 
-    /// Lets the process live up to the moment `now`.
+    /// Runs the process until step `now`.
     pub(crate) fn run(&mut self, now: u64) {
         let Some(process) = &mut self.process else { return };
         if now < self.paused_until {
             process.begun_at += u64::from(self.is_suspended);
             return;
         }
-        self.tell_host(now);
+        self.update_host(now);
         let host = self.host.clone();
         let _host = host.enter();
         let Some(process) = self.process.take() else { return };
@@ -603,7 +599,7 @@ impl Machine {
         }
         process.threads.block_on(&process.runtime, async move {
             if woke_up {
-                // It slept: the clock jumps, and timers that ran out meanwhile run out now.
+                // After a pause the clock jumps, and overdue timers fire at once.
                 tokio::time::advance(until.saturating_duration_since(quorate::clock::now())).await;
             }
             tokio::time::sleep_until(until).await;

@@ -1,4 +1,4 @@
-//! Whole clusters in one thread, broken by seed: same seed, same run, to the last byte.
+//! Deterministic simulation of whole clusters on one thread. A seed determines the faults and every byte of the run.
 //!
 //! `cargo test --test sim` runs a few seeds. `scripts/sim` runs many, through the same test and its environment
 //! variables. docs/internals/testing.md lists what the simulation does not cover.
@@ -50,15 +50,12 @@ struct RunOptions {
     seeds: u64,
     steps: u64,
     only: Option<Vec<usize>>,
-    loud: bool,
+    verbose: bool,
     shrink: bool,
 }
 
 impl RunOptions {
-    /// Reads variables of the environment.
-    ///
-    /// # Errors
-    /// Which one can't be what it is.
+    /// Reads the options from environment variables. The error names an invalid one.
     fn read(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let number = |name: &str, default: u64| match variable(name) {
             None => Ok(default),
@@ -80,11 +77,11 @@ impl RunOptions {
         if from.checked_add(seeds).is_none() {
             return Err(format!("seeds {from} and {seeds} more are over the largest number"));
         }
-        let (loud, shrink) = (number("QUORATE_SIM_LOUD", 0)? > 0, number("QUORATE_SIM_SHRINK", 1)? > 0);
-        Ok(Self { from, seeds, steps, only, loud, shrink })
+        let (verbose, shrink) = (number("QUORATE_SIM_LOUD", 0)? > 0, number("QUORATE_SIM_SHRINK", 1)? > 0);
+        Ok(Self { from, seeds, steps, only, verbose, shrink })
     }
 
-    /// What is run of a seed.
+    /// The plan of a seed, restricted to the actions in `only`.
     fn plan(&self, seed: u64) -> Plan {
         let plan = plan_of(seed, self.steps);
         let count = plan.actions.len();
@@ -107,8 +104,8 @@ fn command(seed: u64, steps: u64, only: Option<&[usize]>) -> String {
     format!("scripts/sim --from {seed} --seeds 1 --steps {steps}{only}")
 }
 
-/// Tells of a failure, and of the smallest that was found.
-fn tell(plan: &Plan, failure: Failure, shrinks: bool) {
+/// Prints a failure and, with `shrinks`, the smallest plan found that reproduces it.
+fn print_failure(plan: &Plan, failure: Failure, shrinks: bool) {
     let Failure { violation, step, lines } = &failure;
     println!("FAILED seed {} at step {step}: {violation}", plan.seed);
     println!("  repeat it with: {}", command(plan.seed, plan.steps, None));
@@ -130,13 +127,13 @@ fn run_through(plan: &Plan) -> Report {
     match run(plan, Options::default()) {
         Ok(report) => report,
         Err(failure) => {
-            tell(plan, *failure, false);
+            print_failure(plan, *failure, false);
             panic!("seed {} fails", plan.seed);
         }
     }
 }
 
-/// A quick cluster, in which members may come and go, and only this goes wrong.
+/// A plan with exactly these faults, on a fast cluster whose membership may change.
 fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
     let mut actions: Vec<_> = faults.into_iter().map(|(at, fault)| Action { at, fault }).collect();
     actions.sort_by_key(|action| action.at);
@@ -145,10 +142,10 @@ fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
     Plan { settings, clients: 16, kinds: vec![Kind::Members], actions, ..plan }
 }
 
-/// A member is taken out, and its disk emptied, while the machine sleeps that a client asked to write to: what was on that disk
-/// when the write was committed counts for the answer that comes then.
+/// A member is removed and wiped while the machine that received a write is paused. The late response is valid, because
+/// the wiped disk held the write when it was committed.
 #[test]
-fn an_answer_that_comes_once_one_of_its_disks_is_out_and_emptied_is_no_violation() {
+fn an_acknowledgement_after_a_disk_of_its_quorum_was_wiped_is_no_violation() {
     let has_such_an_answer = |shift: u64| {
         let rounds = (0..2).flat_map(|round| {
             let at = 4_000 + 4_000 * round + shift;
@@ -160,9 +157,10 @@ fn an_answer_that_comes_once_one_of_its_disks_is_out_and_emptied_is_no_violation
             ]
         });
         let plan = staged(11_000, [(1_500, Fault::Join { place: 3 })].into_iter().chain(rounds));
-        // So far from each other that writes are always under way which the machine that sleeps does not have in its own log yet.
-        let report = run_through(&Plan { weather: LinkConditions { delay: (15, 25), ..plan.weather }, ..plan });
-        report.came_about.outlived > 0
+        // Long links, so that some writes in flight are always missing from the paused machine's log.
+        let report =
+            run_through(&Plan { link_conditions: LinkConditions { delay: (15, 25), ..plan.link_conditions }, ..plan });
+        report.coverage.outlived > 0
     };
     // It takes a write that is under way at the pause, and any change of the product's timing moves the writes.
     assert!((1..=12).map(|attempt| 17 * attempt).any(has_such_an_answer), "no run had such an answer");
@@ -170,7 +168,7 @@ fn an_answer_that_comes_once_one_of_its_disks_is_out_and_emptied_is_no_violation
 
 /// The first compaction raises the format level; the member that joins is given a snapshot of what is left.
 #[test]
-fn history_is_given_up_while_members_crash() {
+fn history_is_compacted_while_members_crash() {
     let rounds = (0..16).flat_map(|round| {
         let (at, place) = (1_500 + 500 * round, round as usize % 3);
         let (other, back_after) = ((place + 1) % 3, 150);
@@ -179,15 +177,15 @@ fn history_is_given_up_while_members_crash() {
             1 => Fault::Kill { place: LEADER, back_after },
             _ => Fault::PowerCut { place, kept: 0, back_after },
         };
-        // Now and then one asks for more than is left.
+        // Some requests name a revision that is already compacted.
         let kept = if round % 4 == 3 { 200 } else { 1 };
         let compact = Fault::Compact { place, kept };
-        // Some while the order is carried out, some while versions are removed, or a copy is made.
+        // Crash during the request, during the removal of versions, or during a snapshot.
         [(at, compact), (at + 15, Fault::Snapshot { place: other }), (at + 20 * (round % 5), crash)]
     });
     let plan = staged(10_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
-    let report = run_through(&Plan { mood: DiskBehaviour { work: 50, ..plan.mood }, ..plan });
-    let Events { compactions, refused, compacted, installations, .. } = report.came_about;
+    let report = run_through(&Plan { behaviour: DiskBehaviour { work: 50, ..plan.behaviour }, ..plan });
+    let Events { compactions, refused, compacted, installations, .. } = report.coverage;
     assert!(compactions >= 5 && refused > 0 && compacted == 4 && installations > 0, "{report}");
 }
 
@@ -204,7 +202,7 @@ fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshot
         [(at, Fault::Compact { place, kept: 1 }), (at + 40, Fault::Snapshot { place }), (at + 100, fault)]
     });
     let report = run_through(&staged(9_000, rounds.chain([(5_000, Fault::Join { place: 3 })])));
-    let Events { verified: VerifyEvents { comparisons, scrubs }, compactions, .. } = report.came_about;
+    let Events { verified: VerifyEvents { comparisons, scrubs }, compactions, .. } = report.coverage;
     assert!(
         comparisons >= 20 && scrubs >= 8 && compactions >= 3,
         "{comparisons} comparisons, {scrubs} scrubs: {report}"
@@ -226,13 +224,13 @@ fn an_empty_store_takes_its_first_revision_while_members_crash() {
     let plan = staged(6_500, requests.chain(snapshots).chain(faults));
     let settings = Settings { archive: Some(plan::archiving(&mut random_for(plan.seed, 1))), ..plan.settings };
     let report = run_through(&Plan { settings, clients_from: 5_000, ..plan });
-    let Events { has_empty_revision, archived: (_, _, restored), watched, .. } = report.came_about;
+    let Events { has_empty_revision, archived: (_, _, restored), watched, .. } = report.coverage;
     assert!(has_empty_revision && restored > 0 && watched > 0, "{report}");
 }
 
 /// The first declaration raises the format level; leaders are killed while they count what is stored.
 #[test]
-fn quotas_count_what_is_there_while_members_crash() {
+fn quota_usage_stays_exact_while_members_crash() {
     let rounds = (0..44).flat_map(|round| {
         let (at, place, prefix) = (1_500 + 500 * round, round as usize % 3, round as usize % 4);
         let limit = Some(200 + 150 * (round % 4));
@@ -244,17 +242,17 @@ fn quotas_count_what_is_there_while_members_crash() {
         [(at, quota(None)), (at + 60, quota(limit)), (at + 70 + 10 * (round % 5), crash)]
     });
     let plan = staged(24_000, rounds.chain([(6_000, Fault::Join { place: 3 })]));
-    // It takes long to count.
-    let report = run_through(&Plan { mood: DiskBehaviour { work: 100, ..plan.mood }, ..plan });
-    let (counted, by_others, refused) = report.came_about.quotas;
+    // A slow disk makes counting take long.
+    let report = run_through(&Plan { behaviour: DiskBehaviour { work: 100, ..plan.behaviour }, ..plan });
+    let (counted, by_others, refused) = report.coverage.quotas;
     assert!(counted >= 5 && by_others > 0 && refused > 0, "{report}");
 }
 
-/// Those who got no answer ask again, elsewhere; those who watch go on elsewhere, too.
+/// Clients without a response retry at another machine, and watchers resume at another machine.
 #[test]
-fn writes_are_done_once_leases_end_in_time_and_watches_miss_nothing_while_leaders_crash() {
+fn writes_apply_once_leases_expire_in_time_and_watches_miss_nothing_while_leaders_crash() {
     let crashes = (0..12).map(|round| (1_500 + 700 * round, Fault::Kill { place: LEADER, back_after: 300 }));
-    let Events { repeated, watched, leases, .. } = run_through(&staged(13_000, crashes)).came_about;
+    let Events { repeated, watched, leases, .. } = run_through(&staged(13_000, crashes)).coverage;
     assert!(repeated >= 5 && watched >= 500 && leases >= 3, "{repeated}, {watched}, {leases}");
 }
 
@@ -275,10 +273,10 @@ fn with_users(steps: u64, access: Access) -> Plan {
 fn check_users(access: Access, final_level: Level) {
     let report = run_through(&with_users(10_000, access));
     let Events { access: AccessEvents { effects, disclosures, denied, overtaken, changes, by_claims }, .. } =
-        report.came_about;
+        report.coverage;
     assert!(effects >= 30 && disclosures >= 20 && denied >= 30 && overtaken >= 3 && changes >= 30, "{report}");
     assert!(by_claims >= 3 || final_level < Level::CHECKED_APPLY, "{report}");
-    let Events { delivered, mirrored, level, .. } = report.came_about;
+    let Events { delivered, mirrored, level, .. } = report.coverage;
     assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
 }
 
@@ -295,7 +293,7 @@ fn permissions_hold_and_syncs_miss_nothing_across_the_raise_to_level_9() {
 #[test]
 fn the_invariants_hold_in_every_seed() {
     let asked = RunOptions::read(|name| std::env::var(name).ok()).unwrap_or_else(|wrong| panic!("{wrong}"));
-    if asked.loud
+    if asked.verbose
         && let Ok(filter) = std::env::var("QUORATE_SIM_LOG")
     {
         tracing_subscriber::fmt()
@@ -310,13 +308,13 @@ fn the_invariants_hold_in_every_seed() {
         let plan = asked.plan(seed);
         println!("{plan}");
         let began = std::time::Instant::now();
-        match run(&plan, Options { loud: asked.loud, planted: None }) {
+        match run(&plan, Options { verbose: asked.verbose, planted: None }) {
             Ok(report) => {
                 println!("  passed in {:.1?}: {report}", began.elapsed());
                 used += report.measures.fast_paths;
             }
             Err(failure) => {
-                tell(&plan, *failure, asked.shrink && asked.only.is_none());
+                print_failure(&plan, *failure, asked.shrink && asked.only.is_none());
                 failed.push(seed);
             }
         }
@@ -337,10 +335,10 @@ fn a_seed_runs_the_same_twice() {
     assert_ne!(passes(0, 2_000).trace, passes(1, 2_000).trace);
 }
 
-/// The invariant by which a planted bug is found, looking at as many seeds as it takes.
+/// Runs seeds until a planted bug is detected. Returns the name of the violated invariant.
 fn found(planted: Planted, seeds: u64) -> &'static str {
     for seed in 0..seeds {
-        if let Err(failure) = run(&Plan::draw(seed, 8_000), Options { loud: false, planted: Some(planted) }) {
+        if let Err(failure) = run(&Plan::draw(seed, 8_000), Options { verbose: false, planted: Some(planted) }) {
             println!("{planted:?} found by seed {seed} at step {}: {}", failure.step, failure.violation);
             return failure.violation.of;
         }
@@ -378,7 +376,7 @@ fn a_planted_lost_write_is_found() {
 fn a_planted_task_that_spins_is_found() {
     const IN_CHILD: &str = "QUORATE_SIM_SPIN";
     if std::env::var_os(IN_CHILD).is_some() {
-        let _ = run(&staged(3_000, []), Options { loud: false, planted: Some(Planted::SpinningTask) });
+        let _ = run(&staged(3_000, []), Options { verbose: false, planted: Some(Planted::SpinningTask) });
         return;
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
@@ -391,7 +389,7 @@ fn a_planted_task_that_spins_is_found() {
 /// The invariant that finds a planted bug in a run with users.
 fn found_with_users(planted: Planted, level: Level) -> &'static str {
     let plan = with_users(10_000, Access { level, upgrade_at: None });
-    let failure = run(&plan, Options { loud: false, planted: Some(planted) }).expect_err("the bug is found");
+    let failure = run(&plan, Options { verbose: false, planted: Some(planted) }).expect_err("the bug is found");
     println!("{planted:?} found at step {}: {}", failure.step, failure.violation);
     failure.violation.of
 }
@@ -410,8 +408,8 @@ fn planted_losses_of_a_mirror_and_a_feed_are_found() {
     assert_eq!(found_with_users(Planted::LostEvent, Level::NEWEST), FEED_DELIVERS);
 }
 
-/// What scripts/sim makes of the flags of a command that was printed.
-fn asked_by(command: &str) -> RunOptions {
+/// Parses a printed `scripts/sim` command into its options, as the script does.
+fn options_of(command: &str) -> RunOptions {
     let words: Vec<&str> = command.split_whitespace().collect();
     assert_eq!(words[0], "scripts/sim");
     let variables: BTreeMap<String, String> = words[1..]
@@ -426,7 +424,7 @@ fn asked_by(command: &str) -> RunOptions {
 
 #[test]
 fn a_failing_seed_shrinks_to_the_faults_it_takes_and_the_command_repeats_it() {
-    let options = Options { loud: false, planted: Some(Planted::StaleReadBehindJump) };
+    let options = Options { verbose: false, planted: Some(Planted::StaleReadAfterClockJump) };
     let is_jump = |fault: &Fault| matches!(fault, Fault::Clock { .. });
     let many = |plan: &Plan| plan.actions.len() >= 8 && plan.actions.iter().any(|action| is_jump(&action.fault));
     let plans = (0..200).map(|seed| Plan::draw(seed, 6_000)).filter(many);
@@ -446,7 +444,7 @@ fn a_failing_seed_shrinks_to_the_faults_it_takes_and_the_command_repeats_it() {
     );
     assert!(kept.iter().any(|fault| is_jump(fault)), "without one there is no failure: {kept:?}");
     assert!(small.kept.len() < plan.actions.len() && small.steps < plan.steps, "{kept:?} in {}", small.steps);
-    let asked = asked_by(&command(plan.seed, small.steps, Some(&small.kept)));
+    let asked = options_of(&command(plan.seed, small.steps, Some(&small.kept)));
     assert_eq!((asked.from, asked.seeds, asked.steps), (plan.seed, 1, small.steps));
     let again = run(&asked.plan(plan.seed), options).expect_err("it fails again");
     assert_eq!((again.violation.of, again.step), (violation, small.failure.step));

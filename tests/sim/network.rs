@@ -28,10 +28,9 @@ use tokio::time::timeout_at;
 use self::connections::{Conditions, PooledLine};
 use crate::geography::{Geography, LinkDelays};
 
-/// A call of which a parcel was lost breaks after so many steps, if its machines can reach each other by then: TCP sends
-/// again, and who knows nothing of the connection says so. Without this a call would be silent until its deadline, which for
-/// a part of a snapshot is a minute and for its installation a quarter of an hour, as no connection is. The deadlines of
-/// appends, votes and what clients ask come first.
+/// A call that lost a packet breaks after this many steps if the link is up by then, as when TCP retransmits and the
+/// peer responds with a reset. Otherwise the call would hang until its deadline, which is a minute for a snapshot part
+/// and 15 minutes for an installation. Appends, votes and client requests time out sooner than this.
 const LOSS_NOTICED: u64 = 2_000;
 
 /// The steps until TCP first retransmits a packet. Each further pause is twice as long.
@@ -52,22 +51,22 @@ pub(crate) fn place_of(address: &str) -> Option<MachineIndex> {
 /// The delays and fault rates of links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LinkConditions {
-    /// A parcel takes from the first to the second, in steps.
+    /// The minimum and maximum delay of a packet, in steps.
     pub(crate) delay: (u64, u64),
-    /// Parcels in a thousand that are lost.
+    /// Lost packets per thousand.
     pub(crate) lost: u32,
-    /// Requests in a thousand that arrive twice.
+    /// Duplicated requests per thousand.
     pub(crate) doubled: u32,
-    /// Parcels in a thousand that take ten times as long.
+    /// Packets per thousand that take ten times as long.
     pub(crate) late: u32,
 }
 
-/// Why a call brought nothing.
+/// Why a call got no response.
 #[derive(Debug, Clone, Copy)]
 enum Lost {
-    /// Nobody listens there: nothing was done.
+    /// The connection was refused, so the request was not executed.
     Refused,
-    /// The connection broke: it may have been done.
+    /// The connection broke, so the request may have been executed.
     Broken,
 }
 
@@ -97,7 +96,7 @@ pub(crate) struct Packet {
     pub(crate) id: u64,
     pub(crate) from: MachineIndex,
     pub(crate) to: MachineIndex,
-    /// The pipe it goes through, if it does: parcels there keep their order, and one that is lost breaks it.
+    /// Its pipe, if any. Packets in a pipe stay in order, and losing one breaks the pipe.
     pub(crate) pipe: Option<u64>,
     pub(crate) load: Load,
 }
@@ -107,7 +106,7 @@ pub(crate) struct Packet {
 pub(crate) enum Load {
     Request(Channel, Bytes),
     Answer(Bytes),
-    /// The other end closed the connection, or there was none; whether the request may have been done.
+    /// The connection was closed or refused. True if the request may have been executed.
     NoAnswer(bool),
 }
 
@@ -116,7 +115,7 @@ pub(crate) enum Load {
 pub(crate) struct Outbox {
     sent: Arc<Mutex<Vec<Sent>>>,
     pipes: Arc<AtomicU64>,
-    /// Whom nodes have voted for or followed by their answers.
+    /// The votes in responses that granted a vote or accepted a leader, by responder.
     given: Arc<Mutex<Vec<(MachineIndex, Vote)>>>,
     conditions: Arc<Mutex<Conditions>>,
 }
@@ -140,7 +139,7 @@ impl Outbox {
         self.sent.lock().push(sent);
     }
 
-    /// What was answered since the last call, and by whom.
+    /// Drains the votes that responses have carried since the last call.
     pub(crate) fn take_given(&self) -> Vec<(MachineIndex, Vote)> {
         std::mem::take(&mut self.given.lock())
     }
@@ -202,7 +201,7 @@ impl Transport for Line {
                 to,
                 channel,
                 id,
-                under_way: VecDeque::new(),
+                in_flight: VecDeque::new(),
             };
             Box::new(pipe) as Box<dyn Pipe>
         });
@@ -211,7 +210,7 @@ impl Transport for Line {
     }
 }
 
-/// The sending end of a pipe. Opening it costs nothing: the first request that is lost tells.
+/// The sending end of a pipe. Opening always succeeds; a failure shows at the first lost request.
 struct LinePipe {
     outbox: Outbox,
     peer: String,
@@ -219,14 +218,14 @@ struct LinePipe {
     to: MachineIndex,
     channel: Channel,
     id: u64,
-    under_way: VecDeque<oneshot::Receiver<Result<Bytes, Lost>>>,
+    in_flight: VecDeque<oneshot::Receiver<Result<Bytes, Lost>>>,
 }
 
 impl LinePipe {
     async fn next(&mut self, by: Instant) -> Result<Bytes, CallError> {
-        let Some(oldest) = self.under_way.front_mut() else { return std::future::pending().await };
+        let Some(oldest) = self.in_flight.front_mut() else { return std::future::pending().await };
         let answered = timeout_at(by, oldest).await;
-        self.under_way.pop_front();
+        self.in_flight.pop_front();
         match answered {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(_) => Err(CallError::NoAnswer { peer: self.peer.clone(), reason: "the pipe broke".into() }),
@@ -240,7 +239,7 @@ impl Pipe for LinePipe {
         let (answered, answer) = oneshot::channel();
         let (from, to, channel, pipe) = (self.from, self.to, self.channel, Some(self.id));
         self.outbox.sent.lock().push(Sent::Call { from, to, channel, request, answered, pipe });
-        self.under_way.push_back(answer);
+        self.in_flight.push_back(answer);
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -249,10 +248,10 @@ impl Pipe for LinePipe {
     }
 }
 
-/// A pipe that was used.
+/// The state of a pipe that has carried a request.
 #[derive(Default)]
 struct PipeState {
-    /// When its last parcel arrives, in each direction.
+    /// The arrival step of its last packet, in each direction.
     requests_until: u64,
     answers_until: u64,
     broken: bool,
@@ -261,12 +260,12 @@ struct PipeState {
     calls: Vec<u64>,
 }
 
-/// The network with all that is under way.
+/// The network, with all packets in flight.
 pub(crate) struct Network {
     pub(crate) outbox: Outbox,
     random: SmallRng,
-    weather: LinkConditions,
-    /// Directions in which nothing passes, with how many cuts lie over each.
+    link_conditions: LinkConditions,
+    /// The number of active cuts of each direction.
     cuts: BTreeMap<(MachineIndex, MachineIndex), u32>,
     /// Callers whose connections to a machine are reset, once for each fault.
     resets: Vec<(MachineIndex, MachineIndex)>,
@@ -277,27 +276,27 @@ pub(crate) struct Network {
     /// By pipe and sender, the step of the next retransmission. Later packets wait for it.
     stalled: BTreeMap<(u64, MachineIndex), u64>,
     pub(crate) delays: LinkDelays,
-    under_way: BTreeMap<(u64, u64), Packet>,
+    in_flight: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, (MachineIndex, MachineIndex, Answered)>,
-    /// Calls that will have no answer, by when their callers hear so.
+    /// Calls that will get no response, as (step at which the caller notices, call).
     dead: BTreeSet<(u64, u64)>,
     pipes: BTreeMap<u64, PipeState>,
     numbers: u64,
 }
 
 impl Network {
-    pub(crate) fn new(random: SmallRng, weather: LinkConditions) -> Self {
+    pub(crate) fn new(random: SmallRng, link_conditions: LinkConditions) -> Self {
         Self {
             outbox: Outbox::default(),
             random,
-            weather,
+            link_conditions,
             cuts: BTreeMap::new(),
             resets: Vec::new(),
             blocked: Vec::new(),
             pauses: BTreeMap::new(),
             stalled: BTreeMap::new(),
             delays: Geography::LOCAL.delays,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             waiting: BTreeMap::new(),
             dead: BTreeSet::new(),
             pipes: BTreeMap::new(),
@@ -375,11 +374,11 @@ impl Network {
         Some(at)
     }
 
-    pub(crate) fn set_weather(&mut self, weather: LinkConditions) {
-        self.weather = weather;
+    pub(crate) fn set_link_conditions(&mut self, link_conditions: LinkConditions) {
+        self.link_conditions = link_conditions;
     }
 
-    /// Lays a cut over a direction, or takes one away.
+    /// Adds or removes one cut of a direction.
     pub(crate) fn cut(&mut self, from: MachineIndex, to: MachineIndex, on: bool) {
         let cuts = self.cuts.entry((from, to)).or_default();
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
@@ -390,24 +389,25 @@ impl Network {
         self.cuts.get(&(from, to)).is_some_and(|cuts| *cuts > 0)
     }
 
-    /// A process is gone: its calls are nobody's, and those to it break: at once if the machine is there to say so.
-    pub(crate) fn gone(&mut self, now: u64, place: MachineIndex, says_so: bool) {
+    /// A process has died. Its own calls are dropped. Calls to it break: at once if the machine sends a reset, else
+    /// later.
+    pub(crate) fn gone(&mut self, now: u64, place: MachineIndex, sends_reset: bool) {
         let touches = |state: &PipeState| state.ends.is_some_and(|(from, to)| from == place || to == place);
         let torn: Vec<u64> = self.pipes.iter().filter(|(_, state)| touches(state)).map(|(pipe, _)| *pipe).collect();
         torn.into_iter().for_each(|pipe| self.break_pipe(pipe));
         let (gone, rest): (BTreeMap<_, _>, _) = std::mem::take(&mut self.waiting)
             .into_iter()
-            .partition(|(_, (from, to, _))| *from == place || (says_so && *to == place));
+            .partition(|(_, (from, to, _))| *from == place || (sends_reset && *to == place));
         self.waiting = rest;
         for (_, (_, _, answered)) in gone {
             // Its caller may be gone as well.
             let _ = answered.send(Err(Lost::Broken));
         }
-        let unheard = self.waiting.iter().filter(|(_, (_, to, _))| *to == place);
-        self.dead.extend(unheard.map(|(call, _)| (now + LOSS_NOTICED, *call)));
+        let undelivered = self.waiting.iter().filter(|(_, (_, to, _))| *to == place);
+        self.dead.extend(undelivered.map(|(call, _)| (now + LOSS_NOTICED, *call)));
     }
 
-    /// Calls break that were dead for long enough.
+    /// Breaks the calls whose loss was at least `LOSS_NOTICED` steps ago.
     fn notice_losses(&mut self, now: u64) {
         while let Some((_, call)) = self.dead.first().copied().filter(|(at, _)| *at <= now) {
             self.dead.pop_first();
@@ -421,7 +421,7 @@ impl Network {
         }
     }
 
-    /// Takes what was sent since the last step on its way.
+    /// Dispatches the packets sent since the last step.
     pub(crate) fn post(&mut self, now: u64) {
         self.notice_losses(now);
         let sent = std::mem::take(&mut *self.outbox.sent.lock());
@@ -438,7 +438,7 @@ impl Network {
                     }
                     let doubled = match channel {
                         _ if pipe.is_some() => 0,
-                        Channel::Heartbeat | Channel::Append => self.weather.doubled,
+                        Channel::Heartbeat | Channel::Append => self.link_conditions.doubled,
                         _ => 0,
                     };
                     let twice = self.random.random_range(0..1_000) < doubled;
@@ -459,14 +459,14 @@ impl Network {
             let waiting = &self.waiting;
             self.pipes.retain(|_, state| {
                 state.calls.retain(|call| waiting.contains_key(call));
-                // One that broke stays so, whatever still comes through it.
+                // Remember broken pipes, so that their late packets are dropped.
                 state.broken || !state.calls.is_empty()
             });
         }
     }
 
     fn dispatch(&mut self, now: u64, packet: Packet) {
-        let LinkConditions { delay, lost, late, .. } = self.weather;
+        let LinkConditions { delay, lost, late, .. } = self.link_conditions;
         let is_lost = self.random.random_range(0..1_000) < lost;
         let factor = if self.random.random_range(0..1_000) < late { 10 } else { 1 };
         let mut at = now + self.random.random_range(delay.0..=delay.1) * factor + self.delays[packet.from][packet.to];
@@ -483,13 +483,13 @@ impl Network {
         }
         if goes {
             self.numbers += 1;
-            self.under_way.insert((at, self.numbers), packet);
+            self.in_flight.insert((at, self.numbers), packet);
         } else {
             self.dead.insert((now + LOSS_NOTICED, packet.id));
         }
     }
 
-    /// All that goes through a pipe from now on, and what has no answer, is in vain.
+    /// Fails a pipe's pending calls and all later ones.
     fn break_pipe(&mut self, pipe: u64) {
         let state = self.pipes.entry(pipe).or_default();
         state.broken = true;
@@ -501,15 +501,15 @@ impl Network {
         }
     }
 
-    /// The next parcel that arrives by `now`.
+    /// The next packet that arrives by `now`.
     pub(crate) fn next_due(&mut self, now: u64) -> Option<Packet> {
         loop {
-            let first = self.under_way.first_entry().filter(|first| first.key().0 <= now)?;
+            let first = self.in_flight.first_entry().filter(|first| first.key().0 <= now)?;
             let ((_, number), packet) = first.remove_entry();
             if self.models_tcp()
                 && let Some(at) = self.retransmission(now, number, &packet)
             {
-                self.under_way.insert((at, number), packet);
+                self.in_flight.insert((at, number), packet);
                 continue;
             }
             let broken = |pipe: u64| self.pipes.get(&pipe).is_some_and(|state| state.broken);
@@ -529,10 +529,10 @@ impl Network {
         }
     }
 
-    /// Hands an answer to who waits for it, if anybody does.
+    /// Delivers a response to its caller, if that still waits.
     pub(crate) fn hand_over(&mut self, packet: Packet) {
         let Some((_, _, answered)) = self.waiting.remove(&packet.id) else { return };
-        // A caller that has given up hears nothing.
+        // The caller may have timed out.
         let _ = answered.send(match packet.load {
             Load::Answer(answer) => Ok(answer),
             Load::NoAnswer(may_be_done) => Err(if may_be_done { Lost::Broken } else { Lost::Refused }),
@@ -540,7 +540,7 @@ impl Network {
         });
     }
 
-    /// Nobody listens where this request arrived.
+    /// Refuses a request that arrived at a machine without a process.
     pub(crate) fn refuse(&mut self, now: u64, request: &Packet) {
         let Packet { id, from, to, pipe, .. } = *request;
         let packet = Packet { id, from: to, to: from, pipe, load: Load::NoAnswer(false) };
@@ -560,7 +560,7 @@ mod tests {
     const FINE: LinkConditions = LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 };
     const LOSING: LinkConditions = LinkConditions { lost: 1_000, ..FINE };
 
-    /// After how many steps a call ends that has a quarter of an hour, where this happens to the network.
+    /// The steps until a call with a 15-minute deadline fails, while `happens` injects faults.
     async fn ends_after(happens: fn(&mut Network, u64), is_answered: bool) -> u64 {
         let mut wire = Network::new(SmallRng::seed_from_u64(1), FINE);
         let (line, deadline) = (wire.outbox.transport(0), quorate::clock::now() + Duration::from_secs(15 * 60));
@@ -586,10 +586,10 @@ mod tests {
         type Case = (&'static str, fn(&mut Network, u64), bool, Range<u64>);
         let noticed = LOSS_NOTICED..LOSS_NOTICED + 5;
         let cases: [Case; 4] = [
-            ("the request is lost", |wire, _| wire.set_weather(LOSING), false, noticed.clone()),
+            ("the request is lost", |wire, _| wire.set_link_conditions(LOSING), false, noticed.clone()),
             (
                 "the answer is lost",
-                |wire, now| wire.set_weather(if now < 2 { FINE } else { LOSING }),
+                |wire, now| wire.set_link_conditions(if now < 2 { FINE } else { LOSING }),
                 true,
                 noticed.clone(),
             ),

@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate::transport::{Channel, PeerHandler};
 
-/// How members ask each other for the time (`node::neighbours`). The answer has the newest level that one knows after the time.
+/// The peer echo request (`node::neighbours`). In the response, the member's newest format level follows the time.
 const TIME_QUESTION: &[u8] = &[0xF8, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// A member's handler, with another level in its answers.

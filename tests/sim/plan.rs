@@ -20,9 +20,9 @@ use crate::machine::{Archiving, Damage, DiskBehaviour, Settings};
 use crate::network::{LinkConditions, MachineIndex};
 use crate::store::StoreBehaviour;
 
-/// Machines that form the cluster at the beginning.
+/// The number of machines that bootstrap the cluster.
 const FOUNDERS: usize = 3;
-/// Machines there are in all.
+/// The total number of machines.
 pub(crate) const MACHINES: usize = 5;
 
 /// Stands for the machine whose node leads when a fault begins.
@@ -37,7 +37,7 @@ const DAMAGES: [Damage; 6] = [
     Damage::NoLog,
 ];
 
-/// What keys begin with that have a quota: all, those that are written mostly, few of them, and the others.
+/// The prefixes that get quotas: all keys, the most written keys, a few of those, and the register keys.
 pub(crate) const PREFIXES: [&str; 4] = ["", "k", "k00", "h"];
 
 /// A store that refuses everything.
@@ -46,21 +46,21 @@ const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, una
 /// Something that goes wrong, or that an operator does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// A process is killed, and started again after so many steps.
+    /// A process is killed, and restarted after `back_after` steps.
     Kill { place: MachineIndex, back_after: u64 },
-    /// A process is told to end, hands over and stops, and is started again.
+    /// A process shuts down gracefully, with a leadership transfer, and is restarted.
     Restart { place: MachineIndex, back_after: u64 },
-    /// A machine loses power; of what was not synced, so many thousandths are left.
+    /// A machine loses power. `kept` thousandths of its unsynced writes survive.
     PowerCut { place: MachineIndex, kept: u32, back_after: u64 },
     /// All machines lose power at once.
     Blackout { kept: u32, back_after: u64 },
-    /// A process stands still.
+    /// A process is paused.
     Pause { place: MachineIndex, steps: u64 },
-    /// A machine is suspended: its process stands still, and its monotonic clock stops.
+    /// A machine is suspended: its process is paused, and its monotonic clock stops.
     Suspend { place: MachineIndex, steps: u64 },
-    /// Nothing passes between these and the others, in either direction.
+    /// All packets between `side` and the other machines are dropped.
     Partition { side: Vec<MachineIndex>, steps: u64 },
-    /// Nothing passes from one to the other.
+    /// All packets in one direction are dropped.
     OneWay { from: MachineIndex, to: MachineIndex, steps: u64 },
     /// The connections that one machine has opened to the other are reset, and so is each new one.
     Reset { from: MachineIndex, to: MachineIndex, steps: u64 },
@@ -72,37 +72,37 @@ pub(crate) enum Fault {
     ResetOldConnections,
     /// Packets from one machine to the other take `delay` steps longer.
     SlowLink { from: MachineIndex, to: MachineIndex, delay: u64, steps: u64 },
-    /// The network is like this.
-    Storm { weather: LinkConditions, steps: u64 },
-    /// A disk is like this.
-    SlowDisk { place: MachineIndex, mood: DiskBehaviour, steps: u64 },
+    /// All links have these delays and fault rates.
+    Storm { link_conditions: LinkConditions, steps: u64 },
+    /// A disk has these latencies.
+    SlowDisk { place: MachineIndex, behaviour: DiskBehaviour, steps: u64 },
     /// The next sync of a disk fails, or one of the next batches that the state writes.
     DiskFailure { place: MachineIndex, back_after: u64 },
-    /// A process is killed, and its disk damaged while it is gone. Once in a run at most.
+    /// A process is killed, and its disk is corrupted while it is down. At most once per run.
     Damage { place: MachineIndex, what: Damage, back_after: u64 },
     /// A process is killed, a stored value changes, and it starts again. Only the plans of `corruption` have it.
     Corrupt { place: MachineIndex },
     /// A wall clock jumps.
     Clock { place: MachineIndex, by_ms: i64 },
-    /// The leadership is to move there.
+    /// A leadership transfer is requested.
     Transfer { to: MachineIndex },
-    /// A snapshot is asked for.
+    /// A snapshot is requested.
     Snapshot { place: MachineIndex },
-    /// History is given up, but for so many revisions before the newest that anybody was told of.
+    /// A compaction keeps `kept` revisions before the newest one that any client has seen.
     Compact { place: MachineIndex, kept: u64 },
     /// An etcd client's request arrives, so the level is raised and an empty store takes revision 1. Only staged plans have it.
     FirstRevision { place: MachineIndex },
-    /// Keys with the prefix of this number ([`PREFIXES`]) may take so many bytes; as many as they like without a number.
+    /// Sets the quota of the prefix with this index in [`PREFIXES`], or removes it if `limit` is `None`.
     Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },
-    /// The object store is like this.
-    Store { mood: StoreBehaviour, steps: u64 },
+    /// The object store has these delays and fault rates.
+    Store { behaviour: StoreBehaviour, steps: u64 },
     /// A machine can't reach the object store.
     StoreCut { place: MachineIndex, steps: u64 },
-    /// A machine with an empty disk asks to be taken in.
+    /// A machine with an empty disk joins.
     Join { place: MachineIndex },
-    /// A member is taken out, and its disk wiped.
+    /// A member is removed, and its disk wiped.
     Remove { place: MachineIndex },
-    /// A member stops voting, or votes again.
+    /// A member is demoted to a learner, or promoted.
     Vote { place: MachineIndex, votes: bool },
 }
 
@@ -145,14 +145,14 @@ impl Fault {
     }
 }
 
-/// When what happens.
+/// A fault, and the step at which it begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Action {
     pub(crate) at: u64,
     pub(crate) fault: Fault,
 }
 
-/// That a run has users, a mirror and a feed, and at which format level.
+/// The format level of a run that has users, a mirror and a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) level: Level,
@@ -179,7 +179,7 @@ impl Access {
 enum Layout {
     /// No zones, and any timers.
     Local,
-    /// So many voters in three zones, with another delay in each direction of each link.
+    /// This many voters in three zones, with a different delay in each direction of each link.
     Zoned(usize),
 }
 
@@ -195,14 +195,14 @@ impl Layout {
     }
 }
 
-/// All of a run that is drawn before it.
+/// Everything about a run that is determined before it starts.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) steps: u64,
     pub(crate) settings: Settings,
-    pub(crate) weather: LinkConditions,
-    pub(crate) mood: DiskBehaviour,
+    pub(crate) link_conditions: LinkConditions,
+    pub(crate) behaviour: DiskBehaviour,
     pub(crate) store: StoreBehaviour,
     pub(crate) clients: usize,
     /// The machines of further clients that only write, and of those that only read.
@@ -212,7 +212,7 @@ pub(crate) struct Plan {
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
     pub(crate) keys: usize,
-    /// The kinds of faults there are.
+    /// The kinds of faults that are enabled.
     pub(crate) kinds: Vec<Kind>,
     pub(crate) actions: Vec<Action>,
     pub(crate) access: Option<Access>,
@@ -262,17 +262,17 @@ const KINDS: [Kind; 18] = [
     Kind::Quota,
 ];
 
-/// A generator of its own for each use, so that one use more of one does not change the others.
+/// A separate generator for each purpose, so that an extra draw from one does not affect the others.
 pub(crate) fn random_for(seed: u64, what: u64) -> SmallRng {
     SmallRng::seed_from_u64(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ what.wrapping_mul(0xBF58_476D_1CE4_E5B9))
 }
 
 impl Plan {
-    /// What a seed means.
+    /// The plan of a seed.
     pub(crate) fn draw(seed: u64, steps: u64) -> Self {
         let mut random = random_for(seed, 1);
         let ms = Duration::from_millis;
-        // Near, hurried, and so far from each other that appends go through pipes.
+        // Default timers, short timers, or links so long that appends are pipelined.
         let (timers, near) = match random.random_range(0..3) {
             0 => (Timers::default(), 1),
             1 => (Timers { rtt: ms(10), heartbeat: ms(50), election_min: ms(200), election_max: ms(400) }, 1),
@@ -291,15 +291,16 @@ impl Plan {
             read_leases: false,
         };
         let far = near + random.random_range(0..6);
-        let weather = LinkConditions { delay: (near, far), lost: 0, doubled: random.random_range(0..10), late: 2 };
-        let mood = DiskBehaviour { sync: (0, random.random_range(0..=3)), work: random.random_range(0..=5) };
+        let link_conditions =
+            LinkConditions { delay: (near, far), lost: 0, doubled: random.random_range(0..10), late: 2 };
+        let behaviour = DiskBehaviour { sync: (0, random.random_range(0..=3)), work: random.random_range(0..=5) };
         let store = StoreBehaviour { delay: (1, random.random_range(1..40)), refused: 1, unanswered: 1 };
         let clients = random.random_range(2..=8);
         let keys = *[3, 8, 40].choose(&mut random).expect("not empty");
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| random.random_bool(0.4)).collect();
         kinds.retain(|kind| *kind != Kind::Store || settings.archive.is_some());
         if kinds.contains(&Kind::Damage) {
-            // Where members are taken out as well, those that are left may be too few for what a disk has lost.
+            // With removals too, the remaining members might be too few to survive the loss of a disk.
             kinds.retain(|kind| *kind != Kind::Members);
         }
         if kinds.is_empty() {
@@ -313,8 +314,8 @@ impl Plan {
             seed,
             steps,
             settings,
-            weather,
-            mood,
+            link_conditions,
+            behaviour,
             store,
             clients,
             writers,
@@ -349,7 +350,7 @@ impl Plan {
         self.actions.sort_by_key(|action| action.at);
     }
 
-    /// The same with only those actions that are named, by their place in the list.
+    /// The plan with only the actions at these indexes.
     pub(crate) fn only(&self, kept: &[usize]) -> Self {
         let actions = kept.iter().filter_map(|number| self.actions.get(*number)).cloned().collect();
         Self { actions, ..self.clone() }
@@ -367,16 +368,16 @@ pub(crate) fn archiving(random: &mut SmallRng) -> Archiving {
 /// How close faults follow each other, and how long each lasts.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
-    /// From one to the next, on average, in steps.
+    /// The mean interval between faults, in steps.
     distance: u64,
-    /// How long what lasts lasts at most.
+    /// The maximum duration of a fault.
     lasts: u64,
-    /// How long a process is gone at most.
+    /// The maximum downtime of a process.
     gone: u64,
 }
 
 impl Pace {
-    /// Quiet runs and wild ones, as elections go: where each leader were gone as soon as it is there, nothing would be written.
+    /// Scales with the election timeout: if every leader failed right after its election, nothing would be written.
     fn draw(random: &mut SmallRng, timers: &Timers) -> Self {
         let election = u64::try_from(timers.election_max.as_millis()).unwrap_or(u64::MAX);
         let distance = *[election / 2, election * 3 / 2, election * 4].choose(random).expect("not empty");
@@ -384,10 +385,10 @@ impl Pace {
     }
 }
 
-/// Actions at distances that are drawn, too.
+/// Draws actions at random intervals.
 fn actions(random: &mut SmallRng, kinds: &[Kind], pace: Pace, steps: u64) -> Vec<Action> {
     let mut actions = Vec::new();
-    // The cluster is given the time to form.
+    // Leave time for the bootstrap.
     let mut at = 800;
     loop {
         at += random.random_range(1..=2 * pace.distance);
@@ -400,7 +401,7 @@ fn actions(random: &mut SmallRng, kinds: &[Kind], pace: Pace, steps: u64) -> Vec
 }
 
 fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
-    // Mostly where it hurts: who leads, or one of those that have been there from the beginning.
+    // Mostly target the leader or an initial member.
     let place = match random.random_range(0..20) {
         0..7 => LEADER,
         7..17 => random.random_range(0..FOUNDERS),
@@ -423,7 +424,7 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
             Fault::Partition { side, steps }
         }
         Kind::OneWay => {
-            // To itself nothing passes that could be cut.
+            // A machine has no link to itself.
             let (one, mut other) = (place, random.random_range(0..FOUNDERS));
             while other == one {
                 other = random.random_range(0..FOUNDERS);
@@ -434,12 +435,15 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Storm => {
             let delay = (1, random.random_range(2..60));
             let (lost, doubled) = (random.random_range(0..300), random.random_range(0..100));
-            Fault::Storm { weather: LinkConditions { delay, lost, doubled, late: random.random_range(0..100) }, steps }
+            Fault::Storm {
+                link_conditions: LinkConditions { delay, lost, doubled, late: random.random_range(0..100) },
+                steps,
+            }
         }
         Kind::SlowDisk => {
             let slow = random.random_range(10..400);
-            let mood = DiskBehaviour { sync: (slow / 4, slow), work: random.random_range(0..300) };
-            Fault::SlowDisk { place, mood, steps }
+            let behaviour = DiskBehaviour { sync: (slow / 4, slow), work: random.random_range(0..300) };
+            Fault::SlowDisk { place, behaviour, steps }
         }
         Kind::DiskFailure => Fault::DiskFailure { place, back_after },
         Kind::Damage => Fault::Damage { place: member, what: *DAMAGES.choose(random).expect("not empty"), back_after },
@@ -447,12 +451,12 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Transfer => Fault::Transfer { to: member },
         Kind::Snapshot => Fault::Snapshot { place },
         Kind::Compact => {
-            // Few enough that clients still ask for what is gone, or many.
+            // With few revisions kept, clients also read compacted ones.
             let most = *[20, 200].choose(random).expect("not empty");
             Fault::Compact { place, kept: random.random_range(0..most) }
         }
         Kind::Quota => {
-            // Some below what is stored as a rule, some above.
+            // Some limits are below the typical usage, and some above.
             let most = *[500, 5_000].choose(random).expect("not empty");
             let limit = random.random_bool(0.9).then(|| random.random_range(1..most));
             let (prefix, force) = (random.random_range(0..PREFIXES.len()), random.random_bool(0.5));
@@ -461,8 +465,8 @@ fn fault(random: &mut SmallRng, kind: Kind, pace: Pace) -> Fault {
         Kind::Store if random.random_bool(0.5) => Fault::StoreCut { place, steps },
         Kind::Store => {
             let (refused, unanswered) = (random.random_range(0..400), random.random_range(0..200));
-            let mood = StoreBehaviour { delay: (1, random.random_range(2..400)), refused, unanswered };
-            Fault::Store { mood: *[mood, AWAY].choose(random).expect("not empty"), steps }
+            let behaviour = StoreBehaviour { delay: (1, random.random_range(2..400)), refused, unanswered };
+            Fault::Store { behaviour: *[behaviour, AWAY].choose(random).expect("not empty"), steps }
         }
         Kind::Members => match random.random_range(0..4) {
             0 => Fault::Remove { place },
@@ -484,8 +488,8 @@ impl fmt::Display for Plan {
             self.keys,
             election_min.as_millis(),
             election_max.as_millis(),
-            self.weather.delay,
-            self.mood.sync,
+            self.link_conditions.delay,
+            self.behaviour.sync,
             self.actions.len(),
             self.kinds,
             if self.settings.archive.is_some() { ", archived" } else { "" }

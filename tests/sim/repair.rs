@@ -11,10 +11,10 @@ use crate::machine::{Crash, Damage};
 use crate::network::MachineIndex;
 use crate::world::World;
 
-/// A node that ended because nobody took it in, or that lost its disk, is started again after so many steps at most.
+/// The maximum steps until a node restarts after losing its disk or failing to rejoin.
 const BACK_AFTER: u64 = 2_000;
 
-/// As few voters as there must be for one of them to be lost.
+/// The fewest voters that can tolerate the loss of one.
 const VOTERS_MIN: usize = 3;
 
 impl World {
@@ -26,7 +26,7 @@ impl World {
         !self.was_damaged && self.machines[place].runs() && is_voter && voters.len() >= VOTERS_MIN
     }
 
-    /// A process is killed, and its disk damaged.
+    /// Kills a process and corrupts its disk.
     pub(crate) fn damage(&mut self, place: MachineIndex, what: Damage, back_after: u64) -> Result<(), Violation> {
         self.crash(place, Crash::Kill, Some(self.now + back_after))?;
         if !self.machines[place].damage(what, self.now) {
@@ -37,13 +37,13 @@ impl World {
         Ok(())
     }
 
-    /// A node refuses to serve with what is on its disk: it begins anew with nothing.
+    /// Wipes the disk of a node that has rejected its data, and schedules a restart.
     pub(crate) fn empty(&mut self, place: MachineIndex) -> Result<(), Violation> {
         self.crash(place, Crash::Kill, None)?;
         let machine = &mut self.machines[place];
         machine.wipe(self.now);
         machine.is_damaged = false;
-        // With the flags of a first member, as ever, or with those of a later one.
+        // Restart with either the original bootstrap flags or join flags.
         machine.was_emptied = self.random.random_bool(0.5);
         machine.back_at = Some(self.now + self.random.random_range(1..BACK_AFTER));
         self.lost = self.checks.id_of(place).map(|id| (place, id));
@@ -51,18 +51,18 @@ impl World {
         Ok(())
     }
 
-    /// A node that lost its disk may end because nobody has taken it in yet; it is started again and asks on.
-    pub(crate) fn may_ask_again(&mut self, place: MachineIndex) -> Option<u64> {
+    /// A node that lost its disk may exit because it could not rejoin yet. Returns the step of its next attempt.
+    pub(crate) fn rejoin_retry_at(&mut self, place: MachineIndex) -> Option<u64> {
         let is_lost = self.lost.is_some_and(|(lost, _)| lost == place);
         is_lost.then(|| self.now + self.random.random_range(1..BACK_AFTER))
     }
 
-    /// A node that lost its disk is there again once its old id is out.
-    pub(crate) fn note_return(&mut self) {
+    /// A rejoin is complete once the node's old id has been removed.
+    pub(crate) fn note_rejoin(&mut self) {
         if let Some((place, id)) = self.lost
             && self.checks.members().is_some_and(|members| members.get_node(&id).is_none())
         {
-            self.trace.tell(self.now, format!("machine {place} has taken the place of node {id}"));
+            self.trace.log(self.now, format!("machine {place} has taken the place of node {id}"));
             self.lost = None;
         }
     }

@@ -43,7 +43,7 @@ impl Credential {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Need {
     Admin,
-    /// A right on a key, or on all keys with a prefix.
+    /// A permission on a key, or on all keys with a prefix.
     Keys(Permission, String),
     /// To be this user, or an administrator.
     OwnerOrAdmin(&'static str),

@@ -78,8 +78,8 @@ impl Scenario {
         let setup = [(1_200, Fault::FirstRevision { place: 0 }), (READY - 500, Fault::Transfer { to: 0 })];
         Plan {
             settings,
-            weather: LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 },
-            mood: DiskBehaviour { sync: (0, 1), work: 0 },
+            link_conditions: LinkConditions { delay: (1, 1), lost: 0, doubled: 0, late: 0 },
+            behaviour: DiskBehaviour { sync: (0, 1), work: 0 },
             clients: 0,
             clients_from: READY - 150,
             writers,
@@ -167,7 +167,7 @@ fn an_admin_command_waits_for_the_leaders_response() {
     let faults = (0..3).map(|prefix| (READY + 300 * prefix as u64, quota(prefix))).collect();
     let (idle, with_quotas) = (Scenario::far(3, &[], &[]), Scenario::far(3, &[], &[]));
     let report = run_through(&with_quotas.plan(READY + 1_200, faults));
-    assert_eq!(report.came_about.quotas.0, 3, "{report}");
+    assert_eq!(report.coverage.quotas.0, 3, "{report}");
     // The setup has a transaction.
     assert_eq!(report.measures.fast_paths.early_commits, idle.run(READY, Vec::new()).fast_paths.early_commits);
 }

@@ -1,7 +1,7 @@
-//! Makes a failing plan small: fewer steps, fewer faults, the same violation.
+//! Shrinks a failing plan to fewer steps and faults with the same violation.
 //!
-//! Guarantees: what is returned was run and fails by the same invariant; the number of runs is bounded. Leaves out: the
-//! smallest there is, which would take too long, and fewer clients, which would be another run altogether.
+//! The result has been run and violates the same invariant. The number of runs is bounded, so it may not be minimal.
+//! Clients are not reduced, because that would change the whole run.
 
 use crate::plan::Plan;
 use crate::plan_of;
@@ -13,14 +13,14 @@ const RUNS_MAX: usize = 60;
 /// A plan that fails, and how.
 pub(crate) struct Shrunk {
     pub(crate) steps: u64,
-    /// The actions that are left, by their place in the plan of the seed.
+    /// The indexes of the remaining actions in the seed's plan.
     pub(crate) kept: Vec<usize>,
     pub(crate) failure: Failure,
 }
 
-/// Leaves out what the failure does not need.
+/// Removes the steps and actions that the failure does not need.
 pub(crate) fn shrink(plan: &Plan, failure: Failure, options: Options) -> Shrunk {
-    let options = Options { loud: false, ..options };
+    let options = Options { verbose: false, ..options };
     let mut runs = 0;
     let mut fails = |plan: &Plan| {
         runs += 1;

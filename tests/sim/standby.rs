@@ -43,8 +43,8 @@ pub(crate) struct Standby {
 impl Standby {
     /// Its mirror tries the machine `first` first.
     pub(crate) fn start(plan: &Plan, home: &Path, store: &Store, first: MachineIndex) -> Self {
-        let mut machine = Machine::new(0, &home.join("standby"), !plan.seed, plan.mood, store);
-        let outbox = Network::new(random_for(plan.seed, 12), plan.weather).outbox;
+        let mut machine = Machine::new(0, &home.join("standby"), !plan.seed, plan.behaviour, store);
+        let outbox = Network::new(random_for(plan.seed, 12), plan.link_conditions).outbox;
         machine.boot(0, &Settings { founders: 1, archive: None, ..plan.settings }, &outbox).expect("it starts");
         let founders = plan.settings.founders;
         let source: Vec<_> = (0..founders).map(|at| format!("http://n{}", (first + at) % founders + 1)).collect();

@@ -24,37 +24,37 @@ use rand::rngs::SmallRng;
 
 use crate::network::MachineIndex;
 
-/// Of so many pieces of the log one is lost if that bug is planted.
+/// With the planted bug, one in this many log objects is lost.
 const FORGETS_EACH: u64 = 4;
 
 /// The simulated behaviour of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoreBehaviour {
-    /// A request takes from the first to the second, in steps, each way.
+    /// The minimum and maximum one-way delay of a request, in steps.
     pub(crate) delay: (u64, u64),
-    /// Requests in a thousand that are refused.
+    /// Rejected requests per thousand.
     pub(crate) refused: u32,
-    /// Requests in a thousand that are done, and not answered.
+    /// Requests per thousand that are executed but get no response.
     pub(crate) unanswered: u32,
 }
 
 struct StoreState {
-    mood: StoreBehaviour,
+    behaviour: StoreBehaviour,
     random: SmallRng,
     /// The true time, in milliseconds since the epoch.
     now: u64,
     /// When each object was stored.
     stored: BTreeMap<Path, u64>,
-    /// Lines that are cut, with how many cuts lie over each.
+    /// The number of active cuts between each machine and the store.
     cuts: BTreeMap<MachineIndex, u32>,
-    /// A planted bug: every so many pieces of the log are not kept.
+    /// A planted bug: some log objects are dropped.
     forgets: bool,
     puts: u64,
-    /// What must not be asked of the store, and was.
+    /// Forbidden requests that the store has received.
     offences: Vec<String>,
 }
 
-/// The store. Clones are the same one.
+/// The store. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct Store {
     objects: Arc<InMemory>,
@@ -70,9 +70,9 @@ enum Fate {
 }
 
 impl Store {
-    pub(crate) fn new(random: SmallRng, mood: StoreBehaviour) -> Self {
+    pub(crate) fn new(random: SmallRng, behaviour: StoreBehaviour) -> Self {
         let inside = StoreState {
-            mood,
+            behaviour,
             random,
             now: 0,
             stored: BTreeMap::new(),
@@ -89,7 +89,7 @@ impl Store {
         Arc::new(Line { store: self.clone(), from })
     }
 
-    /// The objects, without any trouble.
+    /// Direct access to the objects, without delays or faults.
     pub(crate) fn sound(&self) -> Arc<dyn ObjectStore> {
         Arc::clone(&self.objects) as Arc<dyn ObjectStore>
     }
@@ -102,7 +102,7 @@ impl Store {
         self.inside.lock().forgets = on;
     }
 
-    /// Whether an object that was just stored is lost again, which it never is but for a planted bug.
+    /// Whether the planted bug drops an object that was just stored.
     fn forgets(&self, location: &Path) -> bool {
         let mut inside = self.inside.lock();
         if !inside.forgets || !location.as_ref().ends_with(".zst") {
@@ -112,25 +112,25 @@ impl Store {
         inside.puts.is_multiple_of(FORGETS_EACH)
     }
 
-    pub(crate) fn set_mood(&self, mood: StoreBehaviour) {
-        self.inside.lock().mood = mood;
+    pub(crate) fn set_behaviour(&self, behaviour: StoreBehaviour) {
+        self.inside.lock().behaviour = behaviour;
     }
 
-    /// Lays a cut over a line, or takes one away.
+    /// Adds or removes one cut between a machine and the store.
     pub(crate) fn cut(&self, place: MachineIndex, on: bool) {
         let mut inside = self.inside.lock();
         let cuts = inside.cuts.entry(place).or_default();
         *cuts = if on { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
-    /// What must not have been asked of it, the first time.
+    /// Takes the oldest forbidden request.
     pub(crate) fn offence(&self) -> Option<String> {
         self.inside.lock().offences.pop()
     }
 
     fn draw(&self, from: MachineIndex) -> (Fate, Duration, Duration) {
         let mut inside = self.inside.lock();
-        let StoreBehaviour { delay, refused, unanswered } = inside.mood;
+        let StoreBehaviour { delay, refused, unanswered } = inside.behaviour;
         let drawn = inside.random.random_range(0..1_000);
         let mut one_way = || Duration::from_millis(inside.random.random_range(delay.0..=delay.1));
         let (there, back) = (one_way(), one_way());
@@ -166,7 +166,7 @@ impl Store {
         self.inside.lock().offences.insert(0, what);
     }
 
-    /// With the time of the simulation in the place of the real one.
+    /// Replaces the real modification time with the simulated one.
     fn timed(&self, mut meta: ObjectMeta) -> ObjectMeta {
         let stored = self.inside.lock().stored.get(&meta.location).copied().unwrap_or_default();
         let stored = i64::try_from(stored).unwrap_or(i64::MAX);

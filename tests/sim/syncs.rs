@@ -28,7 +28,7 @@ pub(crate) const MIRROR_PREFIX: &str = "copy/";
 pub(crate) const FEED: &str = "feed";
 pub(crate) const FEED_PREFIX: &str = PREFIXES[0];
 
-/// The source has so many keys.
+/// The number of keys at the source.
 pub(crate) const SOURCE_KEYS: u64 = 3;
 
 /// The syncs' ends outside of the cluster, shared by all machines.
@@ -71,7 +71,7 @@ pub(crate) async fn run(node: Node, outside: Outside) {
     futures::join!(quorate::keep_feeds(node.clone(), sink, CancellationToken::new()), mirror(&node, &outside));
 }
 
-/// The sink: it fails before it has an event, and after.
+/// The sink. It may fail before or after storing an event.
 async fn take(outside: Outside, event: Bytes) -> Result<(), String> {
     sleep(Duration::from_millis(host::random() % 20)).await;
     let fate = if outside.is_quiet.load(Ordering::Relaxed) { u64::MAX } else { host::random() % 20 };

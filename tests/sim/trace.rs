@@ -20,15 +20,15 @@ pub(crate) struct Trace {
     events: u64,
     lines: VecDeque<String>,
     /// Whether all lines are printed as they come.
-    loud: bool,
+    verbose: bool,
 }
 
 impl Trace {
-    pub(crate) fn new(loud: bool) -> Self {
-        Self { digest: Xxh3::new(), events: 0, lines: VecDeque::new(), loud }
+    pub(crate) fn new(verbose: bool) -> Self {
+        Self { digest: Xxh3::new(), events: 0, lines: VecDeque::new(), verbose }
     }
 
-    /// Takes note of an event: its numbers, and bytes of which only the digest counts.
+    /// Adds an event to the hash.
     pub(crate) fn note(&mut self, numbers: &[u64], bytes: &[u8]) {
         self.events += 1;
         for number in numbers {
@@ -37,7 +37,7 @@ impl Trace {
         self.digest.update(&xxh3_64(bytes).to_le_bytes());
     }
 
-    /// Takes note of what a node wrote to its log.
+    /// Adds a node's log record to the hash.
     pub(crate) fn record(&mut self, step: u64, place: u64, record: &LogRecord) {
         let index = |position: &LogPosition| position.index.get();
         match record {
@@ -63,10 +63,10 @@ impl Trace {
         }
     }
 
-    /// Takes note of an event that people want to read of.
-    pub(crate) fn tell(&mut self, step: u64, line: String) {
+    /// Adds a human-readable event to the hash and to the text.
+    pub(crate) fn log(&mut self, step: u64, line: String) {
         self.note(&[step], line.as_bytes());
-        if self.loud {
+        if self.verbose {
             println!("{step:>7} {line}");
         }
         if self.lines.len() == LINES_MAX {

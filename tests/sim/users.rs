@@ -35,7 +35,7 @@ use crate::{jwt, syncs};
 /// The step at which users begin: the cluster has had the time to form.
 const BEGIN: u64 = 700;
 
-/// A request is sent once in so many steps, on average.
+/// The mean number of steps between requests.
 const REQUEST_INTERVAL: u32 = 12;
 
 /// How often the operator adds what is missing, in steps.
@@ -64,7 +64,7 @@ pub(crate) struct Users {
     /// Bodies that are held back: the step at which each is sent, and its request.
     bodies: Vec<(u64, Request, oneshot::Sender<Bytes>)>,
     received: Arc<Mutex<Vec<(u64, Received)>>>,
-    /// How many processes each machine had when it was last looked at.
+    /// Each machine's process count at the last check.
     lives: [u64; MACHINES],
     sent: u64,
 }
@@ -202,7 +202,7 @@ impl World {
             head = head.header("accept", "application/x-ndjson");
         }
         let moment = self.moment(request.place);
-        self.checks.head_sent(&request, moment, self.machines[request.place].harmed_at);
+        self.checks.head_sent(&request, moment, self.machines[request.place].lost_data_at);
         let body = if request.body_delay == 0 {
             self.checks.body_sent(request.id, moment);
             Body::from(request.body.clone().unwrap_or_default())
@@ -219,7 +219,7 @@ impl World {
     }
 
     /// Checks what users have received since the last step.
-    pub(crate) fn hear_users(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_user_responses(&mut self) -> Result<(), Violation> {
         for (id, received) in std::mem::take(&mut *self.users.received.lock()) {
             // Bodies hold request ids, which are not drawn from the seed.
             let number = match &received {

@@ -22,11 +22,11 @@ use crate::network::MachineIndex;
 use crate::plan::{MACHINES, random_for};
 use crate::world::World;
 
-/// A watcher stays at a machine for so many steps at most.
+/// The maximum steps for which a watcher stays at one machine.
 const STAY: u64 = 3_000;
 
-/// It asks again after so many steps where a node does not serve yet.
-const ASK_AGAIN: u64 = 40;
+/// The steps until a watcher retries after a failed watch.
+const RETRY_AFTER: u64 = 40;
 
 /// The most short watches beside one watcher.
 const SHORT_WATCHES_MAX: usize = 3;
@@ -41,18 +41,18 @@ const SHORT_REPLAY: u64 = 12;
 /// Selects the random numbers of the short watches.
 const SHORT_RANDOM: u64 = 0x5707;
 
-/// A change, and what the key was before.
+/// A change, and the key's previous record.
 pub(crate) type Seen = (VersionedRecord, Option<Record>);
 
 /// An event that a watcher receives.
 #[derive(Debug, Clone)]
 pub(crate) enum WatchEvent {
-    /// These, which are all up to a revision.
+    /// All matching changes up to this revision.
     Changes(Vec<Seen>, Revision),
-    /// What follows is given up, up to this revision.
+    /// History was compacted up to this revision.
     Compacted(Revision),
-    /// Nothing more.
-    Nothing(String),
+    /// The watch failed with this error.
+    Failed(String),
 }
 
 /// A watch on one machine. Dropping it closes the watch.
@@ -80,14 +80,14 @@ impl OpenWatch {
 async fn receive(node: Node, wanted: Wanted, events: Arc<Mutex<Vec<WatchEvent>>>) {
     let mut watcher = match node.watch(wanted) {
         Ok(watcher) => watcher,
-        Err(error) => return events.lock().push(WatchEvent::Nothing(error.to_string())),
+        Err(error) => return events.lock().push(WatchEvent::Failed(error.to_string())),
     };
     let seen = |(change, previous): (&KeyChange, Option<&Record>)| (change.record.clone(), previous.cloned());
     let last = loop {
         match watcher.next().await {
             Ok(batch) => events.lock().push(WatchEvent::Changes(batch.iter().map(seen).collect(), watcher.delivered())),
             Err(Lost::Compacted { oldest }) => break WatchEvent::Compacted(oldest),
-            Err(Lost::Failed(error)) => break WatchEvent::Nothing(error.to_string()),
+            Err(Lost::Failed(error)) => break WatchEvent::Failed(error.to_string()),
         }
     };
     events.lock().push(last);
@@ -114,7 +114,7 @@ fn draw_selector(random: &mut SmallRng) -> Selector {
 }
 
 pub(crate) struct Watcher {
-    /// What it wants, behind what it has heard.
+    /// Its selection, and the last revision that it has received.
     pub(crate) wanted: Wanted,
     /// The machine, and which of its processes.
     at: Option<(MachineIndex, u64)>,
@@ -131,41 +131,41 @@ impl Watcher {
         Self { wanted, at: None, until: 0, watch: OpenWatch::default(), short: Vec::new(), random: None }
     }
 
-    /// One of everything, with what was there before, and one of a single key.
+    /// One watcher of all keys with previous values, and one of a single key.
     pub(crate) fn all() -> Vec<Self> {
         vec![Self::new(Selector::Range(KeyRange::all()), true), Self::new(Selector::Key(key(0)), false)]
     }
 }
 
 impl World {
-    /// Watchers hear what they were told, and go elsewhere now and then.
+    /// Checks the watchers' new events, and moves watchers to other machines now and then.
     pub(crate) fn watch(&mut self) -> Result<(), Violation> {
         for number in 0..self.watchers.len() {
             let watcher = &mut self.watchers[number];
             let is_there = watcher
                 .at
                 .is_some_and(|(place, life)| self.machines[place].runs() && self.machines[place].lives == life);
-            for news in watcher.watch.take_events() {
-                watcher.wanted.behind = self.checks.watched(&watcher.wanted, &news)?;
+            for event in watcher.watch.take_events() {
+                watcher.wanted.behind = self.checks.watched(&watcher.wanted, &event)?;
                 let behind = watcher.wanted.behind.get();
                 let mut why: &[u8] = b"watched";
-                if let WatchEvent::Nothing(error) = &news {
-                    watcher.until = watcher.until.min(self.now + ASK_AGAIN);
+                if let WatchEvent::Failed(error) = &event {
+                    watcher.until = watcher.until.min(self.now + RETRY_AFTER);
                     why = error.as_bytes();
                 }
                 self.trace.note(&[self.now, number as u64, behind], why);
             }
             if !is_there || watcher.until <= self.now {
                 let place = self.random.random_range(0..MACHINES);
-                self.follow(number, place);
+                self.move_watcher(number, place);
             }
             self.churn_short_watches(number)?;
         }
         Ok(())
     }
 
-    /// A watcher goes to a machine, if a process runs there.
-    fn follow(&mut self, number: usize, place: MachineIndex) {
+    /// Opens a watcher's watch on a machine, if a process runs there.
+    fn move_watcher(&mut self, number: usize, place: MachineIndex) {
         let (watcher, machine) = (&mut self.watchers[number], &self.machines[place]);
         watcher.at = machine.runs().then_some((place, machine.lives));
         watcher.until = self.now + self.random.random_range(1..STAY);

@@ -34,27 +34,25 @@ use crate::watchdog::{CHECKS_MAX, Watchdog};
 use crate::watchers::Watcher;
 
 /// How often nodes are asked for their status, in steps.
-const LOOK: u64 = 16;
+const STATUS_INTERVAL: u64 = 16;
 
-/// How long the cluster may take to come to the same, in steps, where members come and go: a node that joins asks again
-/// only after a while.
+/// The steps allowed for convergence in runs with membership changes, where a joining node retries only after a pause.
 const CONVERGENCE_OF_MEMBERS: u64 = 60_000;
 
-/// How long it may take otherwise, in longest election timeouts.
+/// The time allowed for convergence in other runs, in maximum election timeouts.
 const CONVERGENCE_ELECTIONS: u64 = 15;
 
-/// By this step the cluster has formed where nothing hinders it.
+/// Without faults, the bootstrap has finished by this step.
 const FORMED: u64 = 1_500;
 
-/// How often it is looked what was archived, in steps.
-const ARCHIVE_LOOK: u64 = 512;
+/// The steps between checks of the archive.
+const ARCHIVE_INTERVAL: u64 = 512;
 
-/// How long it may take until all is archived, once nothing goes wrong any more, in steps: pauses between attempts grow to
-/// half a minute.
+/// The steps allowed for the archive to catch up after the faults. Its backoff grows to half a minute.
 const ARCHIVED_WITHIN: u64 = 150_000;
 
-/// How long it may take until watchers have heard of everything, in steps: they may ask a node that is no member any more.
-const TOLD_WITHIN: u64 = 20_000;
+/// The steps allowed for watchers to catch up. They may try a node that is no longer a member.
+const WATCHED_WITHIN: u64 = 20_000;
 
 /// How long a feed may take to deliver everything, in steps: the pause between its attempts grows to five seconds.
 const DELIVERED_WITHIN: u64 = 20_000;
@@ -62,10 +60,10 @@ const DELIVERED_WITHIN: u64 = 20_000;
 /// How long it may take until quotas are counted, in steps.
 const COUNTED_WITHIN: u64 = 5_000;
 
-/// How long it may take until members have removed what can't be read any more, in steps.
+/// The steps allowed for members to remove compacted versions from disk.
 const REMOVED_WITHIN: u64 = 5_000;
 
-/// What a run came to.
+/// The result of a run that passed.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
     pub(crate) trace: u64,
@@ -75,21 +73,21 @@ pub(crate) struct Report {
     pub(crate) writes: u64,
     pub(crate) reads: u64,
     pub(crate) crashes: u64,
-    /// Faults that had something to strike, of all.
+    /// The faults that took effect, and all faults.
     pub(crate) struck: (u64, u64),
-    pub(crate) came_about: Events,
-    /// Steps until all had come to the same.
+    pub(crate) coverage: Events,
+    /// The steps from the end of the faults until convergence.
     pub(crate) converged_after: u64,
     pub(crate) measures: Measures,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { trace, events, steps, entries, writes, reads, crashes, struck, came_about, converged_after, .. } =
+        let Self { trace, events, steps, entries, writes, reads, crashes, struck, coverage, converged_after, .. } =
             self;
-        let Events { reigns, memberships, truncations, purges, installations, votes, archived, .. } = came_about;
-        let Events { compactions, refused, compacted, quotas: (quotas, by_others, over), .. } = came_about;
-        let Events { repeated, watched, leases, .. } = came_about;
+        let Events { reigns, memberships, truncations, purges, installations, votes, archived, .. } = coverage;
+        let Events { compactions, refused, compacted, quotas: (quotas, by_others, over), .. } = coverage;
+        let Events { repeated, watched, leases, .. } = coverage;
         let (objects, archived, restored) = archived;
         write!(
             f,
@@ -99,7 +97,7 @@ impl fmt::Display for Report {
             struck.0, struck.1
         )?;
         write!(f, "; {:?}", self.measures.fast_paths)?;
-        let Events { access, delivered, mirrored, level, .. } = came_about;
+        let Events { access, delivered, mirrored, level, .. } = coverage;
         match access.changes {
             0 => Ok(()),
             _ => write!(f, "; level {level}, {access:?}, {delivered} events delivered, {mirrored} revisions mirrored"),
@@ -115,32 +113,32 @@ pub(crate) struct Failure {
     pub(crate) lines: Vec<String>,
 }
 
-/// How a run is looked at.
+/// Options that are not part of the plan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
     /// Prints what happens.
-    pub(crate) loud: bool,
-    /// A bug that is put in, to see it found.
+    pub(crate) verbose: bool,
+    /// A bug to plant, to show that an invariant detects it.
     pub(crate) planted: Option<Planted>,
 }
 
-/// A bug that the simulation itself can have.
+/// A bug that the simulation can plant without changing the product.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Planted {
-    /// Now and then a linearizable read is answered by what the node has.
+    /// Some linearizable reads are served from local state.
     StaleRead,
-    /// All disks say that they have synced, and have not, once the cluster has formed.
+    /// After the bootstrap, all fsyncs report success without syncing.
     LostWrite,
-    /// The same from the beginning.
+    /// Like `LostWrite`, but from the start.
     LostVote,
-    /// A task takes a closed channel for a change, and never yields.
+    /// A task mistakes a closed channel for a change, and never yields.
     SpinningTask,
-    /// The object store loses some of what it says it has stored.
+    /// The object store drops some objects that it has acknowledged.
     LostObject,
-    /// Clients ask for a write again under another name.
+    /// Clients retry a write with a different idempotency key.
     DoubleApply,
-    /// Linearizable reads are answered by what the node has on a machine whose wall clock has jumped.
-    StaleReadBehindJump,
+    /// Linearizable reads are served from local state on a machine whose wall clock has jumped.
+    StaleReadAfterClockJump,
     /// Every write of a user is served as root's.
     UncheckedWrite,
     /// Every read of a user is served as root's.
@@ -151,7 +149,7 @@ pub(crate) enum Planted {
     LostMirrorWrite,
 }
 
-/// Answers to orders to give up history before a revision.
+/// The requested revision and the response of each compaction.
 pub(crate) type Compactions = Arc<Mutex<Vec<(Revision, Result<Revision, WriteError>)>>>;
 
 /// One run.
@@ -165,27 +163,26 @@ pub(crate) struct World {
     pub(crate) checks: Checks,
     pub(crate) random: SmallRng,
     pub(crate) options: Options,
-    /// Faults that end later.
-    pub(crate) under: Vec<ActiveFault>,
-    /// How long machines stay down whose process was told to end.
+    pub(crate) active_faults: Vec<ActiveFault>,
+    /// How long each machine stays down after a graceful shutdown.
     pub(crate) back_after: Vec<u64>,
-    /// A node whose disk was emptied, until a new one has taken its place on this machine.
+    /// The machine and old id of a node whose disk was wiped, until it has rejoined.
     pub(crate) lost: Option<(MachineIndex, NodeId)>,
-    /// Set once a disk was damaged: another one must not be.
+    /// Set once a disk was corrupted, which happens at most once per run.
     pub(crate) was_damaged: bool,
     pub(crate) corruption: Corruption,
     pub(crate) standby: Option<Standby>,
-    /// Machines whose node is or was to be a member.
+    /// Whether each machine's node is a member or is joining.
     pub(crate) members: Vec<bool>,
     pub(crate) crashes: u64,
-    /// Faults that had something to strike, and all.
+    /// The faults that took effect, and all faults.
     pub(crate) struck: (u64, u64),
     pub(crate) clients: Vec<Client>,
     pub(crate) ends: Ends,
     pub(crate) watchers: Vec<Watcher>,
     pub(crate) users: Users,
     outside: Outside,
-    /// What operators were told since the last step.
+    /// The responses to compactions since the last step.
     pub(crate) compactions: Compactions,
     pub(crate) ops: u64,
     pub(crate) measures: Measures,
@@ -198,7 +195,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Has panics of this thread noted: Tokio keeps those of tasks for who waits for them, which may be nobody.
+/// Records panics on this thread. Tokio reports a task's panic only through its handle, which may have been dropped.
 fn note_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -213,17 +210,14 @@ fn note_panics() {
     PANIC.with(|panic| panic.borrow_mut().take());
 }
 
-/// Where files lie: in memory, if the system has such a place.
+/// A temporary directory, in memory if `/dev/shm` exists.
 fn home() -> TempDir {
     let memory = std::path::Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
     made.expect("a folder for temporary files")
 }
 
-/// Runs a plan.
-///
-/// # Errors
-/// The first violation.
+/// Runs a plan until its end or the first violation.
 pub(crate) fn run(plan: &Plan, options: Options) -> Result<Report, Box<Failure>> {
     note_panics();
     let mut world = World::new(plan.clone(), options);
@@ -241,7 +235,8 @@ impl World {
     fn new(plan: Plan, options: Options) -> Self {
         let home = home();
         let store = Store::new(random_for(plan.seed, 4), plan.store);
-        let machine = |place| Machine::new(place, home.path(), plan.seed ^ (place as u64) << 48, plan.mood, &store);
+        let machine =
+            |place| Machine::new(place, home.path(), plan.seed ^ (place as u64) << 48, plan.behaviour, &store);
         let mut machines: Vec<_> = (0..MACHINES).map(machine).collect();
         machines.iter_mut().for_each(|machine| machine.lies = options.planted == Some(Planted::LostVote));
         let outside = Outside { planted: options.planted, ..Outside::default() };
@@ -250,7 +245,8 @@ impl World {
             machine.advertise_level(access.level);
         }
         store.set_forgets(options.planted == Some(Planted::LostObject));
-        let wire = Network::new(random_for(plan.seed, 2), plan.weather).with_delays(plan.settings.geography.delays);
+        let wire =
+            Network::new(random_for(plan.seed, 2), plan.link_conditions).with_delays(plan.settings.geography.delays);
         let (clients, lease_steps) = (Client::all(&plan), plan.settings.geography.shortest(LEASE_MS));
         let founders = plan.settings.founders;
         let checks_max = if options.planted == Some(Planted::SpinningTask) { 30 } else { CHECKS_MAX };
@@ -265,12 +261,12 @@ impl World {
             now: 0,
             machines,
             wire,
-            trace: Trace::new(options.loud),
+            trace: Trace::new(options.verbose),
             checks,
             store,
             random: random_for(plan.seed, 3),
             options,
-            under: Vec::new(),
+            active_faults: Vec::new(),
             back_after: vec![0; MACHINES],
             lost: None,
             was_damaged: false,
@@ -307,13 +303,13 @@ impl World {
             reads,
             crashes: self.crashes,
             struck: self.struck,
-            came_about: self.checks.came_about(),
+            coverage: self.checks.coverage(),
             converged_after,
             measures,
         }
     }
 
-    /// The faults have their time.
+    /// The safety phase: injects the plan's faults.
     fn safety(&mut self) -> Result<(), Violation> {
         for place in 0..self.plan.settings.founders {
             self.boot(place)?;
@@ -322,7 +318,7 @@ impl World {
         let mut due = actions.iter().peekable();
         while self.now < self.plan.steps {
             while let Some(action) = due.next_if(|action| action.at <= self.now) {
-                self.strike(&action.fault)?;
+                self.inject(&action.fault)?;
             }
             self.end_faults();
             self.step(true)?;
@@ -331,17 +327,17 @@ impl World {
         Ok(())
     }
 
-    /// All is mended, and the nodes come to the same; returns after how many steps.
+    /// The liveness phase: ends all faults and waits for convergence. Returns the steps that it took.
     fn liveness(&mut self) -> Result<u64, Violation> {
-        self.mend()?;
+        self.heal_all()?;
         self.outside.is_quiet.store(true, Ordering::Relaxed);
         let from = self.now;
         let election = u64::try_from(self.plan.settings.timers.election_max.as_millis()).unwrap_or(u64::MAX);
         let members = self.plan.kinds.iter().any(|kind| matches!(kind, Kind::Members | Kind::Damage));
-        let enough = self.now + if members { CONVERGENCE_OF_MEMBERS } else { CONVERGENCE_ELECTIONS * election };
-        while self.now < enough {
+        let deadline = self.now + if members { CONVERGENCE_OF_MEMBERS } else { CONVERGENCE_ELECTIONS * election };
+        while self.now < deadline {
             self.step(false)?;
-            if self.now.is_multiple_of(LOOK) && self.clients.iter().all(Client::is_idle) {
+            if self.now.is_multiple_of(STATUS_INTERVAL) && self.clients.iter().all(Client::is_idle) {
                 let nodes = self.statuses();
                 if self.lost.is_none()
                     && self.members_all_run(&nodes)
@@ -368,7 +364,7 @@ impl World {
         self.checks.settled()?;
         let converged_after = self.now - from;
         self.deliver_all()?;
-        self.tell_all()?;
+        self.watch_all()?;
         self.count_all()?;
         self.remove_all()?;
         self.archive_all()?;
@@ -376,11 +372,11 @@ impl World {
         Ok(converged_after)
     }
 
-    /// The feed delivers all that is left.
+    /// Runs until the feed has delivered every change.
     fn deliver_all(&mut self) -> Result<(), Violation> {
-        let enough = self.now + DELIVERED_WITHIN;
+        let deadline = self.now + DELIVERED_WITHIN;
         while let Err(violation) = self.checks.all_delivered() {
-            if self.now >= enough {
+            if self.now >= deadline {
                 return Err(violation);
             }
             self.step(false)?;
@@ -388,11 +384,11 @@ impl World {
         Ok(())
     }
 
-    /// Watchers come to have heard of everything.
-    fn tell_all(&mut self) -> Result<(), Violation> {
-        let enough = self.now + TOLD_WITHIN;
-        while let Err(violation) = self.checks.all_heard(&self.watchers) {
-            if self.now >= enough {
+    /// Runs until the watchers have received every change.
+    fn watch_all(&mut self) -> Result<(), Violation> {
+        let deadline = self.now + WATCHED_WITHIN;
+        while let Err(violation) = self.checks.all_watched(&self.watchers) {
+            if self.now >= deadline {
                 return Err(violation);
             }
             self.step(false)?;
@@ -400,11 +396,11 @@ impl World {
         Ok(())
     }
 
-    /// What was there before quotas were declared is counted in the end.
+    /// Runs until the usage of every quota is counted.
     fn count_all(&mut self) -> Result<(), Violation> {
-        let enough = self.now + COUNTED_WITHIN;
+        let deadline = self.now + COUNTED_WITHIN;
         while let Err(violation) = self.checks.counted() {
-            if self.now >= enough {
+            if self.now >= deadline {
                 return Err(violation);
             }
             self.step(false)?;
@@ -412,25 +408,25 @@ impl World {
         Ok(())
     }
 
-    /// What can't be read any more goes everywhere, and nothing else does.
+    /// Runs until all members have removed compacted versions, and checks that they kept the rest.
     fn remove_all(&mut self) -> Result<(), Violation> {
-        let enough = self.now + REMOVED_WITHIN;
+        let deadline = self.now + REMOVED_WITHIN;
         let has_work = |state: StateMachine| state.checkpointer().poll_work() == Some(Some(Work::Compaction));
         while let Some(behind) = self.machines.iter().find(|machine| machine.states().any(has_work)) {
-            if self.now >= enough {
+            if self.now >= deadline {
                 let what = format!("machine {} still has some after {REMOVED_WITHIN} steps", behind.place);
-                return Err(Violation::new("what can't be read any more is removed", what));
+                return Err(Violation::new("compacted versions are removed", what));
             }
             self.step(false)?;
         }
         self.checks.kept(&self.machines, &mut self.random)
     }
 
-    /// The archive comes to hold all, and gives it back.
+    /// Runs until the archive is complete, and then restores from it.
     fn archive_all(&mut self) -> Result<(), Violation> {
-        let enough = self.now + ARCHIVED_WITHIN;
+        let deadline = self.now + ARCHIVED_WITHIN;
         while let Err(violation) = self.checks.all_archived() {
-            if self.now >= enough {
+            if self.now >= deadline {
                 return Err(violation);
             }
             self.step(false)?;
@@ -444,11 +440,11 @@ impl World {
         nodes.len() == expected
     }
 
-    /// What the nodes that are members say of themselves.
+    /// The status of each running member.
     fn statuses(&self) -> Vec<(MachineIndex, NodeStatus)> {
         let of = |machine: &Machine| machine.within(|node, _| (machine.place, node.status()));
-        let told = self.machines.iter().filter(|machine| self.members[machine.place]).filter_map(of);
-        told.filter(|(_, status)| status.role != Role::Removed).collect()
+        let reported = self.machines.iter().filter(|machine| self.members[machine.place]).filter_map(of);
+        reported.filter(|(_, status)| status.role != Role::Removed).collect()
     }
 
     /// A millisecond passes.
@@ -468,12 +464,12 @@ impl World {
         if self.options.planted == Some(Planted::LostWrite) && self.now == FORMED {
             self.machines.iter_mut().for_each(|machine| machine.lies = true);
         }
-        if self.options.loud && self.now.is_multiple_of(500) {
+        if self.options.verbose && self.now.is_multiple_of(500) {
             let entries = self.checks.committed();
-            self.trace.tell(self.now, format!("{entries} entries committed, {:?} judged", self.checks.judged()));
+            self.trace.log(self.now, format!("{entries} entries committed, {:?} judged", self.checks.judged()));
         }
-        self.come_back()?;
-        self.note_return();
+        self.restart_due()?;
+        self.note_rejoin();
         self.deliver();
         self.clients_call(clients_call);
         self.users_call(clients_call);
@@ -481,28 +477,28 @@ impl World {
         self.step_standby()?;
         for place in 0..self.machines.len() {
             self.machines[place].run(self.now);
-            self.look_at_log(place)?;
+            self.check_log(place)?;
         }
         if let Some(panic) = PANIC.with(|panic| panic.borrow_mut().take()) {
             return Err(Violation::new("no panic", panic));
         }
         self.checks.expired(self.now)?;
-        self.hear_clients()?;
-        self.hear_operators()?;
-        self.hear_users()?;
+        self.collect_responses()?;
+        self.check_compactions()?;
+        self.check_user_responses()?;
         for event in std::mem::take(&mut *self.outside.events.lock()) {
             self.trace.note(&[self.now], &event);
             self.checks.delivered(&event)?;
         }
         self.watch()?;
-        self.look_at_waiting()?;
-        self.look_at_processes()?;
-        if self.now.is_multiple_of(LOOK) {
+        self.check_deadlines()?;
+        self.check_processes()?;
+        if self.now.is_multiple_of(STATUS_INTERVAL) {
             for place in 0..self.machines.len() {
-                self.look_at_status(place)?;
+                self.check_status(place)?;
             }
         }
-        if self.now.is_multiple_of(ARCHIVE_LOOK) {
+        if self.now.is_multiple_of(ARCHIVE_INTERVAL) {
             self.checks.archived()?;
         }
         Ok(())
@@ -525,7 +521,7 @@ impl World {
         }
     }
 
-    pub(crate) fn look_at_log(&mut self, place: MachineIndex) -> Result<(), Violation> {
+    pub(crate) fn check_log(&mut self, place: MachineIndex) -> Result<(), Violation> {
         let records = self.machines[place].log.take_records();
         records.iter().for_each(|record| self.trace.record(self.now, place as u64, record));
         self.checks.written(place, &records)?;
@@ -542,19 +538,19 @@ impl World {
         Ok(())
     }
 
-    fn look_at_status(&mut self, place: MachineIndex) -> Result<(), Violation> {
+    fn check_status(&mut self, place: MachineIndex) -> Result<(), Violation> {
         let both = self.machines[place].within(|node, _| (node.status(), node.quotas_here()));
         let Some((status, quotas)) = both else { return Ok(()) };
         if status.role == Role::Removed && self.members[place] {
             self.checks.removed(place, &status)?;
-            self.trace.tell(self.now, format!("machine {place} knows that it was removed"));
+            self.trace.log(self.now, format!("machine {place} knows that it was removed"));
             self.members[place] = false;
             self.crash(place, Crash::Kill, None)?;
             self.machines[place].wipe(self.now);
             self.checks.wiped(place);
             return Ok(());
         }
-        // Before, Raft's own figures are those of a node that knows nothing.
+        // Until the start has finished, Raft's metrics still have their initial values.
         let started = matches!(self.machines[place].started(), Some(Ok(())));
         if !started || self.is_corrupt(place)? {
             return Ok(());
@@ -568,10 +564,10 @@ impl World {
         self.checks.quotas(place, &status, &quotas)
     }
 
-    fn hear_operators(&mut self) -> Result<(), Violation> {
+    fn check_compactions(&mut self) -> Result<(), Violation> {
         for (asked, answer) in std::mem::take(&mut *self.compactions.lock()) {
-            let told = answer.as_ref().map_or_else(ToString::to_string, |oldest| format!("{oldest} is the oldest"));
-            self.trace.tell(self.now, format!("history before {asked} is to go: {told}"));
+            let reported = answer.as_ref().map_or_else(ToString::to_string, |oldest| format!("{oldest} is the oldest"));
+            self.trace.log(self.now, format!("compaction to {asked}: {reported}"));
             self.checks.compaction_answered(asked, &answer)?;
         }
         Ok(())

@@ -1,6 +1,6 @@
-//! A bare HTTP client for contract tests: sends what it is told to, and checks what holds for every answer.
+//! A minimal HTTP client for contract tests, which checks the invariants of every response.
 //!
-//! Leaves out: retries and redirects. A test wants to see them.
+//! It neither retries nor follows redirects, so that tests see every response.
 
 use quorate::api::model::{Listing, Problem, PutReply, StatusReply, TxnReply};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
@@ -78,7 +78,7 @@ impl Http {
         self.get("/v1/status").await.json::<StatusReply>().await.unwrap().revision
     }
 
-    /// Sends a request that must be refused, and checks that the refusal is told as the contract says.
+    /// Sends a request that must be refused, and checks the error against the contract.
     pub(crate) async fn refused(&self, case: &Refused<'_>) -> Problem {
         let response = self.send(case.method, case.path, case.headers, case.body.clone()).await;
         let shown = format!("{} {} {:?}", case.method, &case.path[..case.path.len().min(120)], case.headers);
@@ -95,7 +95,7 @@ impl Http {
     }
 }
 
-/// A request that must be refused, and how.
+/// A request that must be refused, with the expected status and code.
 #[derive(Default)]
 pub(crate) struct Refused<'a> {
     pub(crate) method: &'a str,
@@ -111,7 +111,7 @@ pub(crate) fn refused<'a>(method: &'a str, path: &'a str, status: u16, code: &'a
     Refused { method, path, status, code, ..Refused::default() }
 }
 
-/// The problem document of an answer, checked against what the contract says of all of them.
+/// Parses a problem document, and checks the fields that all of them must have.
 pub(crate) async fn problem_of(response: Response, status: u16, code: &str, shown: &str) -> Problem {
     assert_eq!(header(response.headers(), "content-type"), "application/problem+json", "{shown}");
     let id = header(response.headers(), "x-request-id");

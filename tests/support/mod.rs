@@ -1,6 +1,6 @@
-//! Running members for tests: in this process, on free loopback ports and in directories of their own.
+//! In-process members for tests, on free loopback ports and in temporary directories.
 //!
-//! Guarantees: a member that is returned serves; dropping one stops it. Leaves out: processes (`cluster_process`).
+//! A member is ready when it is returned, and stops when it is dropped. `cluster_process` runs real processes.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 
@@ -46,7 +46,7 @@ impl Drop for TestNode {
     }
 }
 
-/// Several of them.
+/// A cluster of running members.
 pub(crate) struct TestCluster {
     pub(crate) nodes: Vec<TestNode>,
     _dir: TempDir,
@@ -65,7 +65,7 @@ impl TestCluster {
         }
     }
 
-    /// Stops one member; it keeps its place in the list.
+    /// Stops one member. It keeps its index in `nodes`.
     pub(crate) async fn stop(&mut self, at: usize) {
         self.nodes[at].stop.cancel();
         if let Some(thread) = self.nodes[at].thread.take() {
@@ -201,8 +201,7 @@ pub(crate) async fn cluster_with(nodes: usize, timers: Timers) -> TestCluster {
     TestCluster { nodes, _dir: dir }
 }
 
-/// Three nodes have some three hundred files open, and tests run side by side: more than the 1,024 that a process often begins with,
-/// though it may have more.
+/// Three nodes keep about 300 files open, so parallel tests exceed the usual soft limit of 1,024.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     const ENOUGH: u64 = 16_384;
@@ -269,7 +268,7 @@ fn run(
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async move {
                 let (clients, peers) = (TcpListener::from_std(clients).unwrap(), TcpListener::from_std(peers).unwrap());
-                // As every node that is started by a command has an audit log.
+                // Enable the audit log, as `quorate serve` does.
                 let rule = |right| Grant { right, prefix: "audited/".into() };
                 let audit = Audit { rules: vec![rule(Right::Read), rule(Right::Write)], bytes_max: 1024 * 1024 };
                 let extras = Extras { audit: Some(audit), jwt, setup_secret, ..Extras::default() };

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::add;
 use crate::http::{Http, Refused, refused};
-use crate::mirrors::{await_sync_error, said};
+use crate::mirrors::{await_sync_error, cli_output};
 use crate::support;
 use crate::syncs::{newest_level, syncs, until};
 
@@ -225,7 +225,7 @@ async fn tombstones_need_format_level_9_and_replace_deletes() {
     assert!(problem.detail.contains("level 9") && syncs(&http).await.is_empty(), "{}", problem.detail);
 
     newest_level(&node).await;
-    said(&http, &format!("sync add topic --to {} --data k/ --changes-only --tombstones", broker.url()));
+    cli_output(&http, &format!("sync add topic --to {} --data k/ --changes-only --tombstones", broker.url()));
     assert_eq!(syncs(&http).await[0].sink, Some(sink));
     http.put("k/1", "1").await;
     http.send("DELETE", "/v1/kv/k/1", &[], "").await;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{add, answer, received, receiver, shown};
 use crate::fake::{Reaction, Server};
 use crate::http::{Http, refused};
-use crate::mirrors::said;
+use crate::mirrors::cli_output;
 use crate::support;
 use crate::syncs::{alarm, newest_level, syncs, until};
 use crate::users::{ask, node_with_auth, user};
@@ -46,14 +46,14 @@ async fn a_feed_is_paused_by_410_and_misses_nothing_when_it_is_resumed() {
     assert_eq!(alarm(&node, "sync_paused").await, "the feed is paused because the webhook answered 410 Gone");
     http.put("k/1", "b").await;
     assert_eq!(syncs(&http).await[0].state, SyncState::Paused);
-    assert!(said(&http, "sync list").contains("410 Gone"));
+    assert!(cli_output(&http, "sync list").contains("410 Gone"));
     assert_eq!(shown(&received(&receiver)), ["put k/1 a"]);
 
     is_gone.store(false, Ordering::Relaxed);
-    said(&http, "sync resume hook");
+    cli_output(&http, "sync resume hook");
     until("both are delivered", async || (received(&receiver).len() >= 3).then_some(())).await;
     assert_eq!(shown(&received(&receiver)[1..3]), ["put k/1 a", "put k/1 b"]);
-    said(&http, "sync pause hook");
+    cli_output(&http, "sync pause hook");
     assert_eq!(syncs(&http).await[0].trouble, None, "this pause has another reason");
 }
 
@@ -93,7 +93,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
     let mut events = Vec::new();
     for (name, flag) in [("plain", ""), ("strict", " --strict-dataref")] {
         let receiver = receiver();
-        said(&http, &format!("sync add {name} --to {}/in --data k/=new/{flag}", receiver.url));
+        cli_output(&http, &format!("sync add {name} --to {}/in --data k/=new/{flag}", receiver.url));
         events.push(until("the key is listed", async || received(&receiver).into_iter().nth(1)).await);
         assert_eq!(receiver.requests()[0].target, "/in");
     }

@@ -114,14 +114,14 @@ impl Generator {
         self.random.random_ratio(percent, 100)
     }
 
-    /// Sets a field in so many percent of the calls.
+    /// Sets a field with a probability of `percent` %.
     fn maybe(&mut self, percent: u32, request: &mut Value, field: &str, value: impl FnOnce(&mut Self) -> Value) {
         if self.percent(percent) {
             request[field] = value(self);
         }
     }
 
-    /// Sets each flag in so many percent of the calls.
+    /// Sets each flag with a probability of `percent` %.
     fn flags(&mut self, percent: u32, request: &mut Value, flags: &[&str]) {
         flags.iter().for_each(|flag| self.maybe(percent, request, flag, |_| json!(true)));
     }

@@ -26,7 +26,7 @@ async fn an_empty_store_is_at_revision_1_on_every_member_and_http_shares_the_rev
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_store_that_http_wrote_first_numbers_as_before() {
+async fn a_store_first_written_over_http_keeps_its_revision_numbering() {
     let (node, client) = start().await;
     let http = Http::new(&node.url);
     node.node.raise_level(Level::NEWEST, clock::now() + PATIENCE).await.unwrap();

@@ -48,7 +48,7 @@ fn under(name: &str) -> Keys {
     Keys { key: format!("{name}/"), range_end: format!("{name}0") }
 }
 
-/// What a request is denied without, beside any permission to write.
+/// The permission that a request needs, in addition to any permission to write.
 #[derive(Clone)]
 enum Needs {
     Nothing,

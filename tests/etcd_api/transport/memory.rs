@@ -157,7 +157,7 @@ async fn a_delete_is_not_proposed_until_there_is_memory_for_its_previous_values(
 
 #[tokio::test]
 async fn slow_readers_delay_no_write_lease_small_read_event_or_health_check() {
-    // The readers that wait are as many as may be in flight.
+    // The number of waiting readers equals the limit of requests in flight.
     let setup = Setup::start(4).await;
     let (client, medium) = (connect(&setup.node.url), "m".repeat(100 * KIB));
     let waiting = FuturesUnordered::new();

@@ -41,7 +41,7 @@ pub(crate) struct AccessEvents {
     pub(crate) disclosures: u64,
     /// Refused with 401 or 403.
     pub(crate) denied: u64,
-    /// Authorized when the head was sent, and no longer when the body was.
+    /// Authorized when the head was sent, but no longer when the body was.
     pub(crate) overtaken: u64,
     /// Changes of users, roles and tokens.
     pub(crate) changes: u64,
@@ -56,7 +56,7 @@ struct Open {
     body: Option<Moment>,
 }
 
-/// The permissions and the format level once so many entries are applied.
+/// The permissions and the format level after `entries` log entries.
 #[derive(Clone, Default)]
 struct Version {
     entries: u64,
@@ -68,9 +68,9 @@ pub(super) struct Access {
     /// In the order of the log; never empty.
     versions: Vec<Version>,
     open: BTreeMap<u64, Open>,
-    /// For each revision: how many entries are applied with it, and when it was proposed.
+    /// For each revision: the number of entries up to the one that made it, and when that was proposed.
     revisions: BTreeMap<u64, (u64, u64)>,
-    /// The entries with which each value was written.
+    /// For each value: the number of entries up to the one that wrote it.
     values: BTreeMap<String, u64>,
     /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in force.
     enabled_at: BTreeMap<MachineIndex, (u64, u64)>,
@@ -119,7 +119,7 @@ impl Access {
         &self.newest().permissions
     }
 
-    /// The versions from the one that is in force after so many entries.
+    /// The version in force after `entries` log entries, and all later ones.
     fn since(&self, entries: u64) -> &[Version] {
         &self.versions[self.versions.partition_point(|version| version.entries <= entries) - 1..]
     }
@@ -129,10 +129,10 @@ impl Access {
         self.since(entries).iter().any(allows)
     }
 
-    /// `harmed_at` is the last step at which the machine's disk lost data.
-    pub(super) fn head_sent(&mut self, request: &Request, mut head: Moment, harmed_at: Option<u64>) {
+    /// `lost_data_at` is the last step at which the machine's disk lost data.
+    pub(super) fn head_sent(&mut self, request: &Request, mut head: Moment, lost_data_at: Option<u64>) {
         // A node remembers that it has acknowledged `auth enable`, also before it has replayed its log.
-        let enabled = self.enabled_at.get(&request.place).filter(|(step, _)| Some(*step) > harmed_at);
+        let enabled = self.enabled_at.get(&request.place).filter(|(step, _)| Some(*step) > lost_data_at);
         if let Some((_, entries)) = enabled.filter(|_| request.credential.is_none()) {
             head.applied = head.applied.max(*entries);
         }
@@ -206,7 +206,7 @@ impl Access {
         Ok(())
     }
 
-    /// A user has received something.
+    /// Checks a response or watch message that a user has received.
     pub(super) fn received(&mut self, id: u64, received: &Received, step: u64) -> Result<(), Violation> {
         let Some(open) = self.open.get(&id) else { return Ok(()) };
         let (status, body) = match received {
@@ -249,7 +249,7 @@ impl Access {
         Ok(())
     }
 
-    /// A read has returned data that was written with so many entries, no earlier than at this wall time.
+    /// Checks a read that returned data written within the first `entries` entries, no earlier than at `wall`.
     fn disclosed(&mut self, id: u64, entries: u64, wall: u64, what: &str) -> Result<(), Violation> {
         let Open { request, head, .. } = &self.open[&id];
         let entries = entries.max(if request.is_linearizable { head.committed } else { head.applied });

@@ -17,14 +17,14 @@ use crate::machine::Machine;
 
 #[derive(Default)]
 pub(super) struct Acknowledged {
-    /// Writes that were answered.
+    /// The number of acknowledged writes.
     written: u64,
-    /// Of them, those that too few disks would hold but for one that has lost them since.
+    /// Acknowledged writes whose majority includes a disk that has since lost its data.
     outlived: u64,
-    /// Writes that were refused, and in which words.
+    /// The rejected writes, with their errors.
     refused: BTreeMap<u64, String>,
     floor: Revision,
-    /// The floor behind each step at which it rose.
+    /// The floor after each step at which it rose.
     floors: BTreeMap<u64, Revision>,
 }
 
@@ -41,7 +41,7 @@ impl Acknowledged {
         self.outlived
     }
 
-    /// The newest revision that anybody was told of up to a step.
+    /// The newest revision that any client had seen by `step`.
     pub(super) fn floor_at(&self, step: u64) -> Revision {
         self.floors.range(..=step).next_back().map_or(Revision::ZERO, |(_, floor)| *floor)
     }
@@ -70,7 +70,7 @@ impl Acknowledged {
         };
         if applied.reply.as_ref() != Some(reply) {
             let what = format!("write {} was answered with {reply:?}, not {:?}", op.id, applied.reply);
-            return Err(Violation::new("the answer is what was done", what));
+            return Err(Violation::new("a response matches the applied write", what));
         }
         if reply.revision < op.floor {
             let what = format!("write {} has revision {}, but {} was known before", op.id, reply.revision, op.floor);
@@ -81,8 +81,8 @@ impl Acknowledged {
         Ok(())
     }
 
-    /// From now on everybody may know of what was told.
-    pub(super) fn told(&mut self, step: u64, end: &End) {
+    /// Raises the floor: from now on, any client may know this response's revision.
+    pub(super) fn observe(&mut self, step: u64, end: &End) {
         let revision = match end {
             End::Written(reply) => reply.revision,
             End::Found { revision, .. } => *revision,
@@ -97,15 +97,16 @@ impl Acknowledged {
     pub(super) fn settled(&self, reference: &Reference) -> Result<(), Violation> {
         for (id, why) in &self.refused {
             if let Some(applied) = reference.write(*id) {
-                let what = format!("write {id} was refused ({why}), but stands in entry {}", applied.index);
-                return Err(Violation::new("what was refused is not done", what));
+                let what = format!("write {id} was refused ({why}), but is in entry {}", applied.index);
+                return Err(Violation::new("a rejected write is not applied", what));
             }
         }
         Ok(())
     }
 }
 
-/// What was answered must be on the disks of a majority of those who vote. Tells whether it takes a disk that has lost it since.
+/// Checks that an acknowledged write is on the disks of a majority of voters. Returns whether that majority needs a
+/// disk that has since lost its data.
 fn on_a_majority(
     op: &Op,
     index: u64,
@@ -124,8 +125,8 @@ fn on_a_majority(
         let sizes = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1);
         sizes.min().unwrap_or(1)
     });
-    // What was on a disk that has lost it since the write was asked for counts as well.
-    let harmed = machines.iter().filter(|machine| machine.harmed_at >= Some(op.called)).count();
+    // Also count disks that have lost data since the write was sent.
+    let harmed = machines.iter().filter(|machine| machine.lost_data_at >= Some(op.called)).count();
     if holders + harmed >= needed {
         return Ok(holders < needed);
     }

@@ -35,10 +35,10 @@ use crate::store::Store;
 
 const NAME: &str = "the archive is the log";
 
-/// Points that are restored at the end, beside the last one.
+/// The number of random points that are restored at the end, in addition to the latest.
 const POINTS: usize = 2;
 
-/// What is known of the archive.
+/// The checker's view of the archive.
 pub(crate) struct Archive {
     store: Store,
     repository: Repository,
@@ -58,7 +58,7 @@ fn wrong(what: impl Into<String>) -> Violation {
 }
 
 impl Archive {
-    /// What is fetched lies in `home`.
+    /// Downloaded objects are stored below `home`.
     pub(crate) fn new(store: &Store, home: &Path) -> Self {
         let repository = Repository::new(store.sound(), object_store::path::Path::default(), "sound:");
         let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");
@@ -78,12 +78,12 @@ impl Archive {
         }
     }
 
-    /// Objects and entries in them that were read, and points that were restored.
+    /// The numbers of objects read, entries read, and points restored.
     pub(crate) fn figures(&self) -> (u64, u64, u64) {
         (self.seen.len() as u64, self.entries, self.restored)
     }
 
-    /// Reads what has come to belong to the archive.
+    /// Checks the objects that were added since the last call.
     pub(super) fn follow(&mut self, committed_log: &CommittedLog, reference: &Reference) -> Result<(), Violation> {
         if let Some(offence) = self.store.offence() {
             return Err(Violation::new("nothing archived is replaced", offence));
@@ -95,13 +95,15 @@ impl Archive {
         for object in new {
             match object.kind {
                 Kind::Full => is_committed(&object, object.last.into(), committed_log)?,
-                Kind::Log => self.entries += self.piece(&object, cluster, committed_log)?,
+                Kind::Log => self.entries += self.check_segment(&object, cluster, committed_log)?,
             }
-            let told = object.state.map(StateMark::from).map(|state| (state.revision, state.hash));
-            let expected = reference.behind(object.last.index).map(|state| (state.revision, state.hash));
-            if told.is_some_and(|told| Some(told) != expected) && !(self.has_wrong_hashes && object.kind == Kind::Log) {
+            let recorded = object.state.map(StateMark::from).map(|state| (state.revision, state.hash));
+            let expected = reference.after(object.last.index).map(|state| (state.revision, state.hash));
+            if recorded.is_some_and(|recorded| Some(recorded) != expected)
+                && !(self.has_wrong_hashes && object.kind == Kind::Log)
+            {
                 return Err(wrong(format!(
-                    "{} tells of {told:?} behind its last entry, not {expected:?}",
+                    "{} records {recorded:?} after its last entry, not {expected:?}",
                     object.name
                 )));
             }
@@ -116,7 +118,7 @@ impl Archive {
             match known {
                 Some(known) => known.refresh(repository).await.map(drop).map_err(|error| error.to_string()),
                 None => {
-                    // Before the first node comes to it there is nothing.
+                    // The repository is empty until the first node archives.
                     let Ok(clusters) = marker::clusters(repository).await else { return Ok(()) };
                     let [cluster] = clusters[..] else { return Ok(()) };
                     *known = Some(Catalogue::read(repository, cluster).await.map_err(|error| error.to_string())?);
@@ -127,39 +129,44 @@ impl Archive {
         read.map_err(wrong)
     }
 
-    /// Reads a piece of the log; returns how many entries it has.
-    fn piece(&self, object: &Object, cluster: ClusterId, committed_log: &CommittedLog) -> Result<u64, Violation> {
-        let damaged = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", object.name));
+    /// Checks a log segment. Returns its number of entries.
+    fn check_segment(
+        &self,
+        object: &Object,
+        cluster: ClusterId,
+        committed_log: &CommittedLog,
+    ) -> Result<u64, Violation> {
+        let corrupt = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", object.name));
         let file = self.scratch.join("piece");
-        let nobody = Identities::default();
-        let fetching = fetch(&self.repository, object, &nobody, &file, |_| ());
-        self.runtime.block_on(fetching).map_err(|error| damaged(&error))?;
+        let no_keys = Identities::default();
+        let fetching = fetch(&self.repository, object, &no_keys, &file, |_| ());
+        self.runtime.block_on(fetching).map_err(|error| corrupt(&error))?;
         let bytes = std::fs::read(&file).expect("it was just written");
-        let mut reader = SegmentReader::new(&bytes[..]).map_err(|error| damaged(&error))?;
+        let mut reader = SegmentReader::new(&bytes[..]).map_err(|error| corrupt(&error))?;
         let previous = reader.header().previous;
         if reader.header().cluster != cluster || previous.map(Into::into) != object.previous {
-            return Err(damaged(&"its header says something else than the manifest"));
+            return Err(corrupt(&"its header says something else than the manifest"));
         }
         if let Some(previous) = previous {
             is_committed(object, previous, committed_log)?;
         }
         let mut next = previous.map_or(0, |previous| previous.index.get() + 1);
         let first = next;
-        while let Some(entry) = reader.next_entry().map_err(|error| damaged(&error))? {
+        while let Some(entry) = reader.next_entry().map_err(|error| corrupt(&error))? {
             if entry.position.index.get() != next || !is_entry(&entry, committed_log) {
                 let expected = committed_log.get(next).map(|entry| LogPosition::from(entry.log_id));
-                return Err(damaged(&format!("{} stands where {expected:?} was committed", entry.position)));
+                return Err(corrupt(&format!("{} is where {expected:?} was committed", entry.position)));
             }
             next += 1;
         }
         if next != object.last.index + 1 {
-            return Err(damaged(&format!("it ends before {next}, not with {}", object.last.index)));
+            return Err(corrupt(&format!("it ends before {next}, not with {}", object.last.index)));
         }
         Ok(next - first)
     }
 
-    /// That everything is in the archive that was committed. `purged` is the farthest up to where any node has removed its log:
-    /// there is a gap only where the log of some node has one. Until what lies before a full snapshot is sent as well there may be others.
+    /// Checks that every committed entry is archived. `purged` is the highest index that any node has purged: a gap is
+    /// allowed only below it. Other gaps may exist temporarily, until the entries before a full snapshot are uploaded.
     pub(super) fn is_complete(&self, committed_log: &CommittedLog, purged: u64) -> Result<(), Violation> {
         let windows = self.known.as_ref().map(windows).unwrap_or_default();
         for pair in windows.windows(2) {
@@ -173,7 +180,7 @@ impl Archive {
         if end == last { Ok(()) } else { Err(wrong(format!("it ends at {end:?}, but {last:?} is committed"))) }
     }
 
-    /// Restores the end of the archive, and some points in it, and compares them with what was there.
+    /// Restores the latest point and some random ones, and compares them with the reference.
     pub(super) fn restores(&mut self, reference: &Reference, random: &mut SmallRng) -> Result<(), Violation> {
         let Some(known) = &self.known else { return Ok(()) };
         let cluster = known.cluster();
@@ -188,7 +195,7 @@ impl Archive {
         }
         for target in targets {
             let (index, state) = self.restore(&catalogue, target).map_err(|why| wrong(format!("{target}: {why}")))?;
-            let expected = reference.behind(index);
+            let expected = reference.after(index);
             if expected != Some(state) {
                 return Err(wrong(format!("{target}: restored to entry {index} with {state:?}, not {expected:?}")));
             }
@@ -200,28 +207,28 @@ impl Archive {
     pub(super) fn successors(&self, reference: &Reference, random: &mut SmallRng) -> Result<(), Violation> {
         let window = self.known.as_ref().and_then(|known| windows(known).pop()).ok_or_else(|| wrong("it is empty"))?;
         let (first, last) = (window.from.index.get(), window.to.index.get());
-        let point = |index| (index, reference.behind(index).expect("archived entries are committed"));
+        let point = |index| (index, reference.after(index).expect("archived entries are committed"));
         self.runtime.block_on(successors::copy_archive(&self.store, &self.scratch)).expect("memory does not fail");
         successors::check(&self.scratch, [last, random.random_range(first..=last)].map(point))
     }
 
-    /// The index of a state that was restored, and what it comes to.
+    /// Restores one point. Returns its index and a summary of its state.
     fn restore(&self, catalogue: &Catalogue, target: Target) -> Result<(u64, Summary), String> {
-        let told = |error: &dyn std::fmt::Display| error.to_string();
-        let plan = plan(catalogue, target).map_err(|error| told(&error))?;
+        let describe = |error: &dyn std::fmt::Display| error.to_string();
+        let plan = plan(catalogue, target).map_err(|error| describe(&error))?;
         let folder = self.scratch.join("stage");
-        let stage = Stage::open(&folder).map_err(|error| told(&error))?;
-        let nobody = Identities::default();
-        let filling = stage.fill(&self.repository, &plan, &nobody, |_| ());
-        let staged = self.runtime.block_on(filling).map_err(|error| told(&error))?;
+        let stage = Stage::open(&folder).map_err(|error| describe(&error))?;
+        let no_keys = Identities::default();
+        let filling = stage.fill(&self.repository, &plan, &no_keys, |_| ());
+        let staged = self.runtime.block_on(filling).map_err(|error| describe(&error))?;
         let config = StateConfig::new(64 << 20, 0);
         let loaded = rebuild::load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None);
-        let (mut machine, _) = loaded.map_err(|error| told(&error))?;
+        let (mut machine, _) = loaded.map_err(|error| describe(&error))?;
         // Unlike `quorate restore`, the library fails if the last hash is wrong.
         let skips_hashes = self.has_wrong_hashes && target != Target::Latest;
         let steps = staged.steps().filter(|step| !(skips_hashes && matches!(step, Ok(rebuild::Step::Mark(..)))));
-        let reached = rebuild::replay(&mut machine, steps, target, |_| ()).map_err(|error| told(&error))?;
-        stage.remove().map_err(|error| told(&error))?;
+        let reached = rebuild::replay(&mut machine, steps, target, |_| ()).map_err(|error| describe(&error))?;
+        stage.remove().map_err(|error| describe(&error))?;
         let (oldest, level) = (machine.applied().compacted, machine.applied().level);
         Ok((reached.position.index.get(), Summary { revision: reached.revision, hash: reached.hash, oldest, level }))
     }
@@ -235,7 +242,7 @@ fn is_committed(object: &Object, position: LogPosition, committed_log: &Committe
     Err(wrong(format!("{} is of {position}, where {found:?} was committed", object.name)))
 }
 
-/// Whether this is what was committed there.
+/// Whether the entry equals the committed entry at its index.
 fn is_entry(entry: &LogEntry, committed_log: &CommittedLog) -> bool {
     let Some(expected) = committed_log.get(entry.position.index.get()) else { return false };
     let same = match (&entry.content, &expected.payload) {

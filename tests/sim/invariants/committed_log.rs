@@ -14,7 +14,7 @@ const NAME: &str = "state machine safety";
 #[derive(Default)]
 pub(super) struct CommittedLog {
     entries: Vec<Entry>,
-    /// The indexes of those that changed the members.
+    /// The indexes of membership entries.
     memberships: Vec<usize>,
 }
 
@@ -46,7 +46,7 @@ impl CommittedLog {
         }
     }
 
-    /// A node takes all up to a position for committed.
+    /// Records that a node considers all entries up to `upto` committed.
     pub(super) fn committed(
         &mut self,
         place: MachineIndex,
@@ -59,7 +59,7 @@ impl CommittedLog {
             let elsewhere =
                 || logs.iter().filter(|log| log.committed.is_some_and(|c| c.index.get() >= index)).find_map(of);
             let Some(entry) = of(&logs[place]).or_else(elsewhere) else {
-                let what = format!("machine {place} takes {upto} for committed, and nobody has entry {index}");
+                let what = format!("machine {place} considers {upto} committed, and nobody has entry {index}");
                 return Err(Violation::new(NAME, what));
             };
             if let Payload::Membership(_) = entry.payload {
@@ -71,20 +71,20 @@ impl CommittedLog {
         if known == Some(upto) {
             return Ok(());
         }
-        let what = format!("machine {place} takes {upto} for committed, where {known:?} is");
+        let what = format!("machine {place} considers {upto} committed, where {known:?} is");
         Err(Violation::new(NAME, what))
     }
 
-    /// A node is about to remove what stands behind a position.
+    /// Checks a node's truncation of the entries after `keep`.
     pub(super) fn truncated(
         &self,
         place: MachineIndex,
         log: &NodeLog,
         keep: Option<LogPosition>,
     ) -> Result<(), Violation> {
-        // Only what the node itself took for committed: the others' news may be younger than its own log.
+        // Check only against the node's own commit index: those of other nodes may be newer than its log.
         let Some(committed) = log.committed.filter(|committed| Some(*committed) > keep) else { return Ok(()) };
-        let what = format!("machine {place} removes what is behind {keep:?}, but {committed} is committed");
+        let what = format!("machine {place} truncates after {keep:?}, but {committed} is committed");
         Err(Violation::new(NAME, what))
     }
 }

@@ -7,7 +7,7 @@ use quorate::node::{NodeStatus, Role};
 use super::Violation;
 use crate::network::MachineIndex;
 
-/// Whether these nodes have come to the same.
+/// Whether these nodes are ready, with one leader and equal states.
 pub(crate) fn is_converged(nodes: &[(MachineIndex, NodeStatus)]) -> bool {
     let Some((_, first)) = nodes.first() else { return false };
     let leaders = nodes.iter().filter(|(_, status)| status.role == Role::Leader).count();
@@ -20,12 +20,12 @@ pub(crate) fn is_converged(nodes: &[(MachineIndex, NodeStatus)]) -> bool {
         })
 }
 
-/// That they have.
+/// Like [`is_converged`], but returns a violation that describes each node.
 pub(crate) fn check_converged(nodes: &[(MachineIndex, NodeStatus)], steps: u64) -> Result<(), Violation> {
     if is_converged(nodes) {
         return Ok(());
     }
-    let told: Vec<_> = nodes
+    let states: Vec<_> = nodes
         .iter()
         .map(|(place, status)| {
             let leader = status.leader.as_ref().map(|(id, _)| *id);
@@ -36,6 +36,6 @@ pub(crate) fn check_converged(nodes: &[(MachineIndex, NodeStatus)], steps: u64) 
             )
         })
         .collect();
-    let what = format!("after {steps} steps without faults: {}", told.join("; "));
+    let what = format!("after {steps} steps without faults: {}", states.join("; "));
     Err(Violation::new("convergence", what))
 }

@@ -1,9 +1,9 @@
-//! Election safety and leader completeness: only the leader that a position names makes its entry, a term of a node is one
-//! reign, and a new leader has all that was committed before.
+//! Election safety and leader completeness: only the leader named in a log position creates that entry, and a new
+//! leader has all entries that were committed before.
 //!
-//! A term may see more than one elected leader here; they are ordered by (term, node), and that pair must be unique.
-//! Guarantees: exact for what is known to be committed when a leader writes its first entry. Leaves out: votes that were
-//! given and came to nothing.
+//! A term may have more than one elected leader here. A leadership ("reign") is identified and ordered by (term, node).
+//! The check covers the entries known to be committed when a leader writes its first entry. Votes that elect no leader
+//! are not checked.
 
 use std::collections::BTreeMap;
 
@@ -21,12 +21,11 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// How many reigns there were.
     pub(super) fn reigns(&self) -> usize {
         self.reigns.len()
     }
 
-    /// An entry is about to stand behind this log.
+    /// Checks an entry that is about to be appended to `log`.
     pub(super) fn appended(
         &mut self,
         place: MachineIndex,
@@ -47,7 +46,7 @@ impl Election {
             return Err(Violation::new("election safety", what));
         }
         self.reigns.insert(reign, place);
-        // The first entry of a reign, on its leader: what was committed before must be there.
+        // This is a leader's first entry, so its log must have all committed entries.
         let Some(last) = committed_log.last() else { return Ok(()) };
         let index = last.index.get();
         let has = log.entries.get(&index).map(|entry| LogPosition::from(entry.log_id)) == Some(last)

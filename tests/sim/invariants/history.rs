@@ -15,18 +15,18 @@ use super::Violation;
 use super::reference::Reference;
 use crate::clients::{End, Op, OpKind, everything};
 
-const NAME: &str = "history begins where it was ordered to";
+const NAME: &str = "history is compacted only as requested";
 
 /// Revisions at which each node is read in the end, beside the oldest and the newest.
 const REVISIONS: usize = 6;
 
 #[derive(Default)]
 pub(super) struct History {
-    /// The latest revision before which it was to go.
+    /// The highest revision that a compaction has requested.
     ordered: Revision,
-    /// The latest that an operator was told is the oldest now.
-    told: Revision,
-    /// Reads that were refused.
+    /// The highest acknowledged compaction.
+    acknowledged: Revision,
+    /// The number of reads that were rejected as compacted.
     refused: u64,
 }
 
@@ -35,8 +35,8 @@ fn wrong(what: impl Into<String>) -> Violation {
 }
 
 impl History {
-    pub(super) fn told(&self) -> Revision {
-        self.told
+    pub(super) fn acknowledged(&self) -> Revision {
+        self.acknowledged
     }
 
     pub(super) fn refused(&self) -> u64 {
@@ -47,7 +47,7 @@ impl History {
         self.ordered = self.ordered.max(revision);
     }
 
-    /// An operator who wanted it to begin at a revision was told this.
+    /// Checks the response to a compaction at revision `asked`.
     pub(super) fn answered(
         &mut self,
         asked: Revision,
@@ -56,11 +56,11 @@ impl History {
     ) -> Result<(), Violation> {
         let begins = reference.oldest();
         match answer {
-            Ok(oldest) if (asked..=begins).contains(oldest) => self.told = self.told.max(*oldest),
-            // Everybody may know that the revision is there.
+            Ok(oldest) if (asked..=begins).contains(oldest) => self.acknowledged = self.acknowledged.max(*oldest),
+            // A rejection is wrong too, because a client had already seen the revision.
             Ok(_) | Err(WriteError::Rejected(_)) => {
                 return Err(wrong(format!(
-                    "it was to begin at {asked}, and does at {begins}, but {answer:?} was told"
+                    "compaction to {asked} returned {answer:?}, but history begins at {begins}"
                 )));
             }
             Err(_) => {}
@@ -68,7 +68,7 @@ impl History {
         Ok(())
     }
 
-    /// Nobody lets it begin later but on order.
+    /// Checks that history is compacted no further than requested.
     pub(super) fn check(&self, reference: &Reference) -> Result<(), Violation> {
         let (begins, ordered) = (reference.oldest(), self.ordered);
         if begins <= ordered { Ok(()) } else { Err(wrong(format!("it begins at {begins}, but {ordered} was ordered"))) }
@@ -93,7 +93,7 @@ impl History {
     }
 }
 
-/// That a node has everything from the oldest revision on, and nothing before.
+/// Checks that a node can read every revision from the oldest on, and none before.
 pub(super) fn check_kept(node: &Node, reference: &Reference, random: &mut SmallRng) -> Result<(), Violation> {
     let status = node.status();
     let (oldest, newest) = (status.compacted_revision, status.revision);
@@ -121,7 +121,7 @@ fn read(node: &Node, revision: Revision) -> Result<Vec<Record>, ReadError> {
         local_only: true,
         deadline: quorate::clock::now(),
     };
-    let view = node.read(options).now_or_never().expect("what is here is read at once")?.view;
+    let view = node.read(options).now_or_never().expect("a local stale read does not wait")?.view;
     Ok(view.range(&all())?.records)
 }
 

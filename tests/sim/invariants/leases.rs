@@ -15,9 +15,9 @@ use crate::clients::{End, Op, OpKind};
 pub(super) struct Leases {
     /// The TTL in steps, on the fastest clock.
     ttl: u64,
-    /// Up to which step each lives, as far as anybody was told.
+    /// The step until which each lease must live, given its acknowledged renewals.
     lives: BTreeMap<LeaseId, u64>,
-    /// How many ended by themselves.
+    /// The number of expired leases.
     ended: u64,
 }
 
@@ -26,7 +26,7 @@ impl Leases {
         Self { ttl, lives: BTreeMap::new(), ended: 0 }
     }
 
-    /// One that lives as far as anybody knows: the newest.
+    /// The newest lease that is not known to have expired.
     pub(super) fn newest(&self) -> Option<LeaseId> {
         self.lives.last_key_value().map(|(lease, _)| *lease)
     }
@@ -35,8 +35,8 @@ impl Leases {
         self.ended
     }
 
-    /// What a client was told.
-    pub(super) fn told(&mut self, op: &Op, end: &End) {
+    /// Records an acknowledged grant or keepalive.
+    pub(super) fn observe(&mut self, op: &Op, end: &End) {
         let lease = match (&op.what, end) {
             (OpKind::Keep(lease), End::Kept) => *lease,
             (OpKind::Write(txn), End::Written(reply)) if matches!(txn.success[..], [TxnOp::PutFor { .. }]) => {
@@ -47,12 +47,12 @@ impl Leases {
             }
             _ => return,
         };
-        // When an attempt was made that was answered before is not known.
+        // Count from the first attempt, because a retry may have received a stored response.
         let lives = self.lives.entry(lease).or_default();
         *lives = (*lives).max(op.called + self.ttl);
     }
 
-    /// Leases have ended by themselves.
+    /// Checks the leases that have expired since the last call.
     pub(super) fn check(&mut self, reference: &mut Reference, step: u64) -> Result<(), Violation> {
         for lease in reference.take_expired() {
             self.ended += 1;

@@ -1,6 +1,6 @@
-//! Log matching: entries with one position are the same everywhere, and so is all before them.
+//! Log matching: entries with the same position are equal on all nodes, and so are all entries before them.
 //!
-//! Guarantees: exact for entries whose predecessor was not purged when they were written. Leaves out: nothing else.
+//! The check is exact for entries whose predecessor was not yet purged when they were written.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ impl LogMatching {
             return Err(Violation::new("log matching", format!("two different entries at {position}")));
         }
         if *known_before != before {
-            let what = format!("{position} stands behind {known_before:?} and behind {before:?}");
+            let what = format!("{position} follows both {known_before:?} and {before:?}");
             return Err(Violation::new("log matching", what));
         }
         Ok(())

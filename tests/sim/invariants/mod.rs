@@ -62,12 +62,12 @@ use crate::store::Store;
 use crate::users::Received;
 use crate::watchers::{WatchEvent, Watcher};
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Violation {
-    /// Which invariant.
+    /// The invariant's name.
     pub(crate) of: &'static str,
-    /// What was seen.
+    /// The evidence.
     pub(crate) what: String,
 }
 
@@ -83,7 +83,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// A node's log, as its records make it.
+/// A node's log, rebuilt from its records.
 #[derive(Default)]
 pub(crate) struct NodeLog {
     pub(crate) entries: BTreeMap<u64, Entry>,
@@ -110,12 +110,12 @@ impl NodeLog {
     }
 }
 
-/// The index behind a position.
+/// The index after a position.
 pub(crate) fn next(position: Option<LogPosition>) -> u64 {
     position.map_or(0, |position| position.index.get() + 1)
 }
 
-/// What came about in a run, as a measure of how far it went.
+/// Counts of what happened in a run, as a measure of coverage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Events {
     pub(crate) reigns: usize,
@@ -124,26 +124,26 @@ pub(crate) struct Events {
     pub(crate) purges: u64,
     /// Purges of entries that the node never had: it was given a snapshot.
     pub(crate) installations: u64,
-    /// Answers by which nodes voted or followed.
+    /// Responses that granted a vote or accepted a leader.
     pub(crate) votes: u64,
     /// Objects of the archive that were read, entries in them, and points that were restored.
     pub(crate) archived: (u64, u64, u64),
-    /// How often history came to begin later, and reads that were refused for it.
+    /// The number of compactions. `refused` counts the reads that were rejected as compacted.
     pub(crate) compactions: u64,
     pub(crate) refused: u64,
     /// Whether the store took revision 1 without a change.
     pub(crate) has_empty_revision: bool,
     /// Machines that had removed versions by the end.
     pub(crate) compacted: usize,
-    /// Quotas that came to be counted, those of them that another leader counted than the one that declared them, and writes that
-    /// were refused for one.
+    /// Quotas whose usage was counted, those counted by a leader other than the one that declared them, and writes that
+    /// a quota rejected.
     pub(crate) quotas: (u64, u64, u64),
-    /// Writes that came again once they were done, and changes that watchers were told of.
+    /// Retries of writes that were already applied. `watched` counts the changes delivered to watchers.
     pub(crate) repeated: u64,
     pub(crate) watched: u64,
-    /// Leases that ended by themselves.
+    /// Leases that expired.
     pub(crate) leases: u64,
-    /// Writes that were answered once a disk without which there is no majority had lost them.
+    /// Acknowledged writes whose majority includes a disk that has since lost its data.
     pub(crate) outlived: u64,
     pub(crate) access: AccessEvents,
     pub(crate) verified: VerifyEvents,
@@ -154,7 +154,7 @@ pub(crate) struct Events {
     pub(crate) level: Level,
 }
 
-/// All invariants, with what they remember.
+/// The state of all invariant checkers.
 pub(crate) struct Checks {
     logs: Vec<NodeLog>,
     /// The id of the node on a machine, once it is known.
@@ -173,7 +173,7 @@ pub(crate) struct Checks {
     access: Access,
     syncs: Syncs,
     archive: Option<Archive>,
-    /// The farthest up to where a node has removed its log.
+    /// The highest index that any node has purged.
     purged: u64,
     events: Events,
 }
@@ -203,14 +203,14 @@ impl Checks {
         }
     }
 
-    /// The newest revision that any client was told of.
+    /// The newest revision that any client has seen.
     pub(crate) fn floor(&self) -> Revision {
         self.acknowledged.floor()
     }
 
-    /// The oldest revision that can be read, as far as any operator was told.
+    /// The highest acknowledged compaction.
     pub(crate) fn oldest(&self) -> Revision {
-        self.history.told()
+        self.history.acknowledged()
     }
 
     /// Entries that are known to be committed.
@@ -218,8 +218,8 @@ impl Checks {
         self.committed_log.len()
     }
 
-    /// What came about: reigns of leaders, changes of members, logs cut behind and in front, and snapshots that nodes got.
-    pub(crate) fn came_about(&self) -> Events {
+    /// The run's coverage counters.
+    pub(crate) fn coverage(&self) -> Events {
         let (reigns, memberships) = (self.election.reigns(), self.committed_log.memberships());
         let archived = self.archive.as_ref().map(Archive::figures).unwrap_or_default();
         Events {
@@ -230,7 +230,7 @@ impl Checks {
             compactions: self.reference.compactions(),
             refused: self.history.refused(),
             has_empty_revision: self.reference.has_empty_revision(),
-            quotas: self.reference.quota_events().told(),
+            quotas: self.reference.quota_events().counts(),
             outlived: self.acknowledged.outlived(),
             repeated: self.reference.repeated(),
             leases: self.leases.ended(),
@@ -263,17 +263,17 @@ impl Checks {
         self.committed_log.membership_at(self.committed_log.len().checked_sub(1)?)
     }
 
-    /// The snapshots of a node, which is gone, are damaged.
+    /// Records that the snapshots of a stopped node were corrupted.
     pub(crate) fn snapshots_damaged(&mut self, place: MachineIndex) {
         self.order.snapshots_damaged(place);
     }
 
-    /// Answers that were judged.
+    /// The numbers of checked writes and reads.
     pub(crate) fn judged(&self) -> (u64, u64) {
         (self.acknowledged.count(), self.reads.count())
     }
 
-    /// The records that a node wrote since the last step.
+    /// Checks the log records that a node wrote since the last step.
     pub(crate) fn written(&mut self, place: MachineIndex, records: &[LogRecord]) -> Result<(), Violation> {
         for record in records {
             let log = &mut self.logs[place];
@@ -327,9 +327,9 @@ impl Checks {
         self.access.permissions()
     }
 
-    /// A user sends the head of a request to a machine, whose disk last lost data at `harmed_at`.
-    pub(crate) fn head_sent(&mut self, request: &Request, moment: Moment, harmed_at: Option<u64>) {
-        self.access.head_sent(request, moment, harmed_at);
+    /// A user sends the head of a request to a machine, whose disk last lost data at `lost_data_at`.
+    pub(crate) fn head_sent(&mut self, request: &Request, moment: Moment, lost_data_at: Option<u64>) {
+        self.access.head_sent(request, moment, lost_data_at);
     }
 
     /// A user sends the rest of a request.
@@ -337,7 +337,7 @@ impl Checks {
         self.access.body_sent(id, moment);
     }
 
-    /// A user has received something.
+    /// Checks a response or watch message that a user has received.
     pub(crate) fn received(&mut self, id: u64, received: &Received, step: u64) -> Result<(), Violation> {
         self.access.received(id, received, step)
     }
@@ -347,23 +347,23 @@ impl Checks {
         self.syncs.delivered(event, &self.reference)
     }
 
-    /// That the feed has delivered everything.
+    /// Checks that the feed has delivered every change.
     pub(crate) fn all_delivered(&self) -> Result<(), Violation> {
         self.syncs.all_delivered()
     }
 
-    /// A node answers that it has voted so, or follows so.
+    /// Checks a response in which a node grants a vote or accepts a leader.
     pub(crate) fn given(&mut self, place: MachineIndex, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
         self.votes.given(place, vote, log)
     }
 
-    /// What has come to be archived is looked at.
+    /// Checks newly archived objects.
     pub(crate) fn archived(&mut self) -> Result<(), Violation> {
         let Self { archive, committed_log, reference, .. } = self;
         archive.as_mut().map_or(Ok(()), |archive| archive.follow(committed_log, reference))
     }
 
-    /// That everything is archived, where anything is.
+    /// Checks that the archive, if the run has one, is complete.
     pub(crate) fn all_archived(&self) -> Result<(), Violation> {
         self.archive.as_ref().map_or(Ok(()), |archive| archive.is_complete(&self.committed_log, self.purged))
     }
@@ -384,7 +384,7 @@ impl Checks {
         self.archive.as_ref().map_or(Ok(()), |archive| archive.successors(&self.reference, random))
     }
 
-    /// A node is gone, and its disk holds this now.
+    /// Records a crash. `image` is the log that survived on disk.
     pub(crate) fn crashed(&mut self, place: MachineIndex, image: &[LogRecord]) {
         let log = &mut self.logs[place];
         *log = NodeLog::default();
@@ -392,7 +392,7 @@ impl Checks {
         self.order.crashed(place);
     }
 
-    /// A disk was wiped: what stands on it next is another node.
+    /// Records a wiped disk. The next node on this machine has a new identity.
     pub(crate) fn wiped(&mut self, place: MachineIndex) {
         self.crashed(place, &[]);
         self.votes.wiped(place);
@@ -400,7 +400,7 @@ impl Checks {
         self.ids[place] = None;
     }
 
-    /// What a node says of itself.
+    /// Checks a node's status.
     pub(crate) fn status(&mut self, place: MachineIndex, status: &NodeStatus) -> Result<(), Violation> {
         if status.id.get() != 0 {
             self.ids[place] = Some(status.id);
@@ -419,56 +419,58 @@ impl Checks {
         self.no_false_alarm.check(machine.place, replica, &status.alarms, machine.is_damaged)
     }
 
-    /// What a client was told.
+    /// Checks the outcome of a client's operation.
     pub(crate) fn ended(&mut self, op: &Op, end: &End, step: u64, machines: &[Machine]) -> Result<(), Violation> {
         self.acknowledged.ended(op, end, &self.reference, &self.committed_log, machines, &self.ids)?;
         self.reads.ended(op, end, &self.reference, &self.acknowledged)?;
         self.history.ended(op, end, &self.reference)?;
-        self.acknowledged.told(step, end);
-        self.leases.told(op, end);
+        self.acknowledged.observe(step, end);
+        self.leases.observe(op, end);
         self.reads.note(op, Some(end), step);
         Ok(())
     }
 
-    /// Whether a write that is asked for now is done once, however often it is.
-    pub(crate) fn keeps_answers(&self) -> bool {
+    /// Whether the format level guarantees that a write sent now is applied only once, despite retries.
+    pub(crate) fn stores_responses(&self) -> bool {
         self.reference.newest().1 >= Level::STORED_RESPONSES
     }
 
-    /// A lease that somebody was told of.
+    /// A lease whose grant was acknowledged.
     pub(crate) fn lease(&self) -> Option<LeaseId> {
         self.leases.newest()
     }
 
-    /// What ended by itself up to a step.
+    /// Checks the leases that have expired by `step`.
     pub(crate) fn expired(&mut self, step: u64) -> Result<(), Violation> {
         self.leases.check(&mut self.reference, step)
     }
 
-    /// What somebody was told who follows keys; gives where that one goes on.
-    pub(crate) fn watched(&mut self, wanted: &Wanted, news: &WatchEvent) -> Result<Revision, Violation> {
-        if let WatchEvent::Changes(seen, _) = news {
+    /// Checks a watcher's event. Returns the revision after which the watcher resumes.
+    pub(crate) fn watched(&mut self, wanted: &Wanted, event: &WatchEvent) -> Result<Revision, Violation> {
+        if let WatchEvent::Changes(seen, _) = event {
             self.events.watched += seen.len() as u64;
         }
-        watches::check(wanted, news, &self.reference)
+        watches::check(wanted, event, &self.reference)
     }
 
-    /// That watchers have heard of everything.
-    pub(crate) fn all_heard(&self, watchers: &[Watcher]) -> Result<(), Violation> {
+    /// Checks that the watchers have received every change.
+    pub(crate) fn all_watched(&self, watchers: &[Watcher]) -> Result<(), Violation> {
         let newest = self.reference.newest().0;
-        let unheard = |watcher: &Watcher| watches::unheard(&watcher.wanted, newest, &self.reference);
-        match watchers.iter().map(unheard).find(|unheard| !unheard.is_empty()) {
-            Some(unheard) => Err(Violation::new("every change is told once", format!("nobody told of {unheard:?}"))),
+        let undelivered = |watcher: &Watcher| watches::undelivered(&watcher.wanted, newest, &self.reference);
+        match watchers.iter().map(undelivered).find(|undelivered| !undelivered.is_empty()) {
+            Some(undelivered) => {
+                Err(Violation::new("every change is delivered once", format!("no event for {undelivered:?}")))
+            }
             None => Ok(()),
         }
     }
 
-    /// An operator is about to give up history before a revision.
+    /// Records that a compaction to `revision` is about to be requested.
     pub(crate) fn compaction_ordered(&mut self, revision: Revision) {
         self.history.ordered(revision);
     }
 
-    /// What an operator was told who did.
+    /// Checks the response to a compaction.
     pub(crate) fn compaction_answered(
         &mut self,
         asked: Revision,
@@ -477,17 +479,17 @@ impl Checks {
         self.history.answered(asked, answer, &self.reference)
     }
 
-    /// How the quotas of a node stand.
+    /// Checks a node's quotas.
     pub(crate) fn quotas(&self, place: MachineIndex, status: &NodeStatus, quotas: &Quotas) -> Result<(), Violation> {
         quotas::check(place, status, quotas, &self.reference)
     }
 
-    /// That all quotas are counted, and are what is there.
+    /// Checks that every quota's usage is counted and matches the data.
     pub(crate) fn counted(&self) -> Result<(), Violation> {
         quotas::counted(&self.reference)
     }
 
-    /// That the nodes still have all that was not given up.
+    /// Checks that the nodes still have all uncompacted history.
     pub(crate) fn kept(&mut self, machines: &[Machine], random: &mut SmallRng) -> Result<(), Violation> {
         let lacks_some = |state: StateMachine| state.pin().applied().removed != Removed::default();
         self.events.compacted = machines.iter().filter(|machine| machine.states().any(lacks_some)).count();
@@ -497,36 +499,38 @@ impl Checks {
         machines.iter().try_for_each(check)
     }
 
-    /// An operation of which nobody will hear anything.
+    /// Records an operation that will never get a response.
     pub(crate) fn lost(&mut self, op: &Op) {
         self.reads.note(op, None, 0);
     }
 
-    /// A node says that it was taken out.
+    /// Checks a node's claim that it was removed.
     pub(crate) fn removed(&self, place: MachineIndex, status: &NodeStatus) -> Result<(), Violation> {
         match self.members() {
             Some(membership) if membership.get_node(&status.id).is_some() => {
-                let what =
-                    format!("machine {place} says that node {} was, but it is a member: {membership}", status.id);
-                Err(Violation::new("only who was removed says so", what))
+                let what = format!(
+                    "machine {place} says that node {} was removed, but it is a member: {membership}",
+                    status.id
+                );
+                Err(Violation::new("only a removed node reports removal", what))
             }
             _ => Ok(()),
         }
     }
 
-    /// That these nodes have applied all that was ever committed, by whichever node.
+    /// Checks that these nodes have applied every entry that any node committed.
     pub(crate) fn all_applied(&self, nodes: &[(MachineIndex, NodeStatus)]) -> Result<(), Violation> {
         let end = self.committed_log.last().map(|last| last.index);
         match nodes.iter().find(|(_, status)| status.applied_index != end) {
             Some((place, status)) => {
                 let what = format!("machine {place} has applied {:?} at the end, of {end:?}", status.applied_index);
-                Err(Violation::new("what was committed stays", what))
+                Err(Violation::new("committed entries survive", what))
             }
             None => Ok(()),
         }
     }
 
-    /// What can be judged only when nothing moves any more.
+    /// The checks that need a finished run.
     pub(crate) fn settled(&self) -> Result<(), Violation> {
         self.acknowledged.settled(&self.reference)?;
         self.reads.settled()

@@ -19,7 +19,7 @@ struct Seen {
 
 pub(super) struct Order {
     seen: Vec<Seen>,
-    /// Machines whose snapshots were damaged, until there is one again that reaches as far as they must.
+    /// Machines whose snapshots were corrupted, until they have one that covers the purged log again.
     damaged: Vec<bool>,
 }
 
@@ -69,6 +69,6 @@ impl Order {
             || now.revision < before.revision
             || now.purged < before.purged
             || now.term < before.term;
-        if back { wrong(format!("{now:?} behind {before:?}")) } else { Ok(()) }
+        if back { wrong(format!("{now:?} after {before:?}")) } else { Ok(()) }
     }
 }

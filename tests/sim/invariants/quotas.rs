@@ -1,4 +1,4 @@
-//! Quotas count exactly what is there, and the same on every node.
+//! Quota usage is exact, and equal on every node.
 //!
 //! Whenever a node's status is read, its quotas are compared with the reference. At the end, the reference is compared
 //! with a listing. `acknowledged` checks which writes a quota rejects.
@@ -14,12 +14,12 @@ use super::Violation;
 use super::reference::Reference;
 use crate::network::MachineIndex;
 
-const NAME: &str = "quotas count what is there";
+const NAME: &str = "quota usage is exact";
 
-/// What became of quotas in the committed log.
+/// Coverage counters for the quotas in the committed log.
 #[derive(Default)]
 pub(super) struct QuotaEvents {
-    /// In which term those were declared that are not counted yet.
+    /// The term in which each quota was declared whose usage is not counted yet.
     declared: BTreeMap<Bytes, Term>,
     counted: u64,
     counted_by_others: u64,
@@ -27,8 +27,8 @@ pub(super) struct QuotaEvents {
 }
 
 impl QuotaEvents {
-    /// How many were counted, how many of them by another leader than the one that declared them, and writes that were refused.
-    pub(super) fn told(&self) -> (u64, u64, u64) {
+    /// Quotas counted, those counted by a leader other than the one that declared them, and rejected writes.
+    pub(super) fn counts(&self) -> (u64, u64, u64) {
         (self.counted, self.counted_by_others, self.refused)
     }
 
@@ -37,18 +37,18 @@ impl QuotaEvents {
         position: LogPosition,
         command: &Command,
         outcome: Option<&Outcome>,
-        behind: &Applied,
+        applied: &Applied,
     ) {
         self.refused += u64::from(matches!(outcome, Some(Err(Rejection::QuotaExceeded { .. }))));
         match &command.operation {
             Operation::Quota(QuotaChange::Set { prefix, .. })
-                if behind.quotas.uncounted().any(|(one, _)| one == prefix) =>
+                if applied.quotas.uncounted().any(|(one, _)| one == prefix) =>
             {
                 self.declared.entry(prefix.clone()).or_insert(position.term);
             }
             Operation::Quota(QuotaChange::Remove { prefix }) => drop(self.declared.remove(prefix)),
             Operation::Quota(QuotaChange::Count { prefix, .. }) => {
-                let is_counted = behind.quotas.get(prefix).is_none_or(|quota| quota.used_bytes.is_some());
+                let is_counted = applied.quotas.get(prefix).is_none_or(|quota| quota.used_bytes.is_some());
                 if is_counted && let Some(term) = self.declared.remove(prefix) {
                     self.counted += 1;
                     self.counted_by_others += u64::from(term != position.term);
@@ -65,19 +65,19 @@ pub(super) fn check(
     quotas: &Quotas,
     reference: &Reference,
 ) -> Result<(), Violation> {
-    let Some(expected) = status.applied_index.and_then(|index| reference.quotas_behind(index.get())) else {
+    let Some(expected) = status.applied_index.and_then(|index| reference.quotas_after(index.get())) else {
         return Ok(());
     };
     if quotas == expected {
         return Ok(());
     }
-    let what = format!("machine {place} has {quotas:?} behind entry {:?}, not {expected:?}", status.applied_index);
+    let what = format!("machine {place} has {quotas:?} after entry {:?}, not {expected:?}", status.applied_index);
     Err(Violation::new(NAME, what))
 }
 
-/// That every quota is counted, and tells what a listing finds.
+/// Checks that every quota's usage is counted and matches a listing.
 pub(super) fn counted(reference: &Reference) -> Result<(), Violation> {
-    let newest = reference.len().checked_sub(1).and_then(|last| reference.behind(last));
+    let newest = reference.len().checked_sub(1).and_then(|last| reference.after(last));
     let Some(view) = newest.and_then(|newest| reference.at(newest.revision)) else { return Ok(()) };
     for Quota { prefix, used_bytes, .. } in reference.quotas().iter() {
         let range = KeyRange::prefix(prefix.clone()).expect("it is the prefix of a key");

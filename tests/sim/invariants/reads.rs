@@ -45,18 +45,19 @@ impl Reads {
             (None, Consistency::Linearizable) => op.floor,
             (None, Consistency::Bounded { max_staleness }) => {
                 let millis = u64::try_from(max_staleness.as_millis()).unwrap_or(u64::MAX);
-                // A step more: what was told within one step has no order. The bound is on the monotonic clock.
+                // Allow one more step, since responses within a step are unordered. The bound is on the monotonic
+                // clock.
                 known.floor_at(op.called.saturating_sub(millis + 1 + op.suspended)).min(op.floor)
             }
             (None, Consistency::Stale) => Revision::ZERO,
         };
         let least = least.max(min_revision(op).unwrap_or(Revision::ZERO));
         if *revision < least {
-            let what = format!("{op:?} found revision {revision}; {least} was known when it had to be");
+            let what = format!("{op:?} found revision {revision}, but must see at least {least}");
             return Err(Violation::new("no stale read", what));
         }
         if at.is_some_and(|at| *revision != at) {
-            return Err(Violation::new("a read at a revision is of that one", format!("{op:?} found {revision}")));
+            return Err(Violation::new("a read returns the requested revision", format!("{op:?} found {revision}")));
         }
         let Some(view) = reference.at(*revision) else {
             let what = format!("{op:?} found revision {revision}, which is not committed");
@@ -73,10 +74,10 @@ impl Reads {
         Err(Violation::new("reads see what is committed", what))
     }
 
-    /// Judges what was done to keys that are only put and read.
+    /// Runs the black-box linearizability checker on the keys that are only put and read.
     pub(super) fn settled(&self) -> Result<(), Violation> {
         let judgement = history::check_history(&self.history);
-        // Without revisions there may be more orders than can be tried; then the judge above is the only one.
+        // Without revisions the search may be inconclusive. Then only the check in `ended` applies.
         match judgement.violations.first() {
             Some(violation) if judgement.verdict == Verdict::Violated => {
                 Err(Violation::new("linearizable history", violation.to_string()))
@@ -85,7 +86,7 @@ impl Reads {
         }
     }
 
-    /// Takes note of an operation on such a key that ended so, or of which nobody will hear.
+    /// Records an operation on such a key. `end` is `None` if it will never get a response.
     pub(super) fn note(&mut self, op: &Op, end: Option<&End>, step: u64) {
         let Some((key, put)) = plain(op) else { return };
         let done = |answer| (Outcome::Done(answer), Some(step));
@@ -104,7 +105,7 @@ impl Reads {
             None => Action::Get(Get { key, ..Get::default() }),
         };
         let node = u32::try_from(op.place).unwrap_or(u32::MAX);
-        // Within a step, calls come before answers: what was called in the step of an answer was called before it.
+        // Within a step, calls precede responses.
         let (called, returned) = (2 * op.called, returned.map(|step| 2 * step + 1));
         self.history.push(Operation { id: op.id, client: 0, node, called, returned, action, outcome });
     }

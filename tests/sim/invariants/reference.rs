@@ -38,7 +38,7 @@ pub(super) struct Accepted {
     pub(super) mirrors: Mirrors,
 }
 
-/// What a state comes to.
+/// The figures by which two states are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) revision: Revision,
@@ -51,21 +51,21 @@ pub(crate) struct Summary {
 /// The state that all nodes should have.
 pub(crate) struct Reference {
     machine: StateMachine,
-    /// By request.
+    /// By operation id.
     writes: BTreeMap<u64, Applied>,
-    /// What it comes to behind each entry.
-    behind: Vec<Summary>,
+    /// The state after each entry.
+    after: Vec<Summary>,
     /// The oldest revision that nodes can read, and how often that changed.
     oldest: Revision,
     compactions: u64,
-    /// How quotas stand behind each entry, and what became of them.
+    /// The quotas after each entry.
     quotas: Vec<Quotas>,
     events: QuotaEvents,
-    /// The revisions at which leases ended by themselves, until they are asked for.
+    /// The revisions at which leases expired, until `take_expired` drains them.
     expiries: Vec<Revision>,
-    /// How many writes came again.
+    /// The number of retries of applied writes.
     repeated: u64,
-    /// Until they are asked for.
+    /// Drained by `take_accepted`.
     accepted: Vec<Accepted>,
 }
 
@@ -76,7 +76,7 @@ impl Reference {
         Self {
             machine,
             writes: BTreeMap::new(),
-            behind: Vec::new(),
+            after: Vec::new(),
             oldest: Revision::ZERO,
             compactions: 0,
             quotas: Vec::new(),
@@ -87,9 +87,9 @@ impl Reference {
         }
     }
 
-    /// Applies what was committed since.
+    /// Applies the entries committed since the last call.
     pub(super) fn follow(&mut self, committed_log: &CommittedLog) -> Result<(), Violation> {
-        while let Some(entry) = committed_log.get(self.behind.len() as u64) {
+        while let Some(entry) = committed_log.get(self.after.len() as u64) {
             let position = LogPosition::from(entry.log_id);
             match &entry.payload {
                 Payload::Blank => self.machine.apply_blank(position),
@@ -107,7 +107,7 @@ impl Reference {
             let applied = self.machine.publish();
             let (oldest, level) = (self.oldest, applied.level);
             self.quotas.push(applied.quotas.clone());
-            self.behind.push(Summary { revision: applied.revision, hash: applied.hash, oldest, level });
+            self.after.push(Summary { revision: applied.revision, hash: applied.hash, oldest, level });
             if !self.machine.has_capacity() {
                 self.machine.checkpointer().run().expect("memory does not fail");
             }
@@ -115,10 +115,10 @@ impl Reference {
         Ok(())
     }
 
-    /// Takes note of what a write came to, which may have come before.
+    /// Records the result of a write, and checks that a retry gets the first result.
     fn note(&mut self, request: &RequestId, applied: Applied) -> Result<(), Violation> {
         let id = u64::try_from(request.fingerprint).unwrap_or(u64::MAX);
-        // One that was refused has done nothing.
+        // A rejected attempt had no effect.
         let before = self.writes.get(&id).filter(|before| before.reply.is_some());
         let Some(before) = before else {
             self.writes.insert(id, applied);
@@ -132,7 +132,7 @@ impl Reference {
         Err(Violation::new("no write applied twice", what))
     }
 
-    /// Applies a command; gives what a transaction answers.
+    /// Applies a command. Returns the reply if it is a transaction.
     fn apply(&mut self, position: LogPosition, command: &Command) -> Result<Option<TxnReply>, Violation> {
         if let Operation::Compact(revision) = command.operation {
             let applied = self.machine.applied();
@@ -174,7 +174,7 @@ impl Reference {
         &self.machine.applied().mirrors
     }
 
-    /// The leases that ended by themselves since this was asked last, but for those that had no key.
+    /// The leases that expired since the last call, except those without keys.
     pub(super) fn take_expired(&mut self) -> Vec<LeaseId> {
         let of = |revision: Revision| {
             let view = self.at(Revision::new(revision.get() - 1)).expect("it was there before");
@@ -193,7 +193,7 @@ impl Reference {
         self.machine.reader().changes(from, to, usize::MAX).expect("memory does not fail")
     }
 
-    /// How many writes came again that had been done.
+    /// The number of retries of applied writes.
     pub(super) fn repeated(&self) -> u64 {
         self.repeated
     }
@@ -208,7 +208,7 @@ impl Reference {
         self.writes.get(&id)
     }
 
-    /// The oldest revision that nodes can read, and how often it changed.
+    /// The oldest revision that nodes can read.
     pub(super) fn oldest(&self) -> Revision {
         self.oldest
     }
@@ -222,12 +222,12 @@ impl Reference {
         self.compactions
     }
 
-    /// How quotas stand behind an entry; `None` if it is not committed.
-    pub(super) fn quotas_behind(&self, index: u64) -> Option<&Quotas> {
+    /// The quotas after an entry; `None` if it is not committed.
+    pub(super) fn quotas_after(&self, index: u64) -> Option<&Quotas> {
         self.quotas.get(usize::try_from(index).ok()?)
     }
 
-    /// How quotas stand behind all of them.
+    /// The quotas after the last committed entry.
     pub(super) fn quotas(&self) -> &Quotas {
         &self.machine.applied().quotas
     }
@@ -236,14 +236,14 @@ impl Reference {
         &self.events
     }
 
-    /// What the state comes to behind an entry; `None` if it is not committed.
-    pub(crate) fn behind(&self, index: u64) -> Option<Summary> {
-        self.behind.get(usize::try_from(index).ok()?).copied()
+    /// The state after an entry; `None` if it is not committed.
+    pub(crate) fn after(&self, index: u64) -> Option<Summary> {
+        self.after.get(usize::try_from(index).ok()?).copied()
     }
 
     /// Entries that were applied.
     pub(crate) fn len(&self) -> u64 {
-        self.behind.len() as u64
+        self.after.len() as u64
     }
 
     /// The state at a revision; `None` if there is none yet.

@@ -12,7 +12,7 @@ use crate::network::MachineIndex;
 
 pub(super) fn check(place: MachineIndex, status: &NodeStatus, reference: &Reference) -> Result<(), Violation> {
     let Some(applied) = status.applied_index else { return Ok(()) };
-    let Some(Summary { revision, hash, oldest, level }) = reference.behind(applied.get()) else {
+    let Some(Summary { revision, hash, oldest, level }) = reference.after(applied.get()) else {
         let what = format!("machine {place} has applied {applied}, but only {} entries are committed", reference.len());
         return Err(Violation::new("applied before committed", what));
     };
@@ -21,5 +21,5 @@ pub(super) fn check(place: MachineIndex, status: &NodeStatus, reference: &Refere
     if found == expected {
         return Ok(());
     }
-    Err(Violation::new("state hash", format!("machine {place} has {found:?} behind entry {applied}, not {expected:?}")))
+    Err(Violation::new("state hash", format!("machine {place} has {found:?} after entry {applied}, not {expected:?}")))
 }

@@ -25,7 +25,7 @@ pub(super) struct Syncs {
     feed_begin: Option<Revision>,
     /// The changes that the feed has still to deliver: key and revision.
     undelivered: BTreeSet<(Bytes, u64)>,
-    /// Up to which revision changes were added to them.
+    /// The revision up to which changes were added to `undelivered`.
     noted: Revision,
     /// Events that were checked, and the revision of the source that the mirror has reached.
     pub(super) delivered: u64,
@@ -114,7 +114,7 @@ impl Syncs {
         earlier.map_or(Ok(()), |change| wrong(format!("is sent before {change:?}")))
     }
 
-    /// That the feed has delivered everything.
+    /// Checks that the feed has delivered every change.
     pub(super) fn all_delivered(&self) -> Result<(), Violation> {
         match self.undelivered.first() {
             Some(change) => Err(Violation::new(FEED_DELIVERS, format!("{change:?} was never delivered"))),

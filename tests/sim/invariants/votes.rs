@@ -14,7 +14,7 @@ use crate::network::MachineIndex;
 
 const NAME: &str = "a vote is on disk before it counts";
 
-/// What each disk was ever given of votes.
+/// All votes ever written to each disk.
 pub(super) struct Votes {
     written: Vec<Vec<Vote>>,
     answers: u64,
@@ -25,7 +25,7 @@ impl Votes {
         Self { written: vec![Vec::new(); machines], answers: 0 }
     }
 
-    /// Answers that were judged.
+    /// The number of checked responses.
     pub(super) fn answers(&self) -> u64 {
         self.answers
     }
@@ -42,7 +42,7 @@ impl Votes {
         self.written[place].clear();
     }
 
-    /// A node answers that it has voted so, or follows so.
+    /// Checks a response in which a node grants a vote or accepts a leader.
     pub(super) fn given(&mut self, place: MachineIndex, vote: Vote, log: &MemoryLog) -> Result<(), Violation> {
         self.answers += 1;
         let durable = log.durable_vote();

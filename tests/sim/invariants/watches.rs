@@ -12,11 +12,11 @@ use super::reference::Reference;
 use crate::watchers::{Seen, WatchEvent};
 
 fn wrong(what: String) -> Violation {
-    Violation::new("every change is told once", what)
+    Violation::new("every change is delivered once", what)
 }
 
-/// The changes that a watcher has not heard of.
-pub(super) fn unheard(wanted: &Wanted, to: Revision, reference: &Reference) -> Vec<VersionedRecord> {
+/// The matching changes up to `to` that a watcher has not received.
+pub(super) fn undelivered(wanted: &Wanted, to: Revision, reference: &Reference) -> Vec<VersionedRecord> {
     let is_wanted = |change: &VersionedRecord| match &wanted.selector {
         Selector::Key(key) => *key == change.key,
         Selector::Range(range) => range.contains(change.key.as_bytes()),
@@ -26,32 +26,32 @@ pub(super) fn unheard(wanted: &Wanted, to: Revision, reference: &Reference) -> V
     reference.changes(wanted.behind.next(), to).into_iter().filter(is_wanted).filter(is_of_kind).collect()
 }
 
-/// Judges what a watcher is told; gives where it goes on.
-pub(super) fn check(wanted: &Wanted, news: &WatchEvent, reference: &Reference) -> Result<Revision, Violation> {
-    let behind = wanted.behind;
-    match news {
+/// Checks a watcher's event. Returns the revision after which the watcher resumes.
+pub(super) fn check(wanted: &Wanted, event: &WatchEvent, reference: &Reference) -> Result<Revision, Violation> {
+    let after = wanted.behind;
+    match event {
         WatchEvent::Changes(seen, upto) => {
-            let told: Vec<_> = seen.iter().map(|(change, _)| change.clone()).collect();
-            let expected = unheard(wanted, *upto, reference);
-            if told != expected {
-                return Err(wrong(format!("behind {behind} and up to {upto} {told:?} is told, not {expected:?}")));
+            let delivered: Vec<_> = seen.iter().map(|(change, _)| change.clone()).collect();
+            let expected = undelivered(wanted, *upto, reference);
+            if delivered != expected {
+                return Err(wrong(format!("after {after} and up to {upto}: got {delivered:?}, not {expected:?}")));
             }
-            if let Some(change) = seen.iter().find(|change| !is_right_about_before(wanted, change, reference)) {
-                return Err(wrong(format!("{change:?} is told, which was not so before")));
+            if let Some(change) = seen.iter().find(|change| !has_correct_previous(wanted, change, reference)) {
+                return Err(wrong(format!("{change:?} has the wrong previous value")));
             }
             Ok(*upto)
         }
-        WatchEvent::Compacted(oldest) if behind < *oldest && *oldest <= reference.oldest() => Ok(*oldest),
+        WatchEvent::Compacted(oldest) if after < *oldest && *oldest <= reference.oldest() => Ok(*oldest),
         WatchEvent::Compacted(oldest) => {
-            Err(wrong(format!("{oldest} is told to be the oldest behind {behind}, and {} is", reference.oldest())))
+            Err(wrong(format!("a watch after {after} got compaction at {oldest}, but it is at {}", reference.oldest())))
         }
-        WatchEvent::Nothing(_) => Ok(behind),
+        WatchEvent::Failed(_) => Ok(after),
     }
 }
 
-fn is_right_about_before(wanted: &Wanted, (change, previous): &Seen, reference: &Reference) -> bool {
+fn has_correct_previous(wanted: &Wanted, (change, previous): &Seen, reference: &Reference) -> bool {
     let before = Revision::new(change.revision.get() - 1);
     let expected = reference.at(before).and_then(|view| view.get(&change.key).expect("memory does not fail"));
-    // What is given up can't be told.
+    // A previous value may be missing if it was compacted.
     *previous == expected.filter(|_| wanted.previous) || (previous.is_none() && before < reference.oldest())
 }

@@ -53,7 +53,7 @@ impl Generator {
         if self.percent(1) { "" } else { self.pick(&KEYS) }
     }
 
-    /// A key, and in so many percent of the calls the end of a range, which may be empty or inverted.
+    /// A key and, with a probability of `percent` %, a range end. The range may be empty or inverted.
     pub(super) fn keys(&mut self, percent: u32) -> Value {
         let key = self.key();
         if !self.percent(percent) {

@@ -148,7 +148,9 @@ impl goldenscript::Runner for Runner {
     type Command = goldenscript::Command;
 
     fn run(&mut self, command: &goldenscript::Command, _: &goldenscript::Context) -> Result<String, Box<dyn Error>> {
-        let line = command.name.replace("NOBODY", &self.nobody).replace("SERVER", &self.server.url);
+        let nobody_tls = self.nobody.replace("http:", "https:");
+        let line = command.name.replace("NOBODY_TLS", &nobody_tls);
+        let line = line.replace("NOBODY", &self.nobody).replace("SERVER", &self.server.url);
         let line = line.replace("FIXTURES", FIXTURES);
         let mut words = words(&line);
         let arguments = words.split_off(1);
@@ -194,6 +196,7 @@ impl goldenscript::Runner for Runner {
         }
         // The expected output must not depend on the build.
         let text = text.replace(&format!("(commit {}, ", option_env!("QUORATE_COMMIT").unwrap_or_default()), "(");
+        let text = text.replace(&nobody_tls, "NOBODY_TLS");
         Ok(text.replace(&self.server.url, "SERVER").replace(&self.nobody, "NOBODY").replace(FIXTURES, "FIXTURES"))
     }
 }

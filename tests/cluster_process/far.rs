@@ -60,7 +60,7 @@ pub(crate) async fn median(samples: usize, mut request: impl FnMut(usize) -> req
 const TRIES: usize = 5;
 
 /// The lowest median of several attempts. Stops at the first one that is at most `enough`.
-pub(crate) async fn least_median(
+async fn least_median(
     samples: usize,
     enough: Duration,
     mut request: impl FnMut(usize) -> reqwest::RequestBuilder,
@@ -74,6 +74,25 @@ pub(crate) async fn least_median(
         least = least.min(median(samples, &mut request).await);
     }
     least
+}
+
+/// Checks that the node `at` serves stale and bounded reads of `key` without asking another member, and leaves the node
+/// isolated. It must have confirmed its freshness before, as any linearizable read does.
+pub(crate) async fn assert_reads_are_local(cluster: &Cluster, links: &Links, at: usize, key: &str) {
+    let client = client();
+    for is_isolated in [false, true] {
+        if is_isolated {
+            links.isolate(at, cluster.nodes.len());
+        }
+        for consistency in ["stale", "bounded&max_staleness=1h"].repeat(SAMPLES) {
+            let url = cluster.nodes[at].url(&format!("/v1/kv/{key}?consistency={consistency}"));
+            let response = client.get(url).timeout(PATIENCE).send().await.unwrap();
+            assert_eq!(response.status(), 200, "{consistency}, isolated: {is_isolated}");
+            // A read that asks the leader reports 0. An earlier confirmation is at least a round trip old.
+            let staleness_ms: u64 = response.headers()["quorate-staleness-ms"].to_str().unwrap().parse().unwrap();
+            assert_ne!(staleness_ms, 0, "a {consistency} read asked the leader");
+        }
+    }
 }
 
 /// The mean time of one fdatasync of a node's log.
@@ -100,7 +119,7 @@ fn allowed(round_trips: u32, fsync: Duration) -> Duration {
 
 #[apply(concurrent_test!)]
 async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
-    let (cluster, _links) = Links::start_far(&settings(), 3, DELAY).await;
+    let (cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let client = client();
     let put = |at: usize| {
@@ -123,19 +142,15 @@ async fn puts_and_reads_take_one_round_trip_and_forwarded_puts_at_most_two() {
     let forwarded = least_median(SAMPLES, trips(2), put(follower)).await;
     let read_at_leader = least_median(SAMPLES, trips(1), get(leader, "")).await;
     let read = least_median(SAMPLES, trips(1), get(follower, "")).await;
-    let stale = least_median(SAMPLES * 4, RTT / 10, get(follower, "?consistency=stale")).await;
-    let bounded = least_median(SAMPLES * 4, RTT / 10, get(follower, "?consistency=bounded&max_staleness=5s")).await;
     let fsync = fsync(&cluster, leader).await.max(fsync(&cluster, follower).await);
     println!(
-        "put {at_leader:?}, at a follower {forwarded:?}; get {read_at_leader:?}, at a follower {read:?}, stale {stale:?}, \
-         bounded {bounded:?}; fsync {fsync:?}"
+        "put {at_leader:?}, at a follower {forwarded:?}; get {read_at_leader:?}, at a follower {read:?}; fsync {fsync:?}"
     );
     assert!(at_leader <= allowed(1, fsync), "a put took {at_leader:?}; fsync {fsync:?}");
     assert!(forwarded <= allowed(2, fsync), "a forwarded put took {forwarded:?}; fsync {fsync:?}");
     assert!(read_at_leader <= allowed(1, fsync), "a read at the leader took {read_at_leader:?}");
     assert!(read <= allowed(1, fsync), "a read at a follower took {read:?}");
-    // Without a round trip; how far below a millisecond depends on what else the machine does.
-    assert!(stale < RTT / 8 && bounded < RTT / 8, "stale {stale:?}, bounded {bounded:?}");
+    assert_reads_are_local(&cluster, &links, follower, "far").await;
 }
 
 #[apply(concurrent_test!)]

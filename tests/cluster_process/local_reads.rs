@@ -5,13 +5,10 @@ use std::time::Duration;
 use reqwest::Response;
 use tokio::time::{Instant, sleep};
 
-use crate::far::{DELAY, RTT, least_median, median, settings};
+use crate::far::{DELAY, RTT, assert_reads_are_local, median, settings};
 use crate::links::Links;
 use crate::membership::{admin_request, await_members, cluster_of, votes};
 use crate::process::{Cluster, Member, PATIENCE, POLL, client_builder, http};
-
-/// Reads of each kind whose median counts.
-const SAMPLES: usize = 200;
 
 /// Starts four nodes and makes one a learner in its own zone. Also returns the learner's index.
 async fn with_a_learner() -> (Cluster, Links, usize) {
@@ -70,28 +67,22 @@ async fn refused(answer: Response, code: &str) {
 
 #[apply(concurrent_test!)]
 async fn a_distant_learner_serves_stale_and_bounded_reads_without_asking_another_member() {
-    let (cluster, _links, learner) = with_a_learner().await;
+    let (cluster, links, learner) = with_a_learner().await;
     let node = &cluster.nodes[learner];
     set(&cluster.nodes[(learner + 1) % 4], "old").await;
     cluster.converged().await;
     read_until(node, "?consistency=bounded&max_staleness=2s", true, 200).await;
     let client = client_builder().build().unwrap();
-    let get = |query: &str| {
-        let (client, url) = (client.clone(), node.url(&format!("/v1/kv/register{query}")));
-        move |_: usize| client.get(&url)
-    };
-    let stale = least_median(SAMPLES, RTT / 10, get("?consistency=stale")).await;
-    let bounded = least_median(SAMPLES, RTT / 10, get("?consistency=bounded&max_staleness=2s")).await;
-    let newest = median(10, get("")).await;
-    println!("at a learner 40 ms away: stale {stale:?}, bounded {bounded:?}, linearizable {newest:?}");
-    // How far below a millisecond depends on what else the machine does.
-    assert!(stale < RTT / 8 && bounded < RTT / 8, "stale {stale:?}, bounded {bounded:?}");
+    let newest = median(10, |_| client.get(node.url("/v1/kv/register"))).await;
     assert!(newest >= RTT, "nobody was asked for a linearizable read: {newest:?}");
     // A bound that the learner can't confirm locally takes a round trip to the leader.
     let asked_at = Instant::now();
-    let answer = read(node, "?consistency=bounded&max_staleness=1ms", false).await;
+    let request = client.get(node.url("/v1/kv/register?consistency=bounded&max_staleness=1ms"));
+    let request = request.header("quorate-details", "1").header("quorate-timeout", "30s");
+    let answer = request.timeout(PATIENCE).send().await.unwrap();
     served(answer, node, "old", Duration::ZERO).await;
     assert!(asked_at.elapsed() >= RTT, "nobody was asked for a bound of 1 ms: {:?}", asked_at.elapsed());
+    assert_reads_are_local(&cluster, &links, learner, "register").await;
 }
 
 #[apply(concurrent_test!)]

@@ -31,13 +31,13 @@ async fn gone(http: &Http, key: &str) {
 async fn keys_expire_with_their_lease_and_never_early() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
-    let lease = grant(&http, 2).await;
+    let lease = grant(&http, 5).await;
     for key in ["a", "b"] {
         let put = http.send("PUT", &format!("/v1/kv/{key}?lease={lease}"), &[], "v").await;
         assert_eq!(put.json::<Value>().await.unwrap()["lease"], lease);
     }
     let info: Value = http.get(&format!("/v1/leases/{lease}")).await.json().await.unwrap();
-    assert_eq!((&info["keys"], &info["ttl_seconds"]), (&json!(["a", "b"]), &json!(2)));
+    assert_eq!((&info["keys"], &info["ttl_seconds"]), (&json!(["a", "b"]), &json!(5)));
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     let kept = Instant::now();
     let answer = http.send("POST", &format!("/v1/leases/{lease}/keepalive"), &[], "").await;
@@ -46,7 +46,7 @@ async fn keys_expire_with_their_lease_and_never_early() {
     assert_eq!(own.status(), 201);
     gone(&http, "own").await;
     gone(&http, "a").await;
-    assert!(kept.elapsed() >= Duration::from_secs(2), "it ended after {:?}", kept.elapsed());
+    assert!(kept.elapsed() >= Duration::from_secs(5), "it ended after {:?}", kept.elapsed());
     gone(&http, "b").await;
     for (method, path) in [("GET", ""), ("DELETE", ""), ("POST", "/keepalive")] {
         http.refused(&refused(method, &format!("/v1/leases/{lease}{path}"), 404, "lease_not_found")).await;

@@ -1,6 +1,7 @@
 //! What the program prints and how it exits: golden scripts over the real binary and a server with fixed answers.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test --test clients` rewrites the expected outputs; read the difference before keeping it.
+//! `UPDATE_GOLDENFILES=1 cargo test --test clients` rewrites the expected outputs; read the difference before keeping
+//! it.
 
 use std::error::Error;
 use std::ffi::OsString;

@@ -1,4 +1,5 @@
-//! Authorization fails closed: requests whose body arrives late, at an old format level and at the newest, and restarts.
+//! Authorization fails closed: requests whose body arrives late, at an old format level and at the newest, and
+//! restarts.
 //!
 //! Method: a request with `Expect: 100-continue` shows when the node has admitted its head and waits for the body.
 
@@ -53,7 +54,8 @@ impl Pending {
         }
     }
 
-    /// Sends the head of an anonymous request that creates an administrator, and no body. Returns the status that refuses it.
+    /// Sends the head of an anonymous request that creates an administrator, and no body. Returns the status that
+    /// refuses it.
     async fn anonymous_status(node: &Member) -> u16 {
         let admin = json!({ "roles": ["admin"], "password": "long enough" });
         match Self::open(node, "", "PUT /v1/auth/users/x", &admin).await {

@@ -1,5 +1,5 @@
-//! `doctor --bundle` through a context, on a cluster with mTLS, authentication and encryption: complete, without secrets or
-//! values, and still written without permissions or a quorum.
+//! `doctor --bundle` through a context, on a cluster with mTLS, authentication and encryption: complete, without
+//! secrets or values, and still written without permissions or a quorum.
 
 #[path = "../support/bundle.rs"]
 mod archive;
@@ -33,7 +33,8 @@ fn bundle(home: &Path, name: &str, more: &str) -> Bundle {
     Bundle::unpack(&fs::read(home.join(name)).unwrap())
 }
 
-/// Three nodes whose settings have secrets. The object store and the webhook are down, so errors about them are reported.
+/// Three nodes whose settings have secrets. The object store and the webhook are down, so errors about them are
+/// reported.
 async fn cluster(home: &Path, key: &str) -> Cluster {
     quorate(home, "tls init --node n1 --node n2 --node n3 --client operator");
     let (path, down) = (|name: &str| home.join(name), address());

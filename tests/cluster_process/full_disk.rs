@@ -309,7 +309,8 @@ async fn a_member_without_space_for_the_entry_that_enables_authentication_stops_
     responds(401).await;
 }
 
-/// A cluster whose member with a small disk is down, and a transaction whose unused branch would copy a sixth of that disk.
+/// A cluster whose member with a small disk is down, and a transaction whose unused branch would copy a sixth of that
+/// disk.
 async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
     let mut cluster = start_with(1, flags).await;
     write_all(&cluster.nodes[1], Data::LongValue, 1).await;

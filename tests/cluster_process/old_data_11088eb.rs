@@ -1,8 +1,8 @@
 //! Data that the program of commit 11088eb stored opens whole, and then goes to the newest format level.
 //!
-//! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside each data
-//! directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both in
-//! `tests/manual/scenes/all-on.sh`).
+//! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside
+//! each data directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both
+//! in `tests/manual/scenes/all-on.sh`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -89,7 +89,8 @@ impl Fixture {
         assert_eq!(written["mod_revision"], answers["/v1/status"]["revision"].as_u64().unwrap() + 1, "{written}");
     }
 
-    /// Tokens, the password, the quota, the lease, the mirror and the stored response of `cluster-11088eb.tar.gz` are in force.
+    /// Tokens, the password, the quota, the lease, the mirror and the stored response of `cluster-11088eb.tar.gz` are
+    /// in force.
     async fn check_rules(&self) {
         let (node, billing, revoked) = (&self.cluster.nodes[0], self.read("billing.token"), self.read("revoked.token"));
         let password = json!({ "user": "ada", "password": "correct horse" }).to_string();

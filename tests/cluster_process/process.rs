@@ -259,7 +259,8 @@ pub(crate) fn port() -> u16 {
     for _ in PORTS {
         let at = (first + NEXT.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
         let port = PORTS.start + at;
-        // It must not listen: a process that another test is just starting would keep the port occupied until its `exec`.
+        // It must not listen: a process that another test is just starting would keep the port occupied until its
+        // `exec`.
         let probe = TcpSocket::new_v4().unwrap();
         probe.set_reuseaddr(true).unwrap();
         if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {

@@ -1,4 +1,5 @@
-//! systemd's notify protocol, against a socket of the test's own: readiness, start timeout, watchdog, reload and stopping.
+//! systemd's notify protocol, against a socket of the test's own: readiness, start timeout, watchdog, reload and
+//! stopping.
 
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};

@@ -68,14 +68,14 @@ async fn a_webhook_gets_the_existing_keys_and_then_every_change_signed() {
     std::fs::write(files.join("hook.secret"), "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
     std::fs::write(files.join("hook.token"), "abc\n").unwrap();
     http.put("shop/1", "one").await;
-    http.put("other", "not told").await;
+    http.put("other", "not delivered").await;
     let url = format!("{}/in?from=quorate", receiver.url);
     let data = json!([{ "from": "shop/", "into": "s/" }]);
     let declared = json!({ "sink": url, "data": data, "secret_file": "hook.secret", "token_file": "hook.token" });
     add(&http, "/v1/syncs/hook", declared).await;
     until("the snapshot is delivered", async || (received(&receiver).len() == 3).then_some(())).await;
     http.put("shop/2", "two").await;
-    http.put("other", "not told").await;
+    http.put("other", "not delivered").await;
     http.txn(json!({ "success": [{ "delete": { "key": "shop/1" } }, { "put": { "key": "shop/3", "value": "x" } }] }))
         .await;
     until("the changes are delivered", async || (received(&receiver).len() == 6).then_some(())).await;

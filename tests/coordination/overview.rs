@@ -1,4 +1,5 @@
-//! What an operator's overview needs from any member: own permissions, a transfer's dry run, lag, archives and audit search.
+//! What an operator's overview needs from any member: own permissions, a transfer's dry run, lag, archives and audit
+//! search.
 
 use quorate::client::AuditSearch;
 use quorate::types::NodeId;

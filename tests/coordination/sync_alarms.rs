@@ -1,4 +1,5 @@
-//! Problems of syncs are reported: keys that cannot be copied, a source without a quorum, missing files, pauses. Secrets are not.
+//! Problems of syncs are reported: keys that cannot be copied, a source without a quorum, missing files, pauses.
+//! Secrets are not.
 
 use std::fs;
 use std::path::Path;

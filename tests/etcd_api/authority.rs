@@ -1,4 +1,5 @@
-//! Calls with the invalid `:authority` of etcd's older Go clients. No HTTP/2 library sends it, so the frames are written here.
+//! Calls with the invalid `:authority` of etcd's older Go clients. No HTTP/2 library sends it, so the frames are
+//! written here.
 
 use std::time::Duration;
 

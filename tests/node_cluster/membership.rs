@@ -75,7 +75,8 @@ impl Group {
         self.nodes.remove(name).expect("it runs").stop().await;
     }
 
-    /// Deletes the directory of a stopped node. Its store closes after `stop` has returned, and writes a last file then.
+    /// Deletes the directory of a stopped node. Its store closes after `stop` has returned, and writes a last file
+    /// then.
     async fn erase(&self, name: &str) {
         let dir = self.dir.path().join(name);
         until("the directory to be deleted", || async { std::fs::remove_dir_all(&dir).is_ok() }).await;

@@ -1,10 +1,10 @@
-//! A simulated machine: a wall clock, a disk that outlives processes, and one process at a time, which is a whole `Node` on a
-//! runtime of its own.
+//! A simulated machine: a wall clock, a disk that outlives processes, and one process at a time, which is a whole
+//! `Node` on a runtime of its own.
 //!
 //! Guarantees: everything of a process runs on the thread of the simulation, on Tokio's paused clock; a crash drops the
-//! runtime with all its tasks and leaves of the disk what a power cut would. The log and the state engine are in memory;
-//! identity, lock and snapshot files are real files, which a crash leaves as they are. Leaves out: a power cut that takes
-//! files which were written and not synced.
+//! runtime with all its tasks and leaves of the disk what a power cut would. The log and the state engine are in
+//! memory; identity, lock and snapshot files are real files, which a crash leaves as they are. Leaves out: a power cut
+//! that takes files which were written and not synced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};

@@ -81,7 +81,8 @@ impl Measures {
     }
 }
 
-/// A percentile of the latencies at a machine, of the requests sent within these steps. Panics if fewer than five succeeded.
+/// A percentile of the latencies at a machine, of the requests sent within these steps. Panics if fewer than five
+/// succeeded.
 #[track_caller]
 pub(crate) fn latency(samples: &[Sample], place: MachineIndex, steps: Range<u64>, percentile: usize) -> u64 {
     let chosen = samples.iter().filter(|sample| sample.place == place && steps.contains(&sample.sent));

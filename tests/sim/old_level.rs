@@ -1,4 +1,5 @@
-//! Members that advertise an older format level than they know, so that a cluster stays at that level, as it does after an upgrade.
+//! Members that advertise an older format level than they know, so that a cluster stays at that level, as it does after
+//! an upgrade.
 //!
 //! Leaves out: the behaviour of older programs.
 

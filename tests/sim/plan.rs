@@ -90,7 +90,8 @@ pub(crate) enum Fault {
     Snapshot { place: MachineIndex },
     /// A compaction keeps `kept` revisions before the newest one that any client has seen.
     Compact { place: MachineIndex, kept: u64 },
-    /// An etcd client's request arrives, so the level is raised and an empty store takes revision 1. Only staged plans have it.
+    /// An etcd client's request arrives, so the level is raised and an empty store takes revision 1. Only staged plans
+    /// have it.
     FirstRevision { place: MachineIndex },
     /// Sets the quota of the prefix with this index in [`PREFIXES`], or removes it if `limit` is `None`.
     Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },

@@ -1,7 +1,8 @@
 //! A mirror and a feed.
 //!
-//! The feed is the product's, with a sink in memory that is slow and fails. The mirror's source is a function of the revision: each
-//! leader proposes its steps, some twice, and some with keys that no store accepts. `standby` runs the product's mirror.
+//! The feed is the product's, with a sink in memory that is slow and fails. The mirror's source is a function of the
+//! revision: each leader proposes its steps, some twice, and some with keys that no store accepts. `standby` runs the
+//! product's mirror.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +48,8 @@ pub(crate) fn source_write(revision: u64) -> (Bytes, Option<Bytes>) {
     (key.into(), (!revision.is_multiple_of(5)).then(|| revision.to_string().into()))
 }
 
-/// The next change that the operator makes: declare a sync that is missing, or, if `resumes`, resume one that is paused.
+/// The next change that the operator makes: declare a sync that is missing, or, if `resumes`, resume one that is
+/// paused.
 pub(crate) fn missing(mirrors: &Mirrors, resumes: bool) -> Option<MirrorChange> {
     // Never called: `run` replaces both.
     let url = "http://127.0.0.1:9";

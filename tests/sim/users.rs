@@ -1,7 +1,8 @@
 //! Users: HTTP requests with tokens and slow bodies, while roles, users and tokens change.
 //!
-//! Requests go through the product's router and service layer, without a socket. Tokens are issued through `Node`, because the
-//! API draws their secrets from the operating system. Leaves out: passwords, the expiry of JWTs, certificates, leases and locks.
+//! Requests go through the product's router and service layer, without a socket. Tokens are issued through `Node`,
+//! because the API draws their secrets from the operating system. Leaves out: passwords, the expiry of JWTs,
+//! certificates, leases and locks.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Fails a seed whose simulated time stops advancing.
 //!
-//! A task that spins never returns to the simulation, so another thread has to notice. That thread cannot stop the task: it
-//! reports the seed and exits the process.
+//! A task that spins never returns to the simulation, so another thread has to notice. That thread cannot stop the
+//! task: it reports the seed and exits the process.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -414,7 +414,8 @@ impl World {
         let has_work = |state: StateMachine| state.checkpointer().poll_work() == Some(Some(Work::Compaction));
         while let Some(behind) = self.machines.iter().find(|machine| machine.states().any(has_work)) {
             if self.now >= deadline {
-                let what = format!("machine {} still has some after {REMOVED_WITHIN} steps", behind.place);
+                let what =
+                    format!("machine {} still has compacted versions after {REMOVED_WITHIN} steps", behind.place);
                 return Err(Violation::new("compacted versions are removed", what));
             }
             self.step(false)?;

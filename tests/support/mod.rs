@@ -135,8 +135,8 @@ async fn start_single(front_end: FrontEnd) -> TestNode {
     node
 }
 
-/// A node that stays at format level 1 until a request needs more. A new cluster raises its level soon after bootstrap, but
-/// not after a restart.
+/// A node that stays at format level 1 until a request needs more. A new cluster raises its level soon after bootstrap,
+/// but not after a restart.
 pub(crate) async fn single_node_at_first_level() -> TestNode {
     let deadline = quorate::clock::now() + PATIENCE;
     loop {

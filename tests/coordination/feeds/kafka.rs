@@ -1,7 +1,7 @@
 //! Feeds to Kafka, against a stand-in for one broker.
 //!
-//! The stand-in speaks ApiVersions v3, Metadata v1 and Produce v3. It enforces two rules of Kafka's log: a batch may not
-//! exceed `max.message.bytes`, and a compacted topic rejects a batch that has a record without a key.
+//! The stand-in speaks ApiVersions v3, Metadata v1 and Produce v3. It enforces two rules of Kafka's log: a batch may
+//! not exceed `max.message.bytes`, and a compacted topic rejects a batch that has a record without a key.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

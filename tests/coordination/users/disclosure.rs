@@ -1,4 +1,5 @@
-//! What a caller may not read appears nowhere: not in status, alarms, metrics or refusals, and not on a node without a quorum.
+//! What a caller may not read appears nowhere: not in status, alarms, metrics or refusals, and not on a node without a
+//! quorum.
 
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ async fn an_unauthenticated_caller_gets_no_cluster_details_with_a_refusal() {
 
 #[tokio::test]
 async fn an_uncommitted_entry_that_enables_authentication_blocks_anonymous_requests() {
-    // The leader appends the entry only until it notices that its follower is gone, which a busy machine may let it do first.
+    // The leader appends the entry only until it notices that its follower is gone, which a busy machine may let it do
+    // first.
     for _ in 0..5 {
         let mut cluster = support::cluster(2).await;
         let leader = cluster.leader().await;

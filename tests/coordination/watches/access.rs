@@ -115,7 +115,8 @@ async fn a_snapshot_download_is_broken_off_when_its_user_is_removed() {
     assert!(rest.len() < 4 * MIB);
 }
 
-/// Takes the lock `l` as `holder`, and returns once `waiter` is queued for it. The task gives the status of the waiter's request.
+/// Takes the lock `l` as `holder`, and returns once `waiter` is queued for it. The task gives the status of the
+/// waiter's request.
 async fn queue_for_lock(http: &Http, holder: &str, waiter: &str) -> JoinHandle<u16> {
     let claim = json!({ "ttl_seconds": 600, "wait_seconds": 60 });
     assert_eq!(ask(http, holder, "POST", "/v1/locks/l", claim.clone()).await.0, 200);

@@ -1,8 +1,8 @@
 //! A gRPC client whose requests and replies are JSON, so that they can be generated, stored and compared as data.
 //!
-//! Fields have the names of the `.proto` files, and fields with default values are left out. Enums are numbers. Bytes are
-//! strings with one character per byte; in a request, `{"repeat": N}` stands for N bytes. An error is
-//! `{"error": "Code: text"}`.
+//! Fields have the names of the `.proto` files, and fields with default values are left out. Enums are numbers. Bytes
+//! are strings with one character per byte; in a request, `{"repeat": N}` stands for N bytes. An error is `{"error":
+//! "Code: text"}`.
 
 use std::sync::LazyLock;
 

@@ -1,7 +1,7 @@
 //! Runs the steps of a sequence against one server, etcd or Quorate.
 //!
-//! Replies are normalized only where two runs of etcd would differ too: ids, tokens, sizes, the time left of a lease, the
-//! order of a set, and how events are batched.
+//! Replies are normalized only where two runs of etcd would differ too: ids, tokens, sizes, the time left of a lease,
+//! the order of a set, and how events are batched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

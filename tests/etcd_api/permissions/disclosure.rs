@@ -1,7 +1,7 @@
 //! What the responses of every method disclose about the keys of other users.
 //!
-//! No response or error may hold a value, or a key that the request did not name, unless the caller may read that key. A
-//! request whose outcome depends on unreadable keys must be denied, and a denied request must leave nothing behind.
+//! No response or error may hold a value, or a key that the request did not name, unless the caller may read that key.
+//! A request whose outcome depends on unreadable keys must be denied, and a denied request must leave nothing behind.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +88,8 @@ fn key_requests(method: &str, secret: &Secret) -> Option<Vec<(Value, Needs)>> {
             .map(|(create, needs)| (json!({"create_request": create}), needs))
             .into(),
         "LeaseTimeToLive" => vec![(json!({"ID": lease, "keys": true}), Needs::Nothing)],
-        // The lease of a claim holds the lock already, and a key without a lease blocks it for good. So none of them waits.
+        // The lease of a claim holds the lock already, and a key without a lease blocks it for good. So none of them
+        // waits.
         "Lock" | "Campaign" => vec![(json!({"name": name, "lease": lease}), Needs::Nothing)],
         "Unlock" => vec![(json!({"key": key}), Needs::Nothing)],
         "Proclaim" | "Resign" => vec![(json!({"leader": leader}), Needs::Nothing)],

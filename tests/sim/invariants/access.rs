@@ -1,10 +1,11 @@
 //! No effect and no disclosure without permission.
 //!
-//! Guarantees: every committed change of users, of users' keys and every pause of a sync must match an open request that the model
-//! (`permissions`) authorizes. From format level 9 on that is judged at the command's position in the log. Below it, an admin
-//! request must be authorized at some point after its body was sent, and a write of keys needs its user's permission at its position
-//! and a token that was valid at some point after the body was sent. A read must be authorized at some point that is no older
-//! than its consistency level allows, and no older than the data that it returns. Leaves out: tokens, which the operator issues.
+//! Guarantees: every committed change of users, of users' keys and every pause of a sync must match an open request
+//! that the model (`permissions`) authorizes. From format level 9 on that is judged at the command's position in the
+//! log. Below it, an admin request must be authorized at some point after its body was sent, and a write of keys needs
+//! its user's permission at its position and a token that was valid at some point after the body was sent. A read must
+//! be authorized at some point that is no older than its consistency level allows, and no older than the data that it
+//! returns. Leaves out: tokens, which the operator issues.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,8 @@ pub(super) struct Access {
     revisions: BTreeMap<u64, (u64, u64)>,
     /// For each value: the number of entries up to the one that wrote it.
     values: BTreeMap<String, u64>,
-    /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in force.
+    /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in
+    /// force.
     enabled_at: BTreeMap<MachineIndex, (u64, u64)>,
     pub(super) events: AccessEvents,
 }

@@ -86,7 +86,7 @@ impl History {
                 Ok(())
             }
             End::Compacted(oldest) => {
-                Err(wrong(format!("{op:?} was told that {oldest} is the oldest, which is {}", reference.oldest())))
+                Err(wrong(format!("{op:?} got compaction at {oldest}, but it is at {}", reference.oldest())))
             }
             _ => Ok(()),
         }

@@ -1,4 +1,5 @@
-//! Replica verification never doubts a healthy replica, whatever crashes, partitions, compactions and snapshots there are.
+//! Replica verification never doubts a healthy replica, whatever crashes, partitions, compactions and snapshots there
+//! are.
 //!
 //! It is checked in runs that change no stored record, so any report of a difference is false. A corrupt file may be
 //! reported only on a machine whose disk was damaged.

@@ -1,8 +1,8 @@
 //! A mirror holds what its source held, and a feed delivers every change.
 //!
-//! Guarantees: after each command that may change it, the mirror's prefix is compared with the source at the mirror's revision. Each
-//! event of the feed is a committed change under its prefix, and follows the earlier changes of its key, unless a gap covers them.
-//! Leaves out: how soon, except at the end of a run.
+//! Guarantees: after each command that may change it, the mirror's prefix is compared with the source at the mirror's
+//! revision. Each event of the feed is a committed change under its prefix, and follows the earlier changes of its key,
+//! unless a gap covers them. Leaves out: how soon, except at the end of a run.
 
 use std::collections::BTreeSet;
 

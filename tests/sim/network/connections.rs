@@ -1,8 +1,8 @@
 //! A model of the TCP transport's connections, for directed runs. Seeds leave it off.
 //!
 //! Each peer and channel has a pool. A new connection takes two round trips and an intact link, and the next call
-//! continues an attempt that a call has abandoned. A call that ends without a response closes its connection. A firewall
-//! can make all connections *old*, and each then breaks when it is next used.
+//! continues an attempt that a call has abandoned. A call that ends without a response closes its connection. A
+//! firewall can make all connections *old*, and each then breaks when it is next used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

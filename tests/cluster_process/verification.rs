@@ -60,7 +60,7 @@ async fn stale_read(node: &Member, token: &str) -> Option<(u16, String)> {
     get(node, token, &format!("/v1/kv/{KEY}?consistency=stale")).await
 }
 
-/// Waits until a node reports about itself what is wanted.
+/// Waits until a node's own verification status satisfies `wanted`.
 async fn replica(node: &Member, token: &str, wanted: impl Fn(&ReplicaInfo) -> bool) -> ReplicaInfo {
     let own = async || {
         let reply: VerifyReply = serde_json::from_str(&get(node, token, "/v1/verify").await?.1).ok()?;
@@ -186,7 +186,7 @@ async fn diverge_revisions(node: &Member) {
     assert_eq!(response.status(), 200, "{:?}", response.text().await);
 }
 
-/// Writes whether [`KEY`] has the right value. The victim comes to another result.
+/// Writes whether [`KEY`] has the right value, so that the corrupt replica stores a different result.
 async fn diverge(node: &Member) {
     let txn = json!({
         "compare": [{"key": KEY, "target": "value", "op": "==", "value": VALUE}],
@@ -239,7 +239,7 @@ async fn an_encrypted_follower_is_repaired_on_demand_and_only_admins_see_the_key
 }
 
 #[apply(concurrent_test!)]
-async fn a_leader_gives_up_its_leadership_and_is_repaired_under_load() {
+async fn a_corrupt_leader_transfers_leadership_and_is_repaired_under_load() {
     let (mut cluster, victim) = with_wrong_value(Cluster::prepare(&Settings::default()).await).await;
     make_leader(&cluster, victim).await;
     let mut load = Load::start(&cluster.endpoints(), 4);
@@ -249,9 +249,9 @@ async fn a_leader_gives_up_its_leadership_and_is_repaired_under_load() {
     assert_eq!(repaired(&cluster.nodes[victim], "").await, [KEY]);
     await_log(&cluster.nodes[victim], "transferring leadership").await;
     load.acknowledged(50).await;
-    let told = load.stop().await;
+    let outcomes = load.stop().await;
     cluster.converged().await;
-    told.check(&cluster).await;
+    outcomes.check(&cluster).await;
 
     // The repair holds across a restart, also if the state is rebuilt from the snapshots.
     cluster.nodes[victim].kill();

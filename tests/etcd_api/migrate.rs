@@ -462,7 +462,7 @@ async fn users_keep_their_passwords_and_gain_no_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authentication_is_never_disabled_unasked() {
+async fn authentication_is_disabled_only_on_request() {
     let target = Target::new();
     let file = target.file("etcd.db", &with_users(false).snapshot());
     let (_, errors) = target.migrate(&file, &[]).exits_with(2);

@@ -4,6 +4,15 @@
 //! Every Rust file is parsed into tokens and a syntax tree, so comments, strings and line breaks cannot fool a rule. Each
 //! rule is also run on a deliberate violation, so a rule that stops matching fails too.
 
+#[path = "tidy/compat.rs"]
+mod compat;
+#[path = "tidy/cycles.rs"]
+mod cycles;
+#[path = "tidy/names.rs"]
+mod names;
+#[path = "tidy/surface.rs"]
+mod surface;
+
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -501,6 +510,7 @@ fn layers(source: &Source) -> Vec<Finding> {
         let lower =
             || MODULES.iter().map(|module| module.name).take_while(|name| *name != own).any(|name| name == used);
         let allowed = used == own
+            || source.re_exports_compat(mention)
             || (mention.in_test && lower())
             || module.may_use.contains(&"*")
             || module.may_use.iter().any(below);

@@ -22,9 +22,9 @@ const SECONDS: [f64; 16] =
 /// The values of the `method` label. Any other method is counted as `other`.
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
 
-/// The values of the `status` label. Any other status is counted as 0.
+/// The statuses whose counters are cached. That of any other is looked up each time.
 const STATUSES: [u16; 21] =
-    [200, 201, 304, 307, 400, 403, 404, 405, 408, 410, 412, 413, 429, 431, 500, 503, 504, 507, 409, 422, 0];
+    [200, 201, 304, 307, 400, 403, 404, 405, 408, 410, 412, 413, 429, 431, 500, 503, 504, 507, 409, 422, 401];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
@@ -156,11 +156,15 @@ impl ApiMetrics {
         let route = route.unwrap_or(self.routes.len());
         let last = METHODS.len() - 1;
         let method = METHODS[..last].iter().position(|known| *known == method.as_str()).unwrap_or(last);
-        let known = STATUSES.iter().position(|known| *known == status.as_u16()).unwrap_or(STATUSES.len() - 1);
-        let handle = &self.handles[(route * METHODS.len() + method) * STATUSES.len() + known];
         let labels =
-            || RequestLabels { route: label(self.routes, route), method: METHODS[method], status: STATUSES[known] };
-        handle.get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();
+            RequestLabels { route: label(self.routes, route), method: METHODS[method], status: status.as_u16() };
+        let look_up = || self.requests.get_or_create_owned(&labels);
+        match STATUSES.iter().position(|known| *known == labels.status) {
+            Some(known) => {
+                self.handles[(route * METHODS.len() + method) * STATUSES.len() + known].get_or_init(look_up).inc()
+            }
+            None => look_up().inc(),
+        };
         self.durations[route].observe(took.as_secs_f64());
     }
 }
@@ -168,4 +172,18 @@ impl ApiMetrics {
 /// The `route` label for an index into `routes`; one past the end stands for a path without a route.
 fn label(routes: &[&'static str], route: usize) -> &'static str {
     routes.get(route).copied().unwrap_or("unknown")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_status_is_counted_under_its_own_label() {
+        let metrics = ApiMetrics::for_routes(&mut Registry::default(), &["/a"]);
+        for status in 200..600 {
+            metrics.answered(Some(0), &Method::GET, StatusCode::from_u16(status).unwrap(), Duration::ZERO);
+            assert_eq!(metrics.requests.get_or_create(&RequestLabels { route: "/a", method: "GET", status }).get(), 1);
+        }
+    }
 }

@@ -239,6 +239,27 @@ async fn below_format_level_9_the_error_says_what_to_do() {
 }
 
 #[tokio::test]
+async fn a_denied_lock_or_campaign_is_audited_as_a_denial() {
+    let node = support::single_node().await;
+    let (http, admin) = (Http::new(&node.url), format!("Bearer {}", enable_auth(&node.url).await));
+    let send = async |method, path, token: &str, body: &'static str| {
+        http.send(method, path, &[("authorization", token)], body).await.text().await.unwrap()
+    };
+    let ada = r#"{"name": "ada", "password": "secret password"}"#;
+    send("POST", "/v3/auth/user/add", &admin, ada).await;
+    let session: Value = serde_json::from_str(&send("POST", "/v3/auth/authenticate", &admin, ada).await).unwrap();
+    for path in ["/v3/lock/lock", "/v3/election/campaign"] {
+        let response = send("POST", path, session["token"].as_str().unwrap(), r#"{"name": "YQ=="}"#).await;
+        assert!(response.contains("permission denied"), "{response}");
+    }
+    let log = send("GET", "/v1/audit", &admin, "").await;
+    let records = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let denied: Vec<_> =
+        records.filter(|record| record["status"] == 403).map(|record| record["request"].clone()).collect();
+    assert_eq!(denied, ["v3lockpb.Lock/Lock", "v3electionpb.Election/Campaign"], "{log}");
+}
+
+#[tokio::test]
 async fn calls_are_authenticated_audited_and_counted() {
     let node = support::single_node().await;
     let (anonymous, token) = (connect(&node.url), enable_auth(&node.url).await);

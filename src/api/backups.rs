@@ -29,7 +29,7 @@ const BODY_BYTES_MAX: usize = 1_024;
 /// As known to this node and the members that it is in contact with. Shows how far each archive reaches, how much data
 /// would be lost, and why a node fails to archive.
 #[utoipa::path(get, path = "/v1/backups", tag = "operations", responses(
-    (status = 200, description = "all places", body = BackupsReply),
+    (status = 200, description = "all backup targets", body = BackupsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -41,9 +41,9 @@ pub(super) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Fai
 
 /// Get a backup target
 #[utoipa::path(get, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "its name in the configuration"),
+    ("name" = String, Path, description = "the name of the backup target"),
 ), responses(
-    (status = 200, description = "the place", body = BackupInfo),
+    (status = 200, description = "the backup target", body = BackupInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
@@ -107,7 +107,7 @@ pub(super) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Resul
 /// `{}` changes nothing. The result is tested like a new target. In a cluster restored from a backup, any change, even
 /// `{}`, resumes archiving into a folder of this cluster.
 #[utoipa::path(patch, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "its name"),
+    ("name" = String, Path, description = "the name of the backup target"),
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
     ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
         respond"),
@@ -132,7 +132,7 @@ pub(super) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Resu
 ///
 /// Only for targets added through the API. Archiving stops; the archive is kept.
 #[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "its name"),
+    ("name" = String, Path, description = "the name of the backup target"),
     ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -187,7 +187,7 @@ async fn change(
 /// In addition to the schedule. The node that archives takes a snapshot and uploads it in the background. `GET` shows
 /// when it is complete.
 #[utoipa::path(post, path = "/v1/backups/{name}/run", tag = "operations", params(
-    ("name" = String, Path, description = "its name in the configuration"),
+    ("name" = String, Path, description = "the name of the backup target"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 202, description = "the full backup was requested", body = BackupRunReply),

@@ -39,7 +39,7 @@ fn text(content_type: HeaderValue, body: impl Into<Body>) -> Response {
 
 /// Check liveness
 #[utoipa::path(get, path = "/healthz", tag = "operations", responses(
-    (status = 200, description = "it does", body = String, content_type = "text/plain"),
+    (status = 200, description = "the process is running", body = String, content_type = "text/plain"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
@@ -57,7 +57,7 @@ pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response,
 #[utoipa::path(get, path = "/readyz", tag = "operations", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
-    (status = 200, description = "they are", body = String, content_type = "text/plain"),
+    (status = 200, description = "the node can serve linearizable requests", body = String, content_type = "text/plain"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready, with the reason",
         body = Problem, content_type = "application/problem+json"),
@@ -105,7 +105,7 @@ fn metrics_response(call: &Call, metrics: String) -> Response {
     ("Quorate-Timeout" = Option<String>, Header,
         description = "how long to wait for the file to be made; 60s by default"),
 ), responses(
-    (status = 200, description = "the file", body = RawBytes, content_type = "application/octet-stream"),
+    (status = 200, description = "the snapshot file", body = RawBytes, content_type = "application/octet-stream"),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),

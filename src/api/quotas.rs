@@ -46,7 +46,7 @@ pub(super) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Fail
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "it holds", body = QuotaInfo),
+    (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
@@ -103,7 +103,7 @@ pub(super) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failur
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = SetQuotaRequest), responses(
     BodyErrorResponses,
-    (status = 200, description = "it holds", body = QuotaInfo),
+    (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \

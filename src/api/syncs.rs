@@ -98,7 +98,7 @@ pub(super) async fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failu
 
 /// Get a sync
 #[utoipa::path(get, path = "/v1/syncs/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "which"),
+    ("name" = String, Path, description = "the name of the sync"),
 ), responses(
     (status = 200, description = "the current state on this node", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
@@ -164,7 +164,7 @@ pub(super) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Respo
 ///
 /// Like `promote`: the keys are kept and become writable. A sink receives no more events.
 #[utoipa::path(delete, path = "/v1/syncs/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "which"),
+    ("name" = String, Path, description = "the name of the sync"),
     ("if_paused" = Option<bool>, Query, description = "only if the sync is paused; this is how a switchover is rolled back"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
@@ -196,7 +196,7 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 /// leader's `trouble` has the reason. `promote` ends the sync without the changes that have not arrived: use it when
 /// the source is lost.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
-    ("name" = String, Path, description = "which"),
+    ("name" = String, Path, description = "the name of the sync"),
     ("order" = String, Path, description = "pause, resume, verify, switch or promote"),
     ("force" = Option<bool>, Query, description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),

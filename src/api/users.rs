@@ -149,7 +149,7 @@ fn user_info(name: &str, user: &User) -> UserInfo {
 
 /// List users
 #[utoipa::path(get, path = "/v1/auth/users", tag = "users", responses(
-    (status = 200, description = "by name", body = UsersReply),
+    (status = 200, description = "sorted by name", body = UsersReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -220,7 +220,7 @@ pub(super) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Fail
 
 /// List roles
 #[utoipa::path(get, path = "/v1/auth/roles", tag = "users", responses(
-    (status = 200, description = "by name", body = RoleDetailsReply),
+    (status = 200, description = "sorted by name", body = RoleDetailsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -300,7 +300,7 @@ fn token_info(id: String, token: Token) -> TokenInfo {
 ///
 /// Your own; an administrator sees all.
 #[utoipa::path(get, path = "/v1/auth/tokens", tag = "users", responses(
-    (status = 200, description = "without their secrets", body = TokensReply),
+    (status = 200, description = "the tokens, without their secrets", body = TokensReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]

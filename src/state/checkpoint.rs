@@ -222,7 +222,7 @@ pub(super) enum LayerError {
     #[error(transparent)]
     Engine(#[from] Error),
     /// A record has the id of another, or follows a newer version of its key.
-    #[error("revision {revision} of {} is not newer than what came before", key.escape_ascii())]
+    #[error("revision {revision} of {} is not newer than the previous revision", key.escape_ascii())]
     NotNewer { key: Bytes, revision: Revision },
 }
 

@@ -138,7 +138,7 @@ fn check_key(key: &[u8], found: &[u8], record_id: RecordId) -> Result<(), Error>
         return Ok(());
     }
     let (revision, key, found) = (record_id.revision, key.escape_ascii(), found.escape_ascii());
-    Err(Error::Damaged(format!("revision {revision} should be of {key}, but is of {found}")))
+    Err(Error::Damaged(format!("revision {revision} should have the key {key}, but has {found}")))
 }
 
 /// The chain of a key's versions up to a revision, to which the next version can be appended.
@@ -217,8 +217,14 @@ mod tests {
     #[test]
     fn a_missing_record_and_a_record_of_another_key_are_corruption() {
         let (engine, chain) = history(5);
-        assert_eq!(corruption_message(record(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
-        assert_eq!(corruption_message(meta(&engine, b"l", record_id(2))), "revision 2 should be of l, but is of k");
+        assert_eq!(
+            corruption_message(record(&engine, b"l", record_id(2))),
+            "revision 2 should have the key l, but has k"
+        );
+        assert_eq!(
+            corruption_message(meta(&engine, b"l", record_id(2))),
+            "revision 2 should have the key l, but has k"
+        );
         engine.commit(vec![Write::Delete(StorageKey::Record(record_id(4)).encode().into())]).unwrap();
         assert_eq!(corruption_message(record(&engine, b"k", record_id(4))), "revision 4 of k is missing");
         let lost = (1..5).any(|at| search(&engine, b"k", &chain, Revision::new(at)).is_err());

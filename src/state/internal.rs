@@ -77,7 +77,10 @@ pub(super) fn targets(space: &RecordSpace, at: InternalRevision) -> Result<Targe
     let mut declared = Vec::new();
     for (key, declaration) in page(space, &[TARGET], None, at, usize::MAX)? {
         let name = String::from_utf8(key[1..].to_vec());
-        declared.push((name.map_err(|error| Error::Damaged(format!("a declared name: {error}")))?, declaration));
+        declared.push((
+            name.map_err(|error| Error::Damaged(format!("the name of a backup target: {error}")))?,
+            declaration,
+        ));
     }
     Ok(declared.into_iter().collect())
 }

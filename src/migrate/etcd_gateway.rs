@@ -157,7 +157,7 @@ struct Event {
 impl Event {
     fn read(&self) -> Result<Option<EtcdChange>, Error> {
         let was_leased = match &self.prev_kv {
-            Some(before) => number(&before.lease)? != 0,
+            Some(before) => before.is_leased()?,
             None => false,
         };
         let EtcdKey { key, value, is_leased } = self.kv.read()?;
@@ -192,8 +192,13 @@ fn bytes(text: &str) -> Result<Bytes, Error> {
 }
 
 impl KeyValue {
+    fn is_leased(&self) -> Result<bool, Error> {
+        // A client can choose a negative id.
+        Ok(number(self.lease.strip_prefix('-').unwrap_or(&self.lease))? != 0)
+    }
+
     fn read(&self) -> Result<EtcdKey, Error> {
-        Ok(EtcdKey { key: bytes(&self.key)?, value: bytes(&self.value)?, is_leased: number(&self.lease)? != 0 })
+        Ok(EtcdKey { key: bytes(&self.key)?, value: bytes(&self.value)?, is_leased: self.is_leased()? })
     }
 }
 
@@ -406,5 +411,16 @@ impl EtcdChanges {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_with_a_negative_lease_id_is_leased() {
+        let record: KeyValue = serde_json::from_str(r#"{"key": "YQ==", "lease": "-9223372036854775808"}"#).unwrap();
+        assert!(record.read().unwrap().is_leased);
     }
 }

@@ -127,7 +127,7 @@ const MODULES: &[Module] = &[
         ],
         crates: &["jsonwebtoken", "argon2", "bcrypt"],
     },
-    Module { name: "wire", may_use: &["types", "codec", "state", "node"], crates: &["utoipa"] },
+    Module { name: "wire", may_use: &["types", "codec"], crates: &["utoipa"] },
     Module {
         name: "api",
         // Of storage only two types that appear in the interfaces of `state` and `node`.

@@ -26,7 +26,7 @@ impl Client {
             match tokio::time::timeout(CHUNK_TIMEOUT, response.chunk()).await {
                 Ok(Ok(chunk)) => Ok(chunk.map(|chunk| (chunk, response))),
                 Ok(Err(error)) => Err(broken(format!("download was interrupted: {error}"))),
-                Err(_) => Err(broken("stood still".to_owned())),
+                Err(_) => Err(broken("download has stalled".to_owned())),
             }
         }))
     }

@@ -41,8 +41,7 @@ impl<'de> Deserialize<'de> for SyncSettings {
         spelling::to_canonical(&mut block).map_err(|error| wrong(error.to_string()))?;
         let declaration =
             SyncDeclaration::deserialize(Value::Object(block)).map_err(|error| wrong(error.to_string()))?;
-        // Building the command validates the declaration.
-        declaration.add(&name, false, false).map_err(|invalid| wrong(invalid.detail))?;
+        declaration.check().map_err(|invalid| wrong(invalid.detail))?;
         Ok(Self { name, declaration })
     }
 }

@@ -225,9 +225,8 @@ pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output: Send> + Send 
     tasks.spawn(task.map(drop).boxed());
 }
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use HostGuard as Entered;
+pub use crate::compat::names::host::*;
 
 #[cfg(test)]
 mod tests {

@@ -49,6 +49,7 @@ pub mod client;
 pub mod clock;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod codec;
+mod compat;
 #[cfg_attr(not(quorate_internal_docs), doc(hidden))]
 pub mod config;
 mod console;
@@ -91,6 +92,6 @@ pub mod wire;
 pub mod workload;
 
 #[doc(hidden)]
-pub use latest_value as watch;
+pub use crate::compat::names::root::*;
 #[doc(hidden)]
 pub use sync::{keep_feeds, keep_mirrors};

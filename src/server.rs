@@ -99,9 +99,8 @@ pub use crate::{
     tls::{NodeTls, TlsFiles},
 };
 
-// The names of earlier releases.
 #[doc(hidden)]
-pub use self::{AuditConfig as Audit, ServerOptions as Extras};
+pub use crate::compat::names::server::*;
 
 /// The configuration of a member.
 #[derive(Debug, Clone)]
@@ -305,7 +304,7 @@ impl Server {
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
             server.node.watch_certificates(tls.clone());
-            host::spawn(&server.clients, tls.clone().follow_files(stop_clients.clone()));
+            host::spawn(&server.clients, tls.clone().reload_on_change(stop_clients.clone()));
         }
         if let Some(rotation) = rotation {
             server.metrics.register(|registry| rotation.register(registry));
@@ -439,23 +438,5 @@ impl Server {
         self.stop_raft_thread.cancel();
         self.raft_thread.close();
         self.raft_thread.wait().await;
-    }
-}
-
-// The method names of earlier releases.
-impl Server {
-    #[doc(hidden)]
-    pub fn make_known(&self, here: AdvertisedLocation) {
-        self.advertise(here);
-    }
-
-    #[doc(hidden)]
-    pub fn keep_history(&self, history: History) {
-        self.start_auto_compaction(history);
-    }
-
-    #[doc(hidden)]
-    pub async fn hand_over(&self) {
-        self.step_down().await;
     }
 }

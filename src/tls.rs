@@ -24,9 +24,8 @@ pub use node::{NodeTls, TlsFiles};
 pub(crate) use pem::ignored_certificates;
 pub use stream::Stream;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{CertificateAuthority as Authority, IssuedCertificate as Issued, remedy as what_to_do};
+pub use crate::compat::names::tls::*;
 
 /// The error message if [`has_roots`] is false.
 pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \

@@ -147,9 +147,6 @@ const MODULES: &[Module] = &[
             "node",
             "service",
             "wire",
-            // Only to re-export them under their old paths.
-            "listener::serve",
-            "listener::serve_with",
         ],
         crates: &["axum", "http", "utoipa"],
     },
@@ -175,10 +172,9 @@ const MODULES: &[Module] = &[
     },
     Module { name: "console", may_use: &[], crates: &["axum", "http", "rust_embed"] },
     Module { name: "listener", may_use: &["host", "net", "tls", "api", "etcd", "console"], crates: &["axum", "http"] },
-    // `migrate::etcd_gateway` only to re-export its types under their old paths.
     Module {
         name: "client",
-        may_use: &["types", "codec", "host", "clock", "tls", "wire", "migrate::etcd_gateway"],
+        may_use: &["types", "codec", "host", "clock", "tls", "wire"],
         crates: &["reqwest", "http"],
     },
     Module {
@@ -249,6 +245,7 @@ const MODULES: &[Module] = &[
     },
     Module { name: "config", may_use: &["*"], crates: &["clap"] },
     Module { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "clap_mangen", "anyhow", "indicatif"] },
+    Module { name: "compat", may_use: &["*"], crates: &["clap"] },
     Module { name: "main", may_use: &["*"], crates: &["clap", "anyhow", "mimalloc"] },
     Module { name: "lib", may_use: &["*"], crates: &[] },
 ];
@@ -541,8 +538,7 @@ fn crates(source: &Source) -> Vec<Finding> {
 
 /// The HTTP front end reaches the node only through `service`, so that it cannot bypass authorization.
 fn front_ends(source: &Source) -> Vec<Finding> {
-    // The public constructor `Api::new` takes a node, and only hands it to a service.
-    if !matches!(source.module(), Some("api" | "etcd")) || source.path == "src/api/compat.rs" {
+    if !matches!(source.module(), Some("api" | "etcd")) {
         return Vec::new();
     }
     let reaches_node = |mention: &&Mention| {
@@ -909,7 +905,7 @@ mod violations {
         check(front_ends, "src/api/users.rs", code, &[2, 4]);
         check(front_ends, "src/api/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
         check(front_ends, "src/api/users.rs", "use crate::node::NodeStatus;\nfn f(a: A) { a.node.get(); }", &[]);
-        check(front_ends, "src/api/compat.rs", code, &[]);
+        check(front_ends, "src/compat/api.rs", code, &[]);
         check(front_ends, "src/service/users.rs", code, &[]);
     }
 

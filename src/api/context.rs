@@ -83,24 +83,6 @@ impl Api {
         &self.0.origins
     }
 
-    /// The earlier name of [`Self::set_jwt_keys`].
-    #[doc(hidden)]
-    pub fn sign_in_by(&self, keys: JwtKeys) {
-        self.set_jwt_keys(keys);
-    }
-
-    /// The earlier name of [`Self::set_setup_secret`].
-    #[doc(hidden)]
-    pub fn set_up_by(&self, secret: SetupSecret) {
-        self.set_setup_secret(secret);
-    }
-
-    /// The earlier name of [`Self::set_rate_limit`].
-    #[doc(hidden)]
-    pub fn bound_rates(&self, per_second: u32) {
-        self.set_rate_limit(per_second);
-    }
-
     /// Sets the token that ends watches and other endless responses.
     pub(crate) fn set_shutdown_token(&self, shutdown: &CancellationToken) {
         let _ = self.0.closing.set(shutdown.clone());

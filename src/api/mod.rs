@@ -12,7 +12,6 @@ mod browse;
 mod call;
 mod cluster;
 mod compaction;
-mod compat;
 mod config;
 mod context;
 mod convert;
@@ -67,8 +66,6 @@ pub(crate) use probes::ProbeFrontEnd;
 pub(crate) use raw_response::{replace_bare_response, too_many_connections};
 
 #[doc(hidden)]
-pub use crate::listener::{serve, serve_with};
+pub use crate::compat::names::api::*;
 pub(crate) use crate::service::OverloadReason;
 pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};
-#[doc(hidden)]
-pub use crate::wire as model;

@@ -9,7 +9,6 @@
 //! its size limit. `service` decides what is recorded, and `node` copies it off-site.
 
 mod chain;
-mod compat;
 mod files;
 mod log;
 mod record;
@@ -21,8 +20,5 @@ pub use log::{AuditLog, FOLDER};
 pub use record::{KeyAccess, Record, first_seq};
 pub(crate) use search::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition, TIME_MS_MAX};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    ChainError as Fault, ChainVerifier as Chain, KeyAccess as Access, ReadPosition as Place, first_seq as number,
-};
+pub use crate::compat::names::audit::*;

@@ -372,9 +372,8 @@ async fn copy_reencrypted(
     Ok(transfer::store_again(to, cluster, object, &file.0, reseal.recipients).await?)
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{CopySummary as Copied, ReencryptOptions as Reseal};
+pub use crate::compat::names::backup_copy::*;
 
 #[cfg(test)]
 mod tests;

@@ -396,9 +396,8 @@ fn ongoing_failure(
     Some((before.map_or(now, |(since, _)| since), error.to_string()))
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{ArchiveHealth as Health, Maintainer as Caretaker, MaintenanceSettings as Care};
+pub use crate::compat::names::backup_maintenance::*;
 
 #[cfg(test)]
 mod tests;

@@ -215,9 +215,8 @@ impl Manifest {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{ManifestPosition as Place, ManifestState as State};
+pub use crate::compat::names::backup_manifest::*;
 
 #[cfg(test)]
 mod tests {

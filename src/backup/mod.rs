@@ -45,6 +45,5 @@ pub mod verify;
 #[cfg(test)]
 use tests::{faults, sample};
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{maintenance as care, point_in_time as times, report as proof};
+pub use crate::compat::names::backup::*;

@@ -429,9 +429,8 @@ pub(crate) fn revision_max_of(catalogue: &Catalogue) -> Revision {
     Revision::new(newest.get().saturating_add(made))
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{PointInfo as Mark, RestorePoint as Target};
+pub use crate::compat::names::backup_plan::*;
 
 #[cfg(test)]
 mod tests;

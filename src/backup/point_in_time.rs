@@ -151,6 +151,5 @@ impl TimeLocator {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::ClockAnomaly as Astray;
+pub use crate::compat::names::backup_point_in_time::*;

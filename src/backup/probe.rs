@@ -129,9 +129,8 @@ fn probe_error(repository: &Repository, right: &'static str, error: StoreError) 
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::ProbeResult as Probed;
+pub use crate::compat::names::backup_probe::*;
 
 #[cfg(test)]
 mod tests {

@@ -280,9 +280,8 @@ async fn delete(repository: &Repository, names: Vec<String>, dry_run: bool) -> R
     deleting.buffer_unordered(DELETES_AT_ONCE).try_collect().await
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{PruneOptions as How, PruneSummary as Pruned};
+pub use crate::compat::names::backup_prune::*;
 
 #[cfg(test)]
 mod tests;

@@ -532,9 +532,8 @@ impl ScratchReplay {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{ReplaySummary as Reached, ScratchReplay as Trial};
+pub use crate::compat::names::backup_rebuild::*;
 
 #[cfg(test)]
 mod tests;

@@ -204,9 +204,8 @@ pub async fn newest(
     read(repository, &newest.name).await
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{ReportKind as ProofKind, ReportSummary as Told, StoredReport as Proof};
+pub use crate::compat::names::backup_report::*;
 
 #[cfg(test)]
 mod tests {

@@ -630,9 +630,8 @@ async fn abort_upload(mut upload: Box<dyn MultipartUpload>, object: String) {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::ObjectInfo as Listed;
+pub use crate::compat::names::backup_repository::*;
 
 #[cfg(test)]
 mod tests {

@@ -167,9 +167,8 @@ fn period(reason: Reason, millis: u64) -> (i64, u32) {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{RetentionPlan as Plan, RetentionPolicy as Keep};
+pub use crate::compat::names::backup_retention::*;
 
 #[cfg(test)]
 mod tests {

@@ -348,9 +348,8 @@ impl<R: Read> Read for OpenReader<R> {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::SealSummary as Sealed;
+pub use crate::compat::names::backup_seal::*;
 
 #[cfg(test)]
 mod tests {

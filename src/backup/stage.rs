@@ -422,6 +422,5 @@ impl Iterator for Steps {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::StagedFiles as Staged;
+pub use crate::compat::names::backup_stage::*;

@@ -174,9 +174,8 @@ pub fn redacted(url: &str) -> String {
     address::redacted(url)
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::StoreProvider as Stores;
+pub use crate::compat::names::backup_target::*;
 
 /// Adds each default whose option is not set under any of its names.
 pub(crate) fn add_default_options(options: &mut Options, defaults: &Options) {

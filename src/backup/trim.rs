@@ -189,9 +189,8 @@ async fn trim_chain(
     Ok(TrimSummary { removed, left: all - removed })
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::TrimSummary as Trimmed;
+pub use crate::compat::names::backup_trim::*;
 
 #[cfg(test)]
 mod tests;

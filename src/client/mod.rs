@@ -16,7 +16,6 @@ mod error;
 mod kv;
 mod leases;
 mod legacy;
-mod old_names;
 mod options;
 mod quotas;
 mod series;
@@ -46,12 +45,9 @@ pub use watch::WatchOptions;
 #[doc(inline)]
 pub use crate::tls::ClientTls;
 
-// The names of earlier releases.
 #[doc(hidden)]
-pub use self::{Response as Answer, SyncAction as SyncOrder, old_names::Lasting};
+pub use crate::compat::names::client::*;
 
-#[doc(hidden)]
-pub use crate::migrate::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey, EtcdPage};
 pub(crate) use call::root_cause;
 
 use credentials::{CredentialSource, Credentials};

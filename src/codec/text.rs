@@ -72,9 +72,8 @@ pub fn read_in_part(bytes: &[u8]) -> Cow<'_, str> {
     }
 }
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use TextError as NoText;
+pub use crate::compat::names::codec_text::*;
 
 #[cfg(test)]
 mod tests {

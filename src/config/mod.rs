@@ -22,6 +22,8 @@ use std::time::Duration;
 
 pub(crate) use crate::backup::credentials::read as credentials;
 pub use crate::codec::secret::unquote as bare;
+#[doc(hidden)]
+pub use crate::compat::names::config::*;
 pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
@@ -29,8 +31,6 @@ pub(crate) use example::example;
 pub use settings::Settings;
 pub(crate) use settings::{syntax_hint, without_values};
 pub use sync::SyncSettings;
-#[doc(hidden)]
-pub use values::HistoryRetention as Kept;
 pub use values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
     InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
@@ -42,7 +42,7 @@ use self::error::invalid;
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
-use crate::server::Audit;
+use crate::server::AuditConfig;
 use crate::service::{SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
 use crate::tls::TlsFiles;
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
@@ -207,7 +207,7 @@ pub struct ServeConfig {
     /// The rate limit per client, in requests per second.
     pub client_rate_max: Option<u32>,
     /// The audit log.
-    pub audit: Audit,
+    pub audit: AuditConfig,
     /// The format of the log on standard error.
     pub log_format: LogFormat,
     /// Requests that take this long are logged; zero disables that.
@@ -277,7 +277,7 @@ impl ServeConfig {
                 .client_rate_max
                 .map(|rate| between("client_rate_max", rate, 1, RATE_MAX))
                 .transpose()?,
-            audit: Audit {
+            audit: AuditConfig {
                 rules: settings.audit.clone().unwrap_or_default().0,
                 bytes_max: checked!(settings.audit_bytes, AUDIT_BYTES_DEFAULT, AUDIT_BYTES_MIN, Size(u64::MAX), size)?
                     .0,

@@ -48,9 +48,8 @@ pub(super) fn from_file<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Pat
     text.map(|text| expand_home(unquote_unless_exists(&text).into())).transpose().map_err(D::Error::custom)
 }
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{expand_home as at_home, unquote_unless_exists as named};
+pub use crate::compat::names::config_paths::*;
 
 #[cfg(test)]
 mod tests {

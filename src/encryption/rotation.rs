@@ -82,12 +82,6 @@ impl Rotation {
         }
     }
 
-    /// The former name of [`Self::run`].
-    #[doc(hidden)]
-    pub async fn follow(self, stop: CancellationToken) {
-        self.run(stop).await;
-    }
-
     /// Returns whether a new key was activated. Cancellation does not wait for a key command, but does wait for a write
     /// of the keyring.
     async fn reload(&mut self, stop: &CancellationToken) -> Result<bool, Box<dyn Error + Send + Sync>> {

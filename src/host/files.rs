@@ -145,9 +145,8 @@ impl Drop for Connection {
     }
 }
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{ConnectionKind as Guest, ReservedFiles as Kept, client_connection_capacity as room_for_clients};
+pub use crate::compat::names::host_files::*;
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,6 @@ mod context;
 mod datadir;
 mod facade;
 mod kv;
-mod legacy;
 mod lifecycle;
 mod membership;
 mod mirrors;
@@ -34,6 +33,8 @@ use std::sync::{Arc, OnceLock};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
+#[doc(hidden)]
+pub use crate::compat::names::node::*;
 pub use alarms::Alarm;
 pub use archiving::{
     ArchiveConfig, ArchivedPosition, ArchivedSnapshot, ArchivingFailure, BackupChange, BackupChangeOptions,
@@ -41,12 +42,6 @@ pub use archiving::{
     VerificationStatus,
 };
 pub(crate) use archiving::{ArchivePoint, ArchiveWindows};
-#[doc(hidden)]
-pub use archiving::{
-    ArchivedPosition as Archived, ArchivedSnapshot as Full, ArchivingFailure as Trouble,
-    BackupChangeResult as BackupChanged, BackupTargetStatus as PlaceStatus, DeclarationParser as Declare,
-    DrillSettings as DrillOrder, Tried, VerificationStatus as Proofs,
-};
 pub(crate) use auth::admin_recovery;
 pub use changes::{ChangeBatch, KeyChange, WatchError, WatchSpec, Watcher};
 pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, SetUpdate, WatchSet};
@@ -91,16 +86,6 @@ pub use verify::{
     VerifyPhase, VerifyProgress,
 };
 pub(crate) use verify::{DigestScope, ScrubSpeed};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AdvertisedAddress as Said, AdvertisedLocation as Whereabouts, BootstrapError as FormingError, ChangeBatch as Found,
-    ChangeOutcome as Changed, FormatLevels as Levels, MirrorRetention as Held, PeerLatency as Neighbour,
-    RecoverOptions as Founding, RecoverySource as Opened, RestoreDirectory as Emptied, RestoredCluster as Restored,
-    SourceStatus as SourceSeen, TransferOutcome as Moved, UnfinishedRecovery as Unfinished, ViewSource as Source,
-    WatchError as Lost, WatchSpec as Wanted, Watcher as Follower,
-};
 
 use self::auth::AuthState;
 use self::cluster::format_level::FormatLevel;

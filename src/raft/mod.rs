@@ -61,15 +61,5 @@ pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    background::lower_thread_priority as stand_back,
-    leader_transfer::LeaderTransferError as MoveError,
-    recover::{
-        EntryCounts as Counted, InitialMember as Founder, RecoverError as RefoundError, Recovered as Refounded,
-        RevisionBump as Raise, create_cluster as found, recover as refound,
-    },
-    replication::lost_entries::LostEntries as Forgetful,
-    store::startup::StartupError as RecoveryError,
-};
+pub use crate::compat::names::raft::*;

@@ -5,7 +5,6 @@
 
 mod auth;
 mod committed;
-mod compat;
 mod open;
 mod outage;
 mod peers;

@@ -37,7 +37,7 @@ impl KeyService {
         }
         let idempotency_key = idempotency_key.map(|id| RequestId { key: caller.scoped_idempotency_key(&id.key), ..id });
         if keeps_level && (idempotency_key.is_some() || txn.is_extended() || txn.uses_lease()) {
-            self.context.node.require_level(Level::OUTCOMES.max(Level::WIDE_TXNS))?;
+            self.context.node.require_level(Level::STORED_RESPONSES.max(Level::EXTENDED_TXNS))?;
         }
         if txn.grants_large_lease_id() {
             // A member of an earlier release could neither renew nor revoke such a lease.

@@ -15,7 +15,6 @@ mod checkpoint;
 mod command;
 mod compaction;
 mod compare;
-mod compat;
 mod config;
 mod copies;
 mod cost;
@@ -119,10 +118,5 @@ pub use users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_
 pub use view::{Digest, Page, RangeRead, StateView, ViewError};
 pub(crate) use view_query::{QueryBudget, QueryError, QueryResult};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    CheckpointWork as Work, ComparisonProgress as Comparing, ComparisonResult as Compared, ExtendedState as Later,
-    KeySpan as Keys, MirrorProgress as Progress, MirrorRejection as MirrorRefusal, Permission as Right,
-    RemovedRecords as Removed,
-};
+pub use crate::compat::names::state::*;

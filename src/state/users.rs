@@ -210,13 +210,6 @@ impl Users {
         self.0.is_on
     }
 
-    /// The earlier name of [`Self::auth_enabled`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn are_asked(&self) -> bool {
-        self.auth_enabled()
-    }
-
     /// Whether any claim mapping exists.
     pub(crate) fn has_claim_mappings(&self) -> bool {
         let mut from_prefix = self.0.users.range::<str, _>((Bound::Included(UserName::CLAIM_PREFIX), Bound::Unbounded));

@@ -58,13 +58,6 @@ impl Error {
         let Self::Io { source, .. } = self else { return false };
         source.raw_os_error().is_some_and(|code| RESOURCE_ERRORS.iter().any(|errno| errno.raw_os_error() == code))
     }
-
-    /// Former name of [`Self::is_resource_error`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_shortage(&self) -> bool {
-        self.is_resource_error()
-    }
 }
 
 /// One write of a batch.

@@ -29,8 +29,5 @@ pub(crate) use sled::{allocated_bytes, largest_page_bytes};
 pub use spill::Spill;
 pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    LinkedFile as Linked, LogChunk as Chunk, LogOrigin as Origin, LoggedValue as Logged, ValueOwner as Owner,
-};
+pub use crate::compat::names::storage::*;

@@ -248,12 +248,6 @@ impl Spill {
         }
     }
 
-    /// Former name of [`Self::maintain`].
-    #[doc(hidden)]
-    pub fn tend(&self) {
-        self.maintain();
-    }
-
     /// Ignores the free disk space.
     #[cfg(test)]
     pub(crate) fn without_reserve(self) -> Self {

@@ -258,28 +258,6 @@ impl NodeTls {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl NodeTls {
-    #[must_use]
-    pub fn allows_clear(&self) -> bool {
-        self.allows_plaintext()
-    }
-
-    pub async fn call_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
-        self.connect_to_member(stream).await
-    }
-
-    #[must_use]
-    pub fn met_no_tls(error: &io::Error) -> bool {
-        Self::is_plaintext_peer(error)
-    }
-
-    pub async fn follow_files(self, stop: CancellationToken) {
-        self.reload_on_change(stop).await;
-    }
-}
-
 /// Discards what a rejected client still sends. Closing a socket with unread data resets the connection, which could hide
 /// the alert and leave the outcome of the client's request unknown.
 async fn linger(mut stream: TcpStream) -> io::Result<u64> {

@@ -16,9 +16,8 @@ mod sink;
 pub(crate) mod units;
 mod user_name;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{DesiredRole as Wish, InternalRevision as Turn};
+pub use crate::compat::names::types::*;
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};

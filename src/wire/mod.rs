@@ -36,15 +36,12 @@ mod users;
 mod verify;
 mod watch;
 
+#[doc(hidden)]
+pub use crate::compat::names::wire::*;
 pub(crate) use backups::AlarmsAndFault;
 pub use backups::{
     AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,
     BackupRunReply, BackupsReply, FailedCheckInfo, FullSnapshotInfo, StoreInfo, VerificationInfo,
-};
-#[doc(hidden)]
-pub use backups::{
-    ArchivingFailureInfo as TroubleInfo, FailedCheckInfo as FailedInfo, FullSnapshotInfo as FullInfo,
-    VerificationInfo as ProofsInfo,
 };
 pub(crate) use browse::{AnyLeasesPage, AnyListing};
 pub use browse::{
@@ -95,13 +92,6 @@ pub use verify::{
     VerifyReply,
 };
 pub use watch::{WatchEvent, WatchMessage};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    DeletedWithPrevReply as TakenReply, NestedTxnReply as InnerReply, QueryReply as FoundReply,
-    TxnDeleteWithPrev as TxnTake,
-};
 
 #[cfg(test)]
 mod tests;

@@ -34,9 +34,8 @@ use stats::{StatsReader, ThreadStats};
 use crate::clock;
 use crate::tls::ClientTls;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{Credentials as Access, LastAcknowledged as News};
+pub use crate::compat::names::workload::*;
 
 /// The most clients of one run: each holds a connection.
 pub const CLIENTS_MAX: usize = 10_000;

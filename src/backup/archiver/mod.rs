@@ -248,9 +248,5 @@ impl From<io::Error> for ArchiveError {
     }
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{
-    AppliedState as Reached, ArchiveLoss as Lost, ArchivedPosition as Archived, ArchiverFailure as Failing,
-    ArchiverHandle as Desk, ArchiverStatus as Status, SnapshotStatus as FullStatus, UploadStats as Sent,
-};
+pub use crate::compat::names::backup_archiver::*;

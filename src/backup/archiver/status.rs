@@ -206,20 +206,3 @@ impl ArchiverHandle {
         });
     }
 }
-
-// Names from earlier releases.
-#[doc(hidden)]
-impl ArchiverHandle {
-    pub fn want(&self, revision: Revision) {
-        self.request_revision(revision);
-    }
-
-    pub fn want_full(&self) {
-        self.request_snapshot();
-    }
-
-    #[must_use]
-    pub fn is_full_wanted(&self) -> bool {
-        self.is_snapshot_requested()
-    }
-}

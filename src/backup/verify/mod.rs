@@ -344,6 +344,5 @@ pub fn runs(catalogue: &Catalogue) -> Vec<RestorableRange> {
     runs
 }
 
-// Names from earlier releases.
 #[doc(hidden)]
-pub use self::{RestorableRange as Run, VerifyOptions as Scope};
+pub use crate::compat::names::backup_verify::*;

@@ -545,7 +545,3 @@ impl Archiving {
         (alarms, silent)
     }
 }
-
-// A name from earlier releases.
-#[doc(hidden)]
-pub use crate::backup::probe::ProbeResult as Tried;

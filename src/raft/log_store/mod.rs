@@ -393,12 +393,6 @@ impl LogStore {
         *self.inner.archived.lock() = archived;
     }
 
-    /// Former name of [`Self::retain_after`].
-    #[doc(hidden)]
-    pub fn keep_behind(&self, archived: Option<u64>) {
-        self.retain_after(archived);
-    }
-
     /// The index after which entries are retained for the archive; `None` if the archive needs none.
     pub(super) fn retained_after(&self) -> Option<u64> {
         *self.inner.archived.lock()

@@ -82,13 +82,6 @@ impl RaftNode {
         self.0.log.purged()
     }
 
-    /// Former name of [`Self::log_starts_after`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn log_begins_behind(&self) -> Option<LogPosition> {
-        self.log_starts_after()
-    }
-
     /// Bytes of the entries appended to the log since startup.
     #[must_use]
     pub fn log_written_bytes(&self) -> u64 {
@@ -99,12 +92,6 @@ impl RaftNode {
     /// first call, all entries are retained up to that limit.
     pub fn retain_log_after(&self, archived: Option<LogIndex>) {
         self.0.log.retain_after(archived.map(LogIndex::get));
-    }
-
-    /// Former name of [`Self::retain_log_after`].
-    #[doc(hidden)]
-    pub fn keep_log_behind(&self, archived: Option<LogIndex>) {
-        self.retain_log_after(archived);
     }
 }
 

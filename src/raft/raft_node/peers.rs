@@ -34,11 +34,4 @@ impl RaftNode {
         let members = self.roster().members;
         lost.into_iter().filter(|one| members.contains_key(&one.id)).collect()
     }
-
-    /// Former name of [`Self::lost_entries`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn forgetful(&self) -> Vec<LostEntries> {
-        self.lost_entries()
-    }
 }

@@ -20,10 +20,5 @@ pub use response::{
     TxnResponse, TxnResult,
 };
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    CheckResult as Judgement, DeleteResponse as DeleteAnswer, FailedResponse as FailedAnswer, FailureCause as Cause,
-    GetResponse as GetAnswer, Header as Head, ListResponse as ListAnswer, ListedRecord as Listed,
-    PutResponse as PutAnswer, Response as Answer, TxnResult as TxnAnswer, check_history as judge,
-};
+pub use crate::compat::names::workload_history::*;

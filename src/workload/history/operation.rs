@@ -68,13 +68,6 @@ impl Operation {
         }
     }
 
-    /// Former name of [`Self::response`].
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn answer(&self) -> Option<&Response> {
-        self.response()
-    }
-
     /// Whether its response was malformed: [`MALFORMED_ANSWER`].
     #[must_use]
     pub fn is_malformed(&self) -> bool {

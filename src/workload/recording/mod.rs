@@ -284,13 +284,6 @@ impl Recording {
         self.last_acknowledged.clone()
     }
 
-    /// Former name of [`Self::last_acknowledged`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn news(&self) -> watch::Receiver<LastAcknowledged> {
-        self.last_acknowledged()
-    }
-
     /// The time since the start, on the clock that operations are timed with.
     #[must_use]
     pub fn elapsed(&self) -> Nanos {

@@ -1,113 +1,132 @@
-//! The method names of earlier releases. Each forwards to the method that replaced it.
+//! The methods of earlier releases in `node`. Each forwards to its replacement.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{
-    AdvertisedLocation, Alarm, History, LeaseTime, Levels, MirrorRetention, Node, NodeConfig, PeerLatency, ReadError,
-    SourceStatus, WatchSpec, Watcher, WriteError,
-};
 use crate::audit::AuditLog;
 use crate::clock::Instant;
 use crate::latest_value;
+use crate::node::{
+    AdvertisedLocation, Alarm, FormatLevels, History, LeaseTime, MirrorRetention, Node, NodeConfig, PeerLatency,
+    ReadError, SourceStatus, WatchSpec, Watcher, WriteError,
+};
 use crate::state::{Level, Mirror, Mirrors, Quotas};
 use crate::types::{LeaseId, Revision};
 
 impl Node {
     #[doc(hidden)]
+    #[deprecated = "use `set_audit_log`"]
     pub fn audit_to(&self, log: AuditLog) {
         self.set_audit_log(log);
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `watch`"]
     pub fn follow(&self, spec: WatchSpec) -> Result<Watcher, ReadError> {
         self.watch(spec)
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `unavailable_reason`"]
     pub fn follows_no_more(&self) -> Option<String> {
         self.unavailable_reason()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `step_down`"]
     pub async fn hand_over(&self) {
         self.step_down().await;
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `advertise`"]
     pub fn make_known(&self, config: &NodeConfig, here: AdvertisedLocation) {
         self.advertise(config, here);
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `is_auth_enabled_locally`"]
     pub fn asks_for_users(&self) -> bool {
         self.is_auth_enabled_locally()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `check_pinned`"]
     pub fn may_hold(&self, requested: Revision) -> Result<(), ReadError> {
         self.check_pinned(requested)
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `start_auto_compaction`"]
     pub fn keep_history(&self, history: History, held: MirrorRetention, data_dir: PathBuf) {
         self.start_auto_compaction(history, held, data_dir);
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `keep_lease_alive`"]
     pub async fn keep_lease(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
         self.keep_lease_alive(lease, deadline).await
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `local_quotas`"]
     pub fn quotas_here(&self) -> Quotas {
         self.local_quotas()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `local_alarms`"]
     pub fn own_alarms(&self) -> Vec<Alarm> {
         self.local_alarms()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `peer_latencies`"]
     pub fn neighbours(&self) -> Vec<PeerLatency> {
         self.peer_latencies()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `fsync_latency`"]
     pub fn sync_time(&self) -> Option<Duration> {
         self.fsync_latency()
     }
 
     #[doc(hidden)]
-    pub fn levels(&self) -> Levels {
+    #[deprecated = "use `format_levels`"]
+    pub fn levels(&self) -> FormatLevels {
         self.format_levels()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `require_level`"]
     pub fn has_level(&self, needed: Level) -> Result<(), WriteError> {
         self.require_level(needed)
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `subscribe_mirrors`"]
     #[must_use]
     pub fn mirror_news(&self) -> Option<latest_value::Receiver<Mirrors>> {
         self.subscribe_mirrors()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `synced_revision`"]
     #[must_use]
     pub fn mirror_reached(&self, name: &str, mirror: &Mirror) -> Revision {
         self.synced_revision(name, mirror)
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `source_status`"]
     #[must_use]
     pub fn source_seen(&self, mirror: &str) -> Option<SourceStatus> {
         self.source_status(mirror)
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `set_source_status`"]
     pub fn note_source(&self, mirror: &str, status: Option<SourceStatus>) {
         self.set_source_status(mirror, status);
     }
@@ -115,6 +134,7 @@ impl Node {
 
 impl Watcher {
     #[doc(hidden)]
+    #[deprecated = "use `delivered`"]
     pub fn given(&mut self) -> Revision {
         self.delivered()
     }

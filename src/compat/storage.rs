@@ -1,0 +1,31 @@
+//! The methods of earlier releases in `storage` and `encryption`. Each forwards to its replacement.
+
+use tokio_util::sync::CancellationToken;
+
+use crate::encryption::Rotation;
+use crate::storage::{Error, Spill};
+
+impl Error {
+    #[doc(hidden)]
+    #[deprecated = "use `is_resource_error`"]
+    #[must_use]
+    pub fn is_shortage(&self) -> bool {
+        self.is_resource_error()
+    }
+}
+
+impl Spill {
+    #[doc(hidden)]
+    #[deprecated = "use `maintain`"]
+    pub fn tend(&self) {
+        self.maintain();
+    }
+}
+
+impl Rotation {
+    #[doc(hidden)]
+    #[deprecated = "use `run`"]
+    pub async fn follow(self, stop: CancellationToken) {
+        self.run(stop).await;
+    }
+}

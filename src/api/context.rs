@@ -7,9 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::ApiConfig;
 use super::metrics::ApiMetrics;
 use super::origin::AllowedOrigins;
-use crate::audit::AuditLog;
-use crate::service::{Admission, EventThrottle, JwtKeys, Service, SetupSecret};
-use crate::state::Grant;
+use crate::service::{Admission, EventThrottle, Service};
 
 /// The HTTP front end of one node. Cloning it is cheap.
 #[derive(Clone)]
@@ -27,20 +25,24 @@ struct ApiState {
 }
 
 impl Api {
-    /// The HTTP front end of `service`. `metrics_text` returns the body of `/metrics`.
+    /// The HTTP front end of `service`. The console may call it from `origins`.
+    /// `metrics_text` returns the body of `/metrics`.
     pub(crate) fn with_service(
         service: Arc<Service>,
         config: ApiConfig,
+        origins: &[&str],
         metrics: ApiMetrics,
         metrics_text: impl Fn() -> String + Send + Sync + 'static,
     ) -> Self {
+        let allowed = AllowedOrigins::default();
+        origins.iter().for_each(|url| allowed.add(url));
         Self(Arc::new(ApiState {
             service,
             config,
             metrics,
             metrics_text: Box::new(metrics_text),
             log_throttle: EventThrottle::default(),
-            origins: AllowedOrigins::default(),
+            origins: allowed,
             closing: OnceLock::new(),
         }))
     }
@@ -52,26 +54,6 @@ impl Api {
     /// The service, for the other front ends of this node.
     pub(crate) fn shared_service(&self) -> Arc<Service> {
         Arc::clone(&self.0.service)
-    }
-
-    /// Records requests in the node's audit log. Access to keys is recorded if it matches one of `rules`.
-    pub fn audit_to(&self, log: AuditLog, rules: &[Grant]) {
-        self.service().audit.set_audit_log(log, rules);
-    }
-
-    /// Also authenticates users by JWTs signed with these keys.
-    pub fn set_jwt_keys(&self, keys: JwtKeys) {
-        self.service().authenticator.set_jwt_keys(keys);
-    }
-
-    /// Requires this secret for admin requests until authentication is enabled.
-    pub fn set_setup_secret(&self, secret: SetupSecret) {
-        self.service().set_setup_secret(secret);
-    }
-
-    /// Limits requests per second for each user, or for each IP address without a user.
-    pub fn set_rate_limit(&self, per_second: u32) {
-        self.service().admitter.set_rate_limit(per_second);
     }
 
     /// Lets the console call the API from the origin of this URL.

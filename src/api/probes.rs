@@ -45,6 +45,12 @@ struct OpenNode {
     started: CancellationToken,
 }
 
+impl std::fmt::Debug for ProbeFrontEnd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ProbeFrontEnd").finish_non_exhaustive()
+    }
+}
+
 impl ProbeFrontEnd {
     /// Answers for this node from now on. Must be called on the node's runtime.
     pub(crate) fn attach(&self, api: Api, started: CancellationToken) {

@@ -14,7 +14,7 @@ use super::output::Format;
 use super::{Failure, Output, run_server, serve};
 use crate::config::{self, ServeConfig, Settings};
 use crate::node;
-use crate::server::{ServerConfig, ServerError};
+use crate::server::{MemberConfig, ServerError};
 
 /// Check a node's configuration file, or print an example
 #[derive(Debug, clap::Subcommand)]
@@ -94,7 +94,7 @@ impl Check {
 
 /// Everything on this machine that would keep the node from starting.
 fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failure> {
-    let server = run_server::server_config(config.clone());
+    let server = run_server::member_config(config.clone());
     let is_running = node::is_directory_in_use(&config.data_dir);
     let secret_files = serve::require_secret_files(config);
     let has_secret_files = secret_files.is_ok();
@@ -106,7 +106,8 @@ fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failur
     ];
     // The errors of these steps show the paths, and a path that does not exist may be the secret itself.
     if has_secret_files {
-        results.extend([run_server::server_options(config).map(drop), check_data(config, &server, warnings)]);
+        results
+            .extend([run_server::member_config_with_secrets(config).map(drop), check_data(config, &server, warnings)]);
     }
     for (address, purpose, flag) in [
         (Some(&config.client_addr), "clients", "--client-addr"),
@@ -126,7 +127,7 @@ fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failur
     results.into_iter().filter_map(Result::err).collect()
 }
 
-fn check_data(config: &ServeConfig, server: &ServerConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
+fn check_data(config: &ServeConfig, server: &MemberConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
     let masters = config.encryption_key.as_ref().map(|source| source.read_for(&config.data_dir)).transpose();
     let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
     let corruption = node::check_directory(&server.node, masters.as_ref());

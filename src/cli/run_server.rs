@@ -22,7 +22,7 @@ use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
 use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use crate::server::{Server, ServerConfig, ServerError, ServerOptions};
+use crate::server::{MemberConfig, Server, ServerError};
 use crate::state::StateConfig;
 use crate::tls::{NodeTls, TlsFiles};
 use crate::types::{Member, build};
@@ -69,23 +69,16 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
 async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Failure> {
     let opening = notifier.watch_runtime();
     let signals = hangup::reload_until(signal()?, notifier)?;
-    let (options, after_start) = (server_options(&config)?, AfterStart::of(&config));
+    let mut member = member_config_with_secrets(&config)?;
     // Before the data is opened, which may take longer than a liveness probe waits.
     let probes = match &config.probe_listen {
         Some(address) => Some(Server::listen_for_probes(&address.to_string()).await.map_err(|error| failure(&error))?),
         None => None,
     };
-    let server = Server::open_with(options, server_config(config.clone())).await.map_err(|error| failure(&error))?;
+    probes.iter().for_each(|probes| member.report_to(probes));
+    let server = Server::bind(member).await.map_err(|error| failure(&error))?;
     let _heartbeat = notifier.watch_node(server.node());
     drop(opening);
-    probes.iter().for_each(|probes| server.answer_probes(probes));
-    config.console_origins.iter().for_each(|origin| server.allow_console_origin(origin));
-    server.configure_verification(config.verify);
-    if config.read_leases {
-        server.node().enable_read_leases();
-    }
-    server.publish_settings(config.effective_settings());
-    server.set_slow_request_threshold(config.slow_request_threshold);
     tracing::info!(
         version = build::VERSION,
         commit = build::COMMIT,
@@ -96,24 +89,11 @@ async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Fail
         probes = probes.as_ref().map(|probes| probes.address().to_string()),
         "starting"
     );
-    let result = run_server(&server, after_start, notifier, signals, || {}, &CancellationToken::new()).await;
+    let result = run_server(&server, config.data_dir, notifier, signals, || {}, &CancellationToken::new()).await;
     if let Some(probes) = probes {
         probes.stop().await;
     }
     result
-}
-
-/// The settings that are applied once a node has started.
-struct AfterStart {
-    location: AdvertisedLocation,
-    history: History,
-    data_dir: PathBuf,
-}
-
-impl AfterStart {
-    fn of(config: &ServeConfig) -> Self {
-        Self { location: config.said.clone(), history: config.history, data_dir: config.data_dir.clone() }
-    }
 }
 
 /// Runs several nodes in this process until SIGTERM or Ctrl-C; `ready` is called once when all of them serve.
@@ -168,23 +148,12 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
     result
 }
 
-fn extras(config: &ServeConfig) -> ServerOptions {
-    ServerOptions {
-        encryption_key: config.encryption_key.clone(),
-        audit: Some(config.audit.clone()),
-        client_rate_max: config.client_rate_max,
-        sync_files: config.sync_files.clone(),
-        syncs: config.syncs.iter().map(|sync| (sync.name.clone(), sync.declaration.clone())).collect(),
-        ..ServerOptions::default()
-    }
-}
-
 /// Reads the certificates, the JWT keys and the setup secret.
-pub(super) fn server_options(config: &ServeConfig) -> Result<ServerOptions, Failure> {
+pub(super) fn member_config_with_secrets(config: &ServeConfig) -> Result<MemberConfig, Failure> {
     let jwt = config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
     let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
     let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
-    Ok(ServerOptions { tls: open_tls(config)?, jwt, setup_secret, ..extras(config) })
+    Ok(MemberConfig { tls: open_tls(config)?, jwt, setup_secret, ..member_config(config.clone()) })
 }
 
 fn open_tls(config: &ServeConfig) -> Result<Option<NodeTls>, Failure> {
@@ -229,27 +198,24 @@ fn await_ready(results: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> R
 fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce()) -> Result<(), Failure> {
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
-        let (extras, after_start) = (extras(&config), AfterStart::of(&config));
-        let settings = config.effective_settings();
-        let mut config = server_config(config);
+        let mut member = member_config(config.clone());
         // A developer's machine also runs a browser, so guard against DNS rebinding.
-        config.api.local_hosts_only = true;
-        let server = Server::open_with(extras, config).await.map_err(|error| match error {
+        member.api.local_hosts_only = true;
+        let server = Server::bind(member).await.map_err(|error| match error {
             ServerError::Listen { address, source, .. } => Failure::usage(format!(
                 "can't listen on {address}: {source}; stop the cluster that uses this port, or choose other ports with \
                  --port"
             )),
             error => failure(&error),
         })?;
-        server.publish_settings(settings);
-        run_server(&server, after_start, &Notifier::default(), stop.cancelled(), ready, stop).await
+        run_server(&server, config.data_dir, &Notifier::default(), stop.cancelled(), ready, stop).await
     })
 }
 
 /// Starts a node, calls `ready` once it serves, and runs it until `signals` completes.
 async fn run_server(
     server: &Server,
-    AfterStart { location, history, data_dir }: AfterStart,
+    data_dir: PathBuf,
     notifier: &Notifier,
     signals: impl Future<Output = ()>,
     ready: impl FnOnce(),
@@ -258,8 +224,6 @@ async fn run_server(
     permissions::restrict_existing_data(&data_dir);
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
-        server.advertise(location);
-        server.start_auto_compaction(history);
         server.node().serve_admin_recovery(data_dir);
         // Without waiting for a quorum: the other members may be started only after this one is ready.
         notifier.send(Event::Ready);
@@ -352,7 +316,7 @@ pub(super) fn init_logs(format: LogFormat, default_directive: &str) -> Result<()
     telemetry::init(format, default_directive).map_err(|error| Failure::usage(error.to_string()))
 }
 
-pub(super) fn server_config(config: ServeConfig) -> ServerConfig {
+fn node_config(config: &ServeConfig) -> NodeConfig {
     let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
     let tuning = &config.tuning;
     let raft = RaftConfig {
@@ -392,9 +356,17 @@ pub(super) fn server_config(config: ServeConfig) -> ServerConfig {
     };
     let policy =
         MemberPolicy { remove_silent_after: config.remove_silent_after, voters_min: config.remove_silent_floor };
-    ServerConfig {
-        client_addr: config.client_addr.to_string(),
-        peer_addr: config.peer_addr.to_string(),
+    let (data_dir, archive) = (config.data_dir.clone(), config.archive.clone());
+    NodeConfig { data_dir, member, origin, rejoins: config.rejoins, policy, raft, archive }
+}
+
+/// The configuration without the parts that are read from files.
+pub(super) fn member_config(config: ServeConfig) -> MemberConfig {
+    let base =
+        MemberConfig::of_node(node_config(&config), config.client_addr.to_string(), config.peer_addr.to_string());
+    let tuning = config.tuning;
+    MemberConfig {
+        settings: config.effective_settings(),
         api: ApiConfig {
             value_bytes_max: tuning.value_bytes_max,
             connections_max: tuning.connections_max,
@@ -404,15 +376,18 @@ pub(super) fn server_config(config: ServeConfig) -> ServerConfig {
             write_time_target: tuning.write_time_target,
             ..ApiConfig::default()
         },
-        node: NodeConfig {
-            data_dir: config.data_dir,
-            member,
-            origin,
-            rejoins: config.rejoins,
-            policy,
-            raft,
-            archive: config.archive,
-        },
+        encryption_key: config.encryption_key,
+        audit: Some(config.audit),
+        client_rate_max: config.client_rate_max,
+        sync_files: config.sync_files,
+        syncs: config.syncs.into_iter().map(|sync| (sync.name, sync.declaration)).collect(),
+        verify: Some(config.verify),
+        read_leases: config.read_leases,
+        history: Some(config.history),
+        advertised: Some(config.said),
+        console_origins: config.console_origins,
+        slow_request_threshold: Some(config.slow_request_threshold),
+        ..base
     }
 }
 

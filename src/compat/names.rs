@@ -265,10 +265,12 @@ pub(crate) mod root {
 }
 
 pub(crate) mod server {
+    pub use crate::compat::server::{ServerConfig, ServerOptions};
+
     #[deprecated = "use `AuditConfig`"]
     pub type Audit = crate::server::AuditConfig;
-    #[deprecated = "use `ServerOptions`"]
-    pub type Extras = crate::server::ServerOptions;
+    #[deprecated = "use `MemberConfig`"]
+    pub type Extras = ServerOptions;
 }
 
 pub(crate) mod state {

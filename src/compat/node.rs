@@ -7,15 +7,30 @@ use crate::audit::AuditLog;
 use crate::clock::Instant;
 use crate::latest_value;
 use crate::node::{
-    AdvertisedLocation, Alarm, FormatLevels, History, LeaseTime, MirrorRetention, Node, NodeConfig, PeerLatency,
-    ReadError, SourceStatus, WatchSpec, Watcher, WriteError,
+    AdvertisedLocation, Alarm, FormatLevels, History, LeaseTime, MirrorRetention, Node, NodeConfig, NodeFeatures,
+    PeerLatency, ReadError, SourceStatus, VerifyConfig, WatchSpec, Watcher, WriteError,
 };
 use crate::state::{Level, Mirror, Mirrors, Quotas};
 use crate::types::{LeaseId, Revision};
 
 impl Node {
+    #[deprecated = "set `MemberConfig::audit`"]
+    pub fn set_audit_log(&self, log: AuditLog) {
+        self.enable(NodeFeatures { audit: Some(log), ..NodeFeatures::default() });
+    }
+
+    #[deprecated = "set `MemberConfig::read_leases`"]
+    pub fn enable_read_leases(&self) {
+        self.enable(NodeFeatures { read_leases: true, ..NodeFeatures::default() });
+    }
+
+    #[deprecated = "set `MemberConfig::verify`"]
+    pub fn configure_verification(&self, config: VerifyConfig) {
+        self.enable(NodeFeatures { verify: Some(config), ..NodeFeatures::default() });
+    }
+
     #[doc(hidden)]
-    #[deprecated = "use `set_audit_log`"]
+    #[deprecated = "set `MemberConfig::audit`"]
     pub fn audit_to(&self, log: AuditLog) {
         self.set_audit_log(log);
     }

@@ -36,26 +36,10 @@ use crate::types::{LeaseId, Member, NodeId, Revision};
 
 /// Setup, and the health of this node.
 impl Node {
-    /// Gives the node its audit log, which it archives, monitors and closes. Call it once, before [`Self::start`].
-    pub fn set_audit_log(&self, log: AuditLog) {
-        let _ = self.0.audit.set(log);
-    }
-
-    /// Lets this node serve linearizable reads without a round trip whenever it leads. That assumes that the members'
-    /// clocks run at rates within 10 % of each other. Call it before or after [`Self::start`].
-    pub fn enable_read_leases(&self) {
-        self.0.context.enable_read_leases();
-    }
-
     /// The handler of peer RPCs. It responds as soon as the node is open.
     #[must_use]
     pub fn peer_handler(&self) -> Arc<dyn PeerHandler> {
         self.0.peer_router.clone()
-    }
-
-    /// Raises and clears the alarms about certificates until the node stops.
-    pub(crate) fn watch_certificates(&self, tls: NodeTls) {
-        alarms::certificates::spawn(&self.0.context, self.0.alarms.clone(), tls);
     }
 
     /// Proves with a read barrier that linearizable reads can be served.
@@ -403,11 +387,6 @@ impl Node {
     /// Waits until every acknowledged write is applied here, or until the deadline.
     pub async fn catch_up(&self, deadline: Instant) {
         self.0.auth.catch_up(deadline).await;
-    }
-
-    /// Records that other machines can reach the client port, whatever URL the node advertises.
-    pub(crate) fn mark_exposed(&self) {
-        self.0.auth.mark_exposed();
     }
 
     /// Whether authentication is enabled. Waits until `deadline` if the node is about to find out.

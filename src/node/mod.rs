@@ -18,6 +18,7 @@ mod kv;
 mod lifecycle;
 mod membership;
 mod mirrors;
+mod options;
 mod peer_call;
 mod peer_query;
 mod peer_rpc;
@@ -100,6 +101,7 @@ use self::kv::space::SpaceCheck;
 use self::kv::submit::Submitter;
 use self::kv::write::Writer;
 use self::lifecycle::bootstrap::LocalIdentity;
+pub(crate) use self::options::{NodeFeatures, NodeOptions};
 use self::peer_rpc::PeerRouter;
 use self::trends::Trends;
 use self::trends::exchange::SeriesExchange;
@@ -155,7 +157,8 @@ impl Node {
         transport: Arc<dyn Transport>,
         local: Arc<LocalIdentity>,
         open_error: Option<DirectoryError>,
-        raft_runtime: Option<Handle>,
+        audit: Option<AuditLog>,
+        options: NodeOptions,
     ) -> Self {
         let context = Arc::new(Context::new(config.member.clone(), config.raft.timers, local.clone(), transport));
         let datadir = Arc::new(DataDir::new(open_error, config.raft.fitted_to_disk().log.chunk_bytes));
@@ -176,7 +179,7 @@ impl Node {
             writer: Writer::new(context.clone(), level.clone()),
             compactor: Arc::new(Compactor::new(context.clone(), level.clone(), compactions)),
             quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
-            auth: Arc::new(AuthState::new(context.clone(), prober.clone())),
+            auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed)),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
             sync_checker: OnceLock::new(),
             alarms: alarms::Board::default(),
@@ -188,14 +191,19 @@ impl Node {
             changes: OnceLock::new(),
             verifier: OnceLock::new(),
             context,
-            raft_runtime,
+            raft_runtime: options.raft_runtime,
             datadir,
             prober,
             trends,
             series,
             level,
         };
-        Self(Arc::new(parts), submitter)
+        if let Some(tls) = options.tls {
+            alarms::certificates::spawn(&parts.context, parts.alarms.clone(), tls);
+        }
+        let node = Self(Arc::new(parts), submitter);
+        node.enable(NodeFeatures { audit, verify: options.verify, read_leases: options.read_leases });
+        node
     }
 
     /// A handle whose admin commands carry `principal` and are authorized as that caller's.

@@ -64,6 +64,7 @@ pub(crate) use locks::listing::{ListLocks, ListedClaim, ListedLock};
 pub(crate) use locks::observe::Observer;
 pub(crate) use locks::{Claim, HeldLock, LockError};
 pub(crate) use members::{ListedMember, PromoteError};
+pub(crate) use monitoring::SettingValues;
 pub(crate) use overload::{OverloadReason, Permit};
 pub(crate) use quotas::SetQuota;
 pub(crate) use request::{Freshness, Request, Write};
@@ -91,10 +92,23 @@ use self::request_timer::RequestTimers;
 use self::syncs::SyncService;
 use self::users::UserService;
 use self::watch::WatchService;
+use crate::audit::AuditLog;
 use crate::clock::Instant;
 use crate::node::{Node, ReadView};
-use crate::state::{KeySpan, Permission};
+use crate::state::{Grant, KeySpan, Permission};
 use crate::types::Revision;
+
+/// The optional features of a service.
+#[derive(Default)]
+pub(crate) struct ServiceOptions {
+    /// The audit log, and the access to keys that is recorded in it.
+    pub(crate) audit: Option<(AuditLog, Vec<Grant>)>,
+    pub(crate) jwt: Option<JwtKeys>,
+    pub(crate) setup_secret: Option<SetupSecret>,
+    pub(crate) client_rate_max: Option<u32>,
+    pub(crate) slow_request_threshold: Option<Duration>,
+    pub(crate) settings: SettingValues,
+}
 
 /// The service of one node, shared by all its front ends. Each part owns its state, and holds only the parts that it
 /// needs.
@@ -119,13 +133,13 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn new(node: Node, limits: Limits) -> Self {
+    pub(crate) fn new(node: Node, limits: Limits, options: ServiceOptions) -> Self {
         let context = Arc::new(Context::new(node, &limits));
         let authenticator = Arc::new(Authenticator::new(context.clone()));
         let keys = Arc::new(KeyService::new(context.clone(), limits.scans_max));
         let watches = Arc::new(WatchService::new(context.clone()));
-        let monitoring = Arc::new(MonitoringService::new(context.clone()));
-        Self {
+        let monitoring = Arc::new(MonitoringService::new(context.clone(), options.settings));
+        let service = Self {
             admitter: Admitter::new(context.clone(), authenticator.clone()),
             audit: AuditService::new(context.clone()),
             timers: RequestTimers::new(context.clone()),
@@ -142,7 +156,14 @@ impl Service {
             watches,
             monitoring,
             context,
-        }
+        };
+        // These have setters because programs of earlier releases set them later, through `compat`.
+        options.audit.into_iter().for_each(|(log, rules)| service.audit.set_audit_log(log, &rules));
+        options.jwt.into_iter().for_each(|keys| service.authenticator.set_jwt_keys(keys));
+        options.setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
+        options.client_rate_max.into_iter().for_each(|rate| service.admitter.set_rate_limit(rate));
+        options.slow_request_threshold.into_iter().for_each(|limit| service.timers.set_slow_request_threshold(limit));
+        service
     }
 
     /// See [`Context::set_setup_secret`].

@@ -5,7 +5,7 @@
 //! that can quote keys, hashes or URLs have their details shown to administrators only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -28,7 +28,7 @@ const HIDDEN_SUBJECT: &str = "(hidden)";
 const HIDDEN_DETAIL: &str = "the details of this alarm require the admin permission";
 
 /// Settings by their keys in the configuration file.
-type SettingValues = BTreeMap<String, serde_json::Value>;
+pub(crate) type SettingValues = BTreeMap<String, serde_json::Value>;
 
 /// An alarm and the member that raised it.
 pub(crate) struct RaisedAlarm {
@@ -107,12 +107,12 @@ impl Visibility {
 pub(crate) struct MonitoringService {
     context: Arc<Context>,
     /// The node's settings, without secrets.
-    settings: OnceLock<SettingValues>,
+    settings: SettingValues,
 }
 
 impl MonitoringService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, settings: OnceLock::new() }
+    pub(super) fn new(context: Arc<Context>, settings: SettingValues) -> Self {
+        Self { context, settings }
     }
 
     /// Returns once Raft's thread has run a task.
@@ -239,16 +239,11 @@ impl MonitoringService {
         Ok(Visibility::Limited { quotas: readable.map(|quota| quota_label(&quota.prefix)).collect() })
     }
 
-    /// Sets what [`Self::settings`] returns. Only the first call counts.
-    pub(crate) fn publish_settings(&self, settings: SettingValues) {
-        let _ = self.settings.set(settings);
-    }
-
     /// The settings of this node, for administrators, because they name hosts and files. Served without a quorum too,
     /// because a diagnosis needs them then.
     pub(crate) fn settings(&self, caller: &Caller) -> Result<SettingValues, ServiceError> {
         self.context.check_admin(caller)?;
-        Ok(self.settings.get().cloned().unwrap_or_default())
+        Ok(self.settings.clone())
     }
 }
 

@@ -35,7 +35,7 @@ use crate::node::{
     RestoreDirectory, RestoredCluster,
 };
 use crate::raft::{Engines, LogConfig, RaftConfig, Recovered, RevisionBump, Timers};
-use crate::server::{Server, ServerConfig};
+use crate::server::{MemberConfig, Server};
 use crate::service::NewToken;
 use crate::state::{ADMIN_ROLE, StateConfig, UserChange};
 use crate::types::{Key, KeyRange, LogIndex, Member};
@@ -162,7 +162,7 @@ impl Drill {
         let hash = restored.made.state_hash(&data_dir);
         let hash =
             hash.map_err(|error| Failure::unavailable(format!("the restored snapshot can't be read: {error}")))?;
-        let server = Server::open(config(data_dir, member, by_node)).await;
+        let server = Server::bind(config(data_dir, member, by_node)).await;
         let server =
             server.map_err(|error| Failure::unavailable(format!("the restored cluster can't be started: {error}")))?;
         let checked = start_and_check(&server, &restored, hash).await;
@@ -211,7 +211,7 @@ fn random_point(catalogue: &Catalogue) -> RestorePoint {
 
 /// The configuration of a member on free loopback ports. `low_memory` shrinks the caches, for a drill that runs next to
 /// a node.
-fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> ServerConfig {
+fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> MemberConfig {
     const MIB: usize = 1024 * 1024;
     let (engine_cache_bytes, state, log) = match low_memory {
         true => {
@@ -232,7 +232,7 @@ fn config(data_dir: PathBuf, member: Member, low_memory: bool) -> ServerConfig {
     let (origin, policy, archive) = (Origin::Directory, MemberPolicy::default(), ArchiveConfig::default());
     let node = NodeConfig { data_dir, member, origin, rejoins: false, policy, archive, raft };
     let api = ApiConfig { local_hosts_only: true, ..ApiConfig::default() };
-    ServerConfig { node, client_addr: "127.0.0.1:0".to_owned(), peer_addr: "127.0.0.1:0".to_owned(), api }
+    MemberConfig { api, ..MemberConfig::of_node(node, "127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned()) }
 }
 
 /// Creates a temporary administrator in the restored cluster, and returns its token. Existing users' credentials are

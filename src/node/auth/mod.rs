@@ -7,7 +7,6 @@ mod status;
 mod users;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::cluster::probes::Prober;
 use super::context::Context;
@@ -20,19 +19,15 @@ pub(super) struct AuthState {
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
     confirmed: latest_value::Sender<bool>,
     /// Whether clients are served on another address than loopback.
-    is_exposed: AtomicBool,
+    is_exposed: bool,
 }
 
 impl AuthState {
-    pub(super) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
-        Self { context, prober, confirmed: latest_value::Sender::new(false), is_exposed: AtomicBool::new(false) }
-    }
-
-    pub(super) fn mark_exposed(&self) {
-        self.is_exposed.store(true, Ordering::Relaxed);
+    pub(super) fn new(context: Arc<Context>, prober: Arc<Prober>, is_exposed: bool) -> Self {
+        Self { context, prober, confirmed: latest_value::Sender::new(false), is_exposed }
     }
 
     pub(super) fn is_exposed(&self) -> bool {
-        self.is_exposed.load(Ordering::Relaxed)
+        self.is_exposed
     }
 }

@@ -8,11 +8,6 @@ use crate::types::NodeId;
 
 /// Replica verification.
 impl Node {
-    /// Replaces the default settings of verification. Call it once, before [`Self::start`].
-    pub fn configure_verification(&self, config: VerifyConfig) {
-        let _ = self.0.verify_config.set(config);
-    }
-
     /// The verification status of this replica; `None` while the node starts.
     #[must_use]
     pub fn local_verification(&self) -> Option<ReplicaStatus> {

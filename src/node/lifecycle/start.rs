@@ -14,6 +14,7 @@ use super::config::{NodeConfig, Origin};
 use super::identity::Startup;
 use super::rejoin::{QuarantineCollector, rejoin};
 use super::start_error::StartError;
+use crate::audit::AuditLog;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
 use crate::node::archiving::Archiving;
@@ -29,6 +30,7 @@ use crate::node::kv::leases::LeaseManager;
 use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::Membership;
 use crate::node::mirrors::MirrorCollector;
+use crate::node::options::NodeOptions;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
 use crate::node::trends::sampler::{Sampler, SamplerParts};
@@ -44,13 +46,12 @@ impl Node {
     /// # Errors
     /// [`StartError::Directory`] or [`StartError::NoIdentity`].
     pub fn open(config: &NodeConfig, transport: Arc<dyn Transport>) -> Result<Self, StartError> {
-        Self::open_with_raft_on(None, config, transport)
+        Self::open_with(NodeOptions::default(), config, transport)
     }
 
-    /// As [`Self::open`]. Raft will run on `raft_runtime`, if there is one, and everything else on the runtime that
-    /// calls [`Self::start`].
-    pub(crate) fn open_with_raft_on(
-        raft_runtime: Option<Handle>,
+    /// As [`Self::open`], with optional features.
+    pub(crate) fn open_with(
+        options: NodeOptions,
         config: &NodeConfig,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, StartError> {
@@ -74,7 +75,9 @@ impl Node {
             // Set before the first probe arrives, so that the node is not mistaken for a new initial member.
             local.begin_rejoin(last.map(|last| last.cluster));
         }
-        Ok(Self::assemble(config, transport, local, lost, raft_runtime))
+        let audit = options.audit_bytes_max.map(|limit| AuditLog::open(&config.data_dir, &config.member.name, limit));
+        let audit = audit.transpose().map_err(|(path, source)| DirectoryError::Io { action: "write", path, source })?;
+        Ok(Self::assemble(config, transport, local, lost, audit, options))
     }
 
     /// Bootstraps or joins the cluster if necessary, then starts Raft and the background tasks.

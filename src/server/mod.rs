@@ -10,8 +10,8 @@
 //!
 //! ```
 //! use quorate::client::{Client, WriteOptions};
-//! use quorate::server::{NodeConfig, Origin, RaftConfig, Server, ServerConfig};
-//! use quorate::types::{Key, Member};
+//! use quorate::server::{MemberConfig, Server};
+//! use quorate::types::Key;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,31 +23,9 @@
 //! let (client_addr, peer_addr) = (clients.local_addr()?.to_string(), peers.local_addr()?.to_string());
 //! let client_url = format!("http://{client_addr}");
 //!
-//! let node = NodeConfig {
-//!     data_dir: data_dir.clone(),
-//!     member: Member {
-//!         name: "n1".into(),
-//!         peer_addr: peer_addr.clone(),
-//!         client_url: client_url.clone(),
-//!         ..Member::default()
-//!     },
-//!     origin: Origin::FirstMembers([("n1".into(), peer_addr.clone())].into()),
-//!     rejoins: true,
-//!     policy: Default::default(),
-//!     raft: RaftConfig {
-//!         data_dir,
-//!         timers: Default::default(),
-//!         log: Default::default(),
-//!         state: Default::default(),
-//!         engine_cache_bytes: 16 << 20,
-//!         snapshot_log_bytes: 64 << 20,
-//!         catchup_bytes_per_second: 50 << 20,
-//!         engines: Default::default(),
-//!     },
-//!     archive: Default::default(),
-//! };
-//! let config = ServerConfig { node, client_addr, peer_addr, api: Default::default() };
-//! let server = Server::open_on(config, clients, peers)?;
+//! let mut config = MemberConfig::new("n1", data_dir, &client_addr, &peer_addr);
+//! config.client_rate_max = Some(1_000);
+//! let server = Server::with_listeners(config, clients, peers)?;
 //! server.start().await?;
 //!
 //! let client = Client::builder().endpoints([client_url]).timeout(std::time::Duration::from_secs(60)).build()?;
@@ -58,24 +36,24 @@
 //! # }
 //! ```
 
+mod config;
+
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::{Api, ApiMetrics};
-use crate::audit::AuditLog;
 use crate::encryption::Rotation;
 use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
 use crate::net;
-use crate::node::{self, DirectoryError, Node};
-use crate::service::Service;
+use crate::node::{self, Node, NodeOptions};
+use crate::service::{Service, ServiceOptions};
 use crate::sync;
 use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
@@ -83,6 +61,8 @@ use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
 use crate::types::{BaseUrl, Name};
 use crate::wire::SyncDeclaration;
+
+pub use config::{AuditConfig, MemberConfig};
 
 // The configuration and errors of a member. Their own modules are internal.
 #[doc(inline)]
@@ -101,49 +81,6 @@ pub use crate::{
 
 #[doc(hidden)]
 pub use crate::compat::names::server::*;
-
-/// The configuration of a member.
-#[derive(Debug, Clone)]
-pub struct ServerConfig {
-    /// The identity, data directory and Raft settings.
-    pub node: NodeConfig,
-    /// The address of the client listener, as `host:port`.
-    pub client_addr: String,
-    /// The address of the peer listener, as `host:port`.
-    pub peer_addr: String,
-    /// The limits of the HTTP API.
-    pub api: ApiConfig,
-}
-
-/// The optional features of a member. All are off by default.
-#[derive(Debug, Clone, Default)]
-pub struct ServerOptions {
-    /// The certificates for TLS on both listeners.
-    pub tls: Option<NodeTls>,
-    /// The source of the key for encryption at rest.
-    pub encryption_key: Option<KeySource>,
-    /// The audit log.
-    pub audit: Option<AuditConfig>,
-    /// The keys that verify JWTs.
-    pub jwt: Option<JwtKeys>,
-    /// The secret that admin requests require until authentication is enabled.
-    pub setup_secret: Option<SetupSecret>,
-    /// The rate limit of each client, in requests per second.
-    pub client_rate_max: Option<u32>,
-    /// The directory of the files that syncs refer to; by default inside the data directory.
-    pub sync_files: Option<PathBuf>,
-    /// The syncs that this member declares to the cluster.
-    pub syncs: Vec<(Name, SyncDeclaration)>,
-}
-
-/// The settings of the audit log. Admin requests, sign-ins and denied requests are always recorded.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AuditConfig {
-    /// The kinds of access to keys that are recorded too, by prefix.
-    pub rules: Vec<Grant>,
-    /// The size limit of the log, in bytes.
-    pub bytes_max: u64,
-}
 
 /// Why a member can't start.
 #[derive(Debug, thiserror::Error)]
@@ -175,14 +112,16 @@ pub enum ServerError {
 /// One member of a cluster, running in this process. Its listeners respond as soon as it is open.
 pub struct Server {
     node: Node,
-    api: Api,
+    pub(crate) api: Api,
     /// The directory of the files that syncs refer to, and the syncs that this member declares.
     syncs: (PathBuf, Vec<(Name, SyncDeclaration)>),
-    config: NodeConfig,
+    pub(crate) config: NodeConfig,
+    history: Option<History>,
+    advertised: Option<AdvertisedLocation>,
     metrics: Metrics,
     client_addr: String,
     /// Cancelled once the node has started.
-    started: CancellationToken,
+    pub(crate) started: CancellationToken,
     stop_clients: CancellationToken,
     clients: TaskTracker,
     stop_peers: CancellationToken,
@@ -219,76 +158,65 @@ fn unlock(dir: &Path, source: KeySource) -> Result<Rotation, ServerError> {
     Ok(Rotation::new(dir.to_owned(), keyring, source, masters))
 }
 
+/// Creates the service of a node, and its HTTP front end.
+fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
+    let options = ServiceOptions {
+        audit: node.audit_log().cloned().zip(config.audit.as_ref().map(|audit| audit.rules.clone())),
+        jwt: config.jwt.clone(),
+        setup_secret: config.setup_secret.clone(),
+        client_rate_max: config.client_rate_max,
+        slow_request_threshold: config.slow_request_threshold,
+        settings: config.settings.clone(),
+    };
+    let service = Arc::new(Service::new(node.clone(), config.api.service(), options));
+    let mut origins: Vec<&str> = config.console_origins.iter().map(BaseUrl::as_str).collect();
+    origins.push(&config.node.member.client_url);
+    let (api_metrics, metrics) = (metrics.register(ApiMetrics::register), metrics.clone());
+    Api::with_service(service, config.api.clone(), &origins, api_metrics, move || metrics.encode())
+}
+
 impl Server {
     /// Binds both ports and opens the data directory. The member responds "not ready" until [`Self::start`] returns.
     ///
     /// # Errors
     /// [`ServerError`]; nothing is left behind but an empty directory.
-    pub async fn open(config: ServerConfig) -> Result<Self, ServerError> {
-        Self::open_with(ServerOptions::default(), config).await
-    }
-
-    /// As [`Self::open`], with optional features such as TLS and encryption.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub async fn open_with(options: ServerOptions, config: ServerConfig) -> Result<Self, ServerError> {
+    pub async fn bind(config: MemberConfig) -> Result<Self, ServerError> {
         let clients = listen(&config.client_addr, "clients", "--client-addr").await?;
         let peers = listen(&config.peer_addr, "members", "--peer-addr").await?;
-        Self::open_on_with(options, config, clients, peers)
+        Self::with_listeners(config, clients, peers)
     }
 
-    /// As [`Self::open`], on listeners that are already bound.
+    /// As [`Self::bind`], on listeners that are already bound.
     ///
     /// # Errors
-    /// As [`Self::open`].
-    pub fn open_on(config: ServerConfig, clients: TcpListener, peers: TcpListener) -> Result<Self, ServerError> {
-        Self::open_on_with(ServerOptions::default(), config, clients, peers)
-    }
-
-    /// As [`Self::open_with`], on listeners that are already bound.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn open_on_with(
-        ServerOptions { tls, encryption_key, audit, jwt, setup_secret, client_rate_max, sync_files, syncs }: ServerOptions,
-        config: ServerConfig,
-        clients: TcpListener,
-        peers: TcpListener,
-    ) -> Result<Self, ServerError> {
+    /// As [`Self::bind`].
+    pub fn with_listeners(config: MemberConfig, clients: TcpListener, peers: TcpListener) -> Result<Self, ServerError> {
         config.api.validate()?;
-        let metrics = Metrics::new();
+        let (metrics, tls) = (Metrics::new(), config.tls.clone());
         let transport_metrics = metrics.register(TransportMetrics::register);
         let transport =
             TcpTransport::new(transport_metrics.clone()).with_tls(tls.clone()).with_rtt(config.node.raft.timers.rtt);
-        let rotation = encryption_key.map(|source| unlock(&config.node.data_dir, source)).transpose()?;
+        let rotation = config.encryption_key.clone().map(|source| unlock(&config.node.data_dir, source)).transpose()?;
         let (raft_thread, peers) = start_raft_thread(peers).map_err(|error| StartError::Raft(error.into()))?;
         let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
-        let node = Node::open_with_raft_on(Some(raft_thread.handle().clone()), &config.node, transport)?;
-        if clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
-            node.mark_exposed();
-        }
+        let options = NodeOptions {
+            raft_runtime: Some(raft_thread.handle().clone()),
+            is_exposed: clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()),
+            tls: tls.clone(),
+            audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
+            verify: config.verify,
+            read_leases: config.read_leases,
+        };
+        let node = Node::open_with(options, &config.node, transport)?;
+        let api = front_end(&node, &config, &metrics);
         let client_addr = clients.local_addr().map_or(config.client_addr, |address| address.to_string());
-        let text = metrics.clone();
-        let api_metrics = metrics.register(ApiMetrics::register);
-        let service = Arc::new(Service::new(node.clone(), config.api.service()));
-        if let Some(AuditConfig { rules, bytes_max }) = audit {
-            let log = AuditLog::open(&config.node.data_dir, &config.node.member.name, bytes_max);
-            let log = log.map_err(|(path, source)| DirectoryError::Io { action: "write", path, source });
-            let log = log.map_err(StartError::from)?;
-            service.audit.set_audit_log(log.clone(), &rules);
-            node.set_audit_log(log);
-        }
-        client_rate_max.into_iter().for_each(|rate| service.admitter.set_rate_limit(rate));
-        setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
-        jwt.iter().for_each(|keys| service.authenticator.set_jwt_keys(keys.clone()));
-        let api = Api::with_service(service, config.api, api_metrics, move || text.encode());
-        api.allow_origin(&config.node.member.client_url);
-        let sync_files = sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
+        let sync_files = config.sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {
             node,
             api: api.clone(),
-            syncs: (sync_files, syncs),
+            syncs: (sync_files, config.syncs),
+            history: config.history,
+            advertised: config.advertised,
             config: config.node,
             metrics,
             client_addr,
@@ -303,15 +231,17 @@ impl Server {
         let stop_clients = server.stop_clients.clone();
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
-            server.node.watch_certificates(tls.clone());
             host::spawn(&server.clients, tls.clone().reload_on_change(stop_clients.clone()));
         }
         if let Some(rotation) = rotation {
             server.metrics.register(|registry| rotation.register(registry));
             host::spawn(&server.clients, rotation.run(stop_clients.clone()));
         }
-        if let Some(keys) = jwt {
+        if let Some(keys) = config.jwt {
             host::spawn(&server.clients, keys.follow_file(stop_clients.clone()));
+        }
+        if let Some(probes) = config.probes {
+            probes.attach(api.clone(), server.started.clone());
         }
         server.serve_peers(raft_thread, peers, tls.clone(), transport_metrics);
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
@@ -334,7 +264,7 @@ impl Server {
     }
 
     /// Opens a plaintext port for `/healthz`, `/readyz` and `/metrics`. It passes liveness probes at once, so call this
-    /// before the member is opened, and then [`Self::answer_probes`].
+    /// before the member is opened, and pass it to [`MemberConfig::report_to`].
     ///
     /// # Errors
     /// [`ServerError::Listen`].
@@ -347,16 +277,6 @@ impl Server {
         })
     }
 
-    /// Makes a probe listener report on this member. Call it once, on the member's runtime.
-    pub fn answer_probes(&self, probes: &ProbeListener) {
-        probes.front_end().attach(self.api.clone(), self.started.clone());
-    }
-
-    /// Replaces the default settings of replica verification. Call it once, before [`Self::start`].
-    pub fn configure_verification(&self, config: VerifyConfig) {
-        self.node.configure_verification(config);
-    }
-
     /// Bootstraps or joins the cluster if necessary, and replays the log. A bootstrap waits for all initial members.
     ///
     /// # Errors
@@ -367,35 +287,13 @@ impl Server {
         let (files, declared) = self.syncs.clone();
         host::spawn(&self.clients, sync::keep(self.node.clone(), files, self.stop_clients.clone()));
         host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
+        if let Some(location) = &self.advertised {
+            self.node.advertise(&self.config, location.clone());
+        }
+        if let Some(history) = self.history {
+            self.node.start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
+        }
         Ok(())
-    }
-
-    /// Publishes this member's advertised addresses and zone. Call it once, after [`Self::start`].
-    pub fn advertise(&self, here: AdvertisedLocation) {
-        self.node.advertise(&self.config, here);
-    }
-
-    /// Sets how much history this member keeps while it is the leader. Call it once, after [`Self::start`]; by default
-    /// all is kept.
-    pub fn start_auto_compaction(&self, history: History) {
-        self.node.start_auto_compaction(history, sync::held_bytes, self.config.data_dir.clone());
-    }
-
-    /// Lets the console call the API from the origin of `url`, such as that of a proxy. The member's own client URL is
-    /// always allowed.
-    pub fn allow_console_origin(&self, url: &BaseUrl) {
-        self.api.allow_origin(url.as_str());
-    }
-
-    /// Logs key, lease and transaction requests that take at least this long, with where the time went. The default is
-    /// 500 ms, and zero disables the log.
-    pub fn set_slow_request_threshold(&self, threshold: Duration) {
-        self.api.shared_service().timers.set_slow_request_threshold(threshold);
-    }
-
-    /// Sets what `GET /v1/settings` returns. The values must have no secrets.
-    pub(crate) fn publish_settings(&self, settings: std::collections::BTreeMap<String, serde_json::Value>) {
-        self.api.shared_service().monitoring.publish_settings(settings);
     }
 
     /// The node, for direct access without authentication. Its interface is internal.

@@ -1,0 +1,48 @@
+//! The settings of a node beyond [`NodeConfig`](super::NodeConfig), which is released and can get no new field.
+
+use tokio::runtime::Handle;
+
+use super::{Node, VerifyConfig};
+use crate::audit::AuditLog;
+use crate::tls::NodeTls;
+
+#[derive(Default)]
+pub(crate) struct NodeOptions {
+    /// Raft's own runtime. Everything else runs on the runtime that calls [`Node::start`].
+    pub(crate) raft_runtime: Option<Handle>,
+    /// Whether clients are served on an address other than loopback.
+    pub(crate) is_exposed: bool,
+    /// The certificates for which the node raises alarms.
+    pub(crate) tls: Option<NodeTls>,
+    /// The size limit of the audit log, if there is one.
+    pub(crate) audit_bytes_max: Option<u64>,
+    pub(crate) verify: Option<VerifyConfig>,
+    pub(crate) read_leases: bool,
+}
+
+/// The features that programs of earlier releases can also enable on an open node, through `compat`.
+#[derive(Default)]
+pub(crate) struct NodeFeatures {
+    pub(crate) audit: Option<AuditLog>,
+    pub(crate) verify: Option<VerifyConfig>,
+    pub(crate) read_leases: bool,
+}
+
+impl Node {
+    /// A feature that is enabled already keeps its settings.
+    pub(crate) fn enable(&self, NodeFeatures { audit, verify, read_leases }: NodeFeatures) {
+        if let Some(log) = audit {
+            let _ = self.0.audit.set(log);
+        }
+        if let Some(config) = verify {
+            let _ = self.0.verify_config.set(config);
+        }
+        if read_leases {
+            self.0.context.enable_read_leases();
+        }
+    }
+
+    pub(crate) fn audit_log(&self) -> Option<&AuditLog> {
+        self.0.audit.get()
+    }
+}

@@ -1,0 +1,127 @@
+//! The whole configuration of a member. It is not exhaustive, so a new setting breaks no program.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::api::{ApiConfig, JwtKeys, ProbeFrontEnd, SetupSecret};
+use crate::encryption::KeySource;
+use crate::listener::ProbeListener;
+use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, VerifyConfig};
+use crate::raft::RaftConfig;
+use crate::service::SettingValues;
+use crate::state::Grant;
+use crate::tls::NodeTls;
+use crate::types::{BaseUrl, Member, Name};
+use crate::wire::SyncDeclaration;
+
+/// The configuration of a member. Start with [`Self::new`], and then set fields.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct MemberConfig {
+    /// The identity, data directory and Raft settings.
+    pub node: NodeConfig,
+    /// The address of the client listener, as `host:port`.
+    pub client_addr: String,
+    /// The address of the peer listener, as `host:port`.
+    pub peer_addr: String,
+    /// The limits of the client APIs.
+    pub api: ApiConfig,
+    /// The certificates for TLS on both listeners.
+    pub tls: Option<NodeTls>,
+    /// The source of the key for encryption at rest.
+    pub encryption_key: Option<KeySource>,
+    /// The audit log.
+    pub audit: Option<AuditConfig>,
+    /// The keys that verify JWTs.
+    pub jwt: Option<JwtKeys>,
+    /// The secret that admin requests require until authentication is enabled.
+    pub setup_secret: Option<SetupSecret>,
+    /// The rate limit of each client, in requests per second.
+    pub client_rate_max: Option<u32>,
+    /// The directory of the files that syncs refer to; by default inside the data directory.
+    pub sync_files: Option<PathBuf>,
+    /// The syncs that this member declares to the cluster.
+    pub syncs: Vec<(Name, SyncDeclaration)>,
+    /// The settings of replica verification; `None` for the defaults.
+    pub verify: Option<VerifyConfig>,
+    /// Whether the leader serves linearizable reads without a round trip. This assumes that the members' clocks run at
+    /// rates within 10 % of each other.
+    pub read_leases: bool,
+    /// How much history this member keeps while it is the leader; `None` keeps all.
+    pub history: Option<History>,
+    /// The addresses and zone that replace those in the membership, once the member has started.
+    pub advertised: Option<AdvertisedLocation>,
+    /// The origins from which the console may call the API, besides the member's own client URL.
+    pub console_origins: Vec<BaseUrl>,
+    /// Key, lease and transaction requests that take this long are logged. `None` is 500 ms, and zero disables the log.
+    pub slow_request_threshold: Option<Duration>,
+    pub(crate) probes: Option<ProbeFrontEnd>,
+    /// The response to `GET /v1/settings`. It must have no secrets.
+    pub(crate) settings: SettingValues,
+}
+
+impl MemberConfig {
+    /// The only member of a new cluster, with small caches and no optional features. It advertises the addresses on
+    /// which it listens. Set `node.origin` for a larger cluster, and `node.member.client_url` for TLS.
+    pub fn new(name: &str, data_dir: impl Into<PathBuf>, client_addr: &str, peer_addr: &str) -> Self {
+        let (data_dir, client_url) = (data_dir.into(), format!("http://{client_addr}"));
+        let node = NodeConfig {
+            data_dir: data_dir.clone(),
+            member: Member { name: name.into(), peer_addr: peer_addr.into(), client_url, ..Member::default() },
+            origin: Origin::FirstMembers([(name.into(), peer_addr.into())].into()),
+            rejoins: true,
+            policy: Default::default(),
+            raft: RaftConfig {
+                data_dir,
+                timers: Default::default(),
+                log: Default::default(),
+                state: Default::default(),
+                engine_cache_bytes: 16 << 20,
+                snapshot_log_bytes: 64 << 20,
+                catchup_bytes_per_second: 50 << 20,
+                engines: Default::default(),
+            },
+            archive: Default::default(),
+        };
+        Self::of_node(node, client_addr.into(), peer_addr.into())
+    }
+
+    pub(crate) fn of_node(node: NodeConfig, client_addr: String, peer_addr: String) -> Self {
+        Self {
+            node,
+            client_addr,
+            peer_addr,
+            api: ApiConfig::default(),
+            tls: None,
+            encryption_key: None,
+            audit: None,
+            jwt: None,
+            setup_secret: None,
+            client_rate_max: None,
+            sync_files: None,
+            syncs: Vec::new(),
+            verify: None,
+            read_leases: false,
+            history: None,
+            advertised: None,
+            console_origins: Vec::new(),
+            slow_request_threshold: None,
+            probes: None,
+            settings: SettingValues::new(),
+        }
+    }
+
+    /// Makes a probe listener report on this member, once it is open.
+    pub fn report_to(&mut self, probes: &ProbeListener) {
+        self.probes = Some(probes.front_end().clone());
+    }
+}
+
+/// The settings of the audit log. Admin requests, sign-ins and denied requests are always recorded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuditConfig {
+    /// The kinds of access to keys that are recorded too, by prefix.
+    pub rules: Vec<Grant>,
+    /// The size limit of the log, in bytes.
+    pub bytes_max: u64,
+}

@@ -12,7 +12,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::Format;
 use super::{Failure, Output, run_server, serve};
-use crate::config::{self, ServeConfig, Settings};
+use crate::config::{self, NodeSettings, ResolvedConfig};
 use crate::node;
 use crate::server::{MemberConfig, ServerError};
 
@@ -42,7 +42,7 @@ pub(super) struct Check {
     #[arg(long)]
     settings_only: bool,
     #[command(flatten)]
-    settings: Settings,
+    settings: NodeSettings,
 }
 
 /// Print a commented configuration file with every setting
@@ -93,7 +93,7 @@ impl Check {
 }
 
 /// Everything on this machine that would keep the node from starting.
-fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failure> {
+fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Failure> {
     let server = run_server::member_config(config.clone());
     let is_running = node::is_directory_in_use(&config.data_dir);
     let secret_files = serve::require_secret_files(config);
@@ -127,7 +127,7 @@ fn check_machine(config: &ServeConfig, warnings: &mut Vec<String>) -> Vec<Failur
     results.into_iter().filter_map(Result::err).collect()
 }
 
-fn check_data(config: &ServeConfig, server: &MemberConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
+fn check_data(config: &ResolvedConfig, server: &MemberConfig, warnings: &mut Vec<String>) -> Result<(), Failure> {
     let masters = config.encryption_key.as_ref().map(|source| source.read_for(&config.data_dir)).transpose();
     let masters = masters.map_err(|error| Failure::usage(error.to_string()))?;
     let corruption = node::check_directory(&server.node, masters.as_ref());

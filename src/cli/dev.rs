@@ -8,7 +8,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::Format;
 use super::{Failure, Output, run_server};
-use crate::config::{CLIENT_PORT_DEFAULT, ServeConfig};
+use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig};
 
 /// Run a development cluster on this machine, in one process
 ///
@@ -36,7 +36,7 @@ impl Dev {
                 self.port
             ));
         }
-        let nodes = ServeConfig::dev(self.nodes, &self.data_dir, self.port)?;
+        let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port)?;
         let banner = banner(&nodes, &self.data_dir);
         run_server::run_dev(nodes, move || {
             let mut out = Output::new(Format::Text);
@@ -47,7 +47,7 @@ impl Dev {
 }
 
 /// The start-up message: the URLs of the nodes and the console, three commands to try, and how to stop.
-fn banner(nodes: &[ServeConfig], data_dir: &Path) -> String {
+fn banner(nodes: &[ResolvedConfig], data_dir: &Path) -> String {
     let mut text = String::new();
     for node in nodes {
         text += &format!("{}  {}  {}\n", node.name, node.advertise_client_url, node.data_dir.display());
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn the_banner_names_every_node_the_console_and_three_commands() {
-        let nodes = ServeConfig::dev(2, Path::new("d"), 7480).unwrap();
+        let nodes = ResolvedConfig::dev(2, Path::new("d"), 7480).unwrap();
         let expected = "n1  http://127.0.0.1:7480  d/n1\nn2  http://127.0.0.1:7482  d/n2\n\n\
                         Console: http://127.0.0.1:7480/console\n\nTry it:\n  \
                         curl -X PUT --data hello http://127.0.0.1:7480/v1/kv/greeting\n  \

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Failure, secret_file};
-use crate::config::{KeyFrom, Settings};
+use crate::config::{KeyFrom, NodeSettings};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
 
@@ -29,7 +29,7 @@ impl EncryptionArg {
     pub(super) fn source(&self) -> Result<Option<KeySource>, Failure> {
         let from = match (&self.encryption_key_from, &self.config) {
             (Some(from), _) => Some(from.clone()),
-            (None, Some(config)) => Settings::from_file(config)?.encryption_key_from,
+            (None, Some(config)) => NodeSettings::from_file(config)?.encryption_key_from,
             (None, None) => None,
         };
         Ok(from.map(|KeyFrom(source)| source))

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::systemd::{Event, Notifier};
 use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
-use crate::config::{LogFormat, ServeConfig};
+use crate::config::{LogFormat, ResolvedConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
 use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
@@ -49,7 +49,7 @@ const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MIN: usize = 8;
 
 /// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
-pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) -> Result<(), Failure> {
+pub(super) fn run(config: ResolvedConfig, unknown: &[String], warnings: &[String]) -> Result<(), Failure> {
     init_logs(config.log_format, LOG_DEFAULT)?;
     for variable in unknown {
         tracing::warn!(variable, "ignoring an unknown environment variable; see 'quorate serve --help'");
@@ -66,7 +66,7 @@ pub(super) fn run(config: ServeConfig, unknown: &[String], warnings: &[String]) 
     result
 }
 
-async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Failure> {
+async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), Failure> {
     let opening = notifier.watch_runtime();
     let signals = hangup::reload_until(signal()?, notifier)?;
     let mut member = member_config_with_secrets(&config)?;
@@ -97,7 +97,7 @@ async fn serve_node(config: ServeConfig, notifier: &Notifier) -> Result<(), Fail
 }
 
 /// Runs several nodes in this process until SIGTERM or Ctrl-C; `ready` is called once when all of them serve.
-pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+pub(super) fn run_dev(nodes: Vec<ResolvedConfig>, ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
     init_logs(LogFormat::Text, LOG_DEV)?;
     raise_file_limit(&nodes)?;
     let stop = CancellationToken::new();
@@ -149,20 +149,20 @@ pub(super) fn run_dev(nodes: Vec<ServeConfig>, ready: impl FnOnce() -> Result<()
 }
 
 /// Reads the certificates, the JWT keys and the setup secret.
-pub(super) fn member_config_with_secrets(config: &ServeConfig) -> Result<MemberConfig, Failure> {
+pub(super) fn member_config_with_secrets(config: &ResolvedConfig) -> Result<MemberConfig, Failure> {
     let jwt = config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
     let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
     let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
     Ok(MemberConfig { tls: open_tls(config)?, jwt, setup_secret, ..member_config(config.clone()) })
 }
 
-fn open_tls(config: &ServeConfig) -> Result<Option<NodeTls>, Failure> {
+fn open_tls(config: &ResolvedConfig) -> Result<Option<NodeTls>, Failure> {
     let open = |files: &TlsFiles| NodeTls::open(files.clone(), config.name.as_str(), config.tls_is_optional);
     config.tls.as_ref().map(open).transpose().map_err(|error| Failure::usage(error.to_string()))
 }
 
 /// Raises the open file limit as far as allowed. Fails if it is still too low for these nodes.
-pub(super) fn raise_file_limit(nodes: &[ServeConfig]) -> Result<(), Failure> {
+pub(super) fn raise_file_limit(nodes: &[ResolvedConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
     let reserved: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
     let capacity = files::client_connection_capacity();
@@ -195,7 +195,7 @@ fn await_ready(results: &mpsc::Receiver<Result<(), Failure>>, nodes: usize) -> R
     Ok(())
 }
 
-fn dev_node(config: ServeConfig, stop: &CancellationToken, ready: impl FnOnce()) -> Result<(), Failure> {
+fn dev_node(config: ResolvedConfig, stop: &CancellationToken, ready: impl FnOnce()) -> Result<(), Failure> {
     let threads = config.tuning.runtime_threads;
     block_on(threads, async move {
         let mut member = member_config(config.clone());
@@ -316,7 +316,7 @@ pub(super) fn init_logs(format: LogFormat, default_directive: &str) -> Result<()
     telemetry::init(format, default_directive).map_err(|error| Failure::usage(error.to_string()))
 }
 
-fn node_config(config: &ServeConfig) -> NodeConfig {
+fn node_config(config: &ResolvedConfig) -> NodeConfig {
     let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
     let tuning = &config.tuning;
     let raft = RaftConfig {
@@ -361,7 +361,7 @@ fn node_config(config: &ServeConfig) -> NodeConfig {
 }
 
 /// The configuration without the parts that are read from files.
-pub(super) fn member_config(config: ServeConfig) -> MemberConfig {
+pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
     let base =
         MemberConfig::of_node(node_config(&config), config.client_addr.to_string(), config.peer_addr.to_string());
     let tuning = config.tuning;
@@ -384,7 +384,7 @@ pub(super) fn member_config(config: ServeConfig) -> MemberConfig {
         verify: Some(config.verify),
         read_leases: config.read_leases,
         history: Some(config.history),
-        advertised: Some(config.said),
+        advertised: Some(config.advertised),
         console_origins: config.console_origins,
         slow_request_threshold: Some(config.slow_request_threshold),
         ..base

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Failure, run_server, secret_file};
-use crate::config::{ServeConfig, Settings};
+use crate::config::{NodeSettings, ResolvedConfig};
 
 /// Run one node of a cluster
 ///
@@ -25,7 +25,7 @@ pub(super) struct Serve {
     #[arg(long, env = "QUORATE_CONFIG", value_name = "FILE", hide_env_values = true)]
     config: Option<PathBuf>,
     #[command(flatten)]
-    settings: Settings,
+    settings: NodeSettings,
 }
 
 impl Serve {
@@ -41,12 +41,12 @@ impl Serve {
 /// Merges the flags and variables over the file. Also returns the warnings about the file.
 pub(super) fn resolve(
     file: Option<&Path>,
-    flags: Settings,
+    flags: NodeSettings,
     unknown: &[String],
-) -> Result<(ServeConfig, Vec<String>), Failure> {
-    let resolved = file.map(Settings::from_file_with_warnings).transpose().and_then(|file| {
+) -> Result<(ResolvedConfig, Vec<String>), Failure> {
+    let resolved = file.map(NodeSettings::from_file_with_warnings).transpose().and_then(|file| {
         let (file, warnings) = file.unwrap_or_default();
-        Ok((ServeConfig::resolve(flags.or(file))?, warnings))
+        Ok((ResolvedConfig::resolve(flags.or(file))?, warnings))
     });
     resolved.map_err(|error| match unknown {
         [] => Failure::from(error),
@@ -55,7 +55,7 @@ pub(super) fn resolve(
 }
 
 /// Fails if a file with a secret does not exist, without showing its name.
-pub(super) fn require_secret_files(config: &ServeConfig) -> Result<(), Failure> {
+pub(super) fn require_secret_files(config: &ResolvedConfig) -> Result<(), Failure> {
     secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
     secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
     secret_file::require_key(config.encryption_key.as_ref())

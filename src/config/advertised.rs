@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::error::{ConfigError, invalid};
-use super::settings::Settings;
+use super::settings::NodeSettings;
 use super::values::{BaseUrl, HostPort, InvalidValue, Name};
 use crate::node::{AdvertisedAddress, AdvertisedLocation};
 
@@ -22,7 +22,7 @@ pub(super) struct Advertised {
 
 impl Advertised {
     pub(super) fn of(
-        settings: &Settings,
+        settings: &NodeSettings,
         name: &Name,
         data_dir: &Path,
         (scheme, client_listener): (&str, &HostPort),
@@ -67,7 +67,7 @@ fn client_url(given: Option<BaseUrl>, scheme: &str, listener: &HostPort) -> Resu
 /// The advertised peer address: from its own setting, from `--initial-cluster`, or else the listen address. Also
 /// returns whether it was given explicitly.
 fn advertised_peer(
-    settings: &Settings,
+    settings: &NodeSettings,
     name: &Name,
     listener: &HostPort,
     bootstraps: bool,
@@ -113,7 +113,7 @@ fn advertisable(address: &HostPort) -> Result<HostPort, ConfigError> {
     Ok(address.clone())
 }
 
-fn joins_as_learner(settings: &Settings, bootstraps: bool) -> Result<bool, ConfigError> {
+fn joins_as_learner(settings: &NodeSettings, bootstraps: bool) -> Result<bool, ConfigError> {
     let learner = settings.learner.unwrap_or(false);
     if learner && bootstraps {
         return invalid("--learner needs --join; all initial members are voters".to_owned());

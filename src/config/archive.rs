@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::backup::{Lookup, target_settings};
 use super::declared::{self, DECLARE};
 use super::error::{ConfigError, invalid};
-use super::settings::Settings;
+use super::settings::NodeSettings;
 use crate::backup::address::normal;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::StoreProvider;
@@ -15,7 +15,7 @@ use crate::node::{ArchiveConfig, DeclarationParser, OffsiteRule};
 const BACKUPS_MAX: usize = 16;
 
 /// Validates all backup settings.
-pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError> {
+pub(super) fn archive(settings: &NodeSettings) -> Result<ArchiveConfig, ConfigError> {
     let blocks = settings.backup.as_deref().unwrap_or_default();
     if blocks.len() > BACKUPS_MAX {
         return invalid(format!("{} [[backup]] blocks are given; the maximum is {BACKUPS_MAX}", blocks.len()));
@@ -38,7 +38,7 @@ pub(super) fn archive(settings: &Settings) -> Result<ArchiveConfig, ConfigError>
     Ok(ArchiveConfig { offsite: offsite(settings, &targets)?, places: targets, declare, stores: StoreProvider::ByUrl })
 }
 
-fn offsite(settings: &Settings, targets: &[TargetSettings]) -> Result<OffsiteRule, ConfigError> {
+fn offsite(settings: &NodeSettings, targets: &[TargetSettings]) -> Result<OffsiteRule, ConfigError> {
     let min_copies = settings.offsite_min_copies.unwrap_or(1);
     let prefixes: Vec<Bytes> =
         settings.offsite_prefixes.iter().flatten().flat_map(|text| intended_prefixes(text)).collect();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{LogFormat, Rate, ServeConfig, Size, Span, SyncSettings};
+use super::{LogFormat, Rate, ResolvedConfig, Size, Span, SyncSettings};
 use crate::backup::settings::TargetSettings;
 use crate::encryption::KeySource;
 use crate::node::History;
@@ -21,7 +21,7 @@ const MASK: &str = "***";
 
 type Entries = Vec<(&'static str, Value)>;
 
-impl ServeConfig {
+impl ResolvedConfig {
     /// Every setting, for `GET /v1/settings`. A setting that is not set and has no fixed default is `null`.
     pub(crate) fn effective_settings(&self) -> BTreeMap<String, Value> {
         let all = [self.membership(), self.security(), self.tuning(), self.replication()];
@@ -203,19 +203,19 @@ fn rate(bytes_per_second: u64) -> Value {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::Settings;
+    use super::super::NodeSettings;
     use super::*;
 
     const REQUIRED: &str = "name = 'n1'\ndata_dir = 'data'\n";
 
     fn effective(toml: &str) -> Value {
-        let settings = Settings::from_toml(&format!("{REQUIRED}{toml}"), Path::new("test.toml")).unwrap();
-        json!(ServeConfig::resolve(settings).unwrap().effective_settings())
+        let settings = NodeSettings::from_toml(&format!("{REQUIRED}{toml}"), Path::new("test.toml")).unwrap();
+        json!(ResolvedConfig::resolve(settings).unwrap().effective_settings())
     }
 
     /// The keys that the parser offers in place of an unknown one.
     fn known_keys(before: &str) -> BTreeSet<String> {
-        let error = Settings::from_toml(&format!("{before}unknown = 1"), Path::new("test.toml")).unwrap_err();
+        let error = NodeSettings::from_toml(&format!("{before}unknown = 1"), Path::new("test.toml")).unwrap_err();
         error.to_string().split('`').skip(3).step_by(2).map(str::to_owned).collect()
     }
 

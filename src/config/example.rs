@@ -6,7 +6,7 @@ use std::path::Path;
 
 use clap::{Arg, Args as _, Command};
 
-use super::settings::Settings;
+use super::settings::NodeSettings;
 
 /// The width at which descriptions are wrapped.
 const COLUMNS: usize = 100;
@@ -71,10 +71,10 @@ const BACKUP_BLOCK: &str = r#"# Only name and url are required; docs/operate/bac
 
 /// The text of `quorate config example`.
 pub(crate) fn example() -> String {
-    let flags = Settings::augment_args(Command::new("serve"));
+    let flags = NodeSettings::augment_args(Command::new("serve"));
     let mut sections: Vec<(&str, String)> = Vec::new();
     let mut blocks = String::new();
-    for (key, description) in Settings::DESCRIPTIONS {
+    for (key, description) in NodeSettings::DESCRIPTIONS {
         let paragraphs = paragraphs(description);
         let comment: String = paragraphs.iter().map(|paragraph| comment(paragraph)).collect();
         if let Some((_, block)) = BLOCKS.iter().find(|(name, _)| name == key) {
@@ -114,7 +114,7 @@ fn comment(paragraph: &str) -> String {
 fn value(key: &str, summary: &str, flag: Option<&Arg>) -> String {
     let default = summary.strip_suffix(']').and_then(|summary| summary.rsplit_once("[default: "));
     let default = default.map(|(_, default)| default).filter(|default| !default.contains(' '));
-    let is_accepted = |value: &String| Settings::from_toml(&format!("{key} = {value}"), Path::new("")).is_ok();
+    let is_accepted = |value: &String| NodeSettings::from_toml(&format!("{key} = {value}"), Path::new("")).is_ok();
     let mut spellings = default.into_iter().flat_map(|default| [default.to_owned(), format!("\"{default}\"")]);
     spellings.find(is_accepted).unwrap_or_else(|| match flag.and_then(|flag| flag.get_value_names()?.first()) {
         Some(name) if name.as_str() == "COUNT" => "<COUNT>".to_owned(),
@@ -126,10 +126,10 @@ fn value(key: &str, summary: &str, flag: Option<&Arg>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ServeConfig;
+    use crate::config::ResolvedConfig;
 
-    fn parse(text: &str) -> Result<Settings, String> {
-        Settings::from_toml(text, Path::new("example.toml")).map_err(|error| error.to_string())
+    fn parse(text: &str) -> Result<NodeSettings, String> {
+        NodeSettings::from_toml(text, Path::new("example.toml")).map_err(|error| error.to_string())
     }
 
     /// The settings of a text without their `#`.
@@ -158,8 +158,8 @@ mod tests {
     fn a_default_that_is_uncommented_changes_nothing() {
         let text = example();
         let resolve = |line: &str| {
-            let config = ServeConfig::resolve(parse(&format!("name = 'n1'\ndata_dir = '/d'\n{line}")).unwrap());
-            config.map(|config| ServeConfig { said: Default::default(), ..config })
+            let config = ResolvedConfig::resolve(parse(&format!("name = 'n1'\ndata_dir = '/d'\n{line}")).unwrap());
+            config.map(|config| ResolvedConfig { advertised: Default::default(), ..config })
         };
         let lines = uncommented(&text).into_iter().take_while(|line| !line.starts_with('['));
         // These two are valid only with other settings: a backup target, and JWT keys.

@@ -1,6 +1,6 @@
 //! The configuration of a node: read from flags, the environment and a file, validated as a whole, and then immutable.
 //!
-//! A [`ServeConfig`] is always complete and consistent. Each error names the setting and what to do. Problems such as a
+//! A [`ResolvedConfig`] is always complete and consistent. Each error names the setting and what to do. Problems such as a
 //! port or directory in use are found later, at start-up.
 
 mod advertised;
@@ -28,8 +28,7 @@ pub use backup::{BackupSettings, Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
 pub(crate) use example::example;
-pub use settings::Settings;
-pub(crate) use settings::{syntax_hint, without_values};
+pub(crate) use settings::{NodeSettings, syntax_hint, without_values};
 pub use sync::SyncSettings;
 pub use values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
@@ -109,8 +108,8 @@ const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 const WRITE_ROUND_TRIPS: u32 = 4;
 
 /// A node's limits for memory, disk and connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tuning {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ResourceLimits {
     /// The largest value a client may store, in bytes.
     pub value_bytes_max: usize,
     /// The most client connections at a time.
@@ -137,11 +136,11 @@ pub struct Tuning {
     pub runtime_threads: usize,
 }
 
-impl Tuning {
+impl ResourceLimits {
     /// The size of a log file in bytes: a quarter of [`Self::snapshot_log_bytes`], and at most 64 MiB. The log is
     /// purged in whole files, so larger ones would keep more log than that setting promises.
     #[must_use]
-    pub fn log_chunk_bytes(&self) -> u64 {
+    pub(crate) fn log_chunk_bytes(&self) -> u64 {
         (self.snapshot_log_bytes / SNAPSHOT_LOG_PARTS).min(LOG_CHUNK_BYTES_MAX)
     }
 }
@@ -155,7 +154,7 @@ macro_rules! checked {
 
 /// The configuration of one node, complete and consistent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServeConfig {
+pub(crate) struct ResolvedConfig {
     /// Its name, unique in the cluster.
     pub name: Name,
     /// The data directory.
@@ -171,7 +170,7 @@ pub struct ServeConfig {
     /// Where members reach it; the same as its entry in `initial_cluster` during bootstrap.
     pub advertise_peer_addr: HostPort,
     /// The advertised addresses and zone that were configured explicitly.
-    pub said: AdvertisedLocation,
+    pub advertised: AdvertisedLocation,
     /// Its data centre; empty if none was named.
     pub zone: String,
     /// The initial members; this node is one of them if it bootstraps the cluster.
@@ -213,7 +212,7 @@ pub struct ServeConfig {
     /// Requests that take this long are logged; zero disables that.
     pub slow_request_threshold: Duration,
     /// The limits for memory, disk and connections.
-    pub tuning: Tuning,
+    pub tuning: ResourceLimits,
     /// The backup targets, and the rule for off-site writes.
     pub archive: ArchiveConfig,
     /// Replica verification.
@@ -226,13 +225,13 @@ pub struct ServeConfig {
     pub sync_files: Option<PathBuf>,
 }
 
-impl ServeConfig {
+impl ResolvedConfig {
     /// Merges flags (with the environment already in them) over the file, fills in defaults and checks the whole.
     ///
     /// # Errors
     /// [`ConfigError`], the first that is found.
-    pub fn load(flags: Settings, file: Option<&Path>) -> Result<Self, ConfigError> {
-        let file = file.map(Settings::from_file).transpose()?.unwrap_or_default();
+    pub(crate) fn load(flags: NodeSettings, file: Option<&Path>) -> Result<Self, ConfigError> {
+        let file = file.map(NodeSettings::from_file).transpose()?.unwrap_or_default();
         Self::resolve(flags.or(file))
     }
 
@@ -240,7 +239,7 @@ impl ServeConfig {
     ///
     /// # Errors
     /// [`ConfigError::Missing`] and [`ConfigError::Invalid`].
-    pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
+    pub(crate) fn resolve(settings: NodeSettings) -> Result<Self, ConfigError> {
         let name = settings.name.clone().ok_or(ConfigError::Missing { flag: "name", variable: "QUORATE_NAME" })?;
         let data_dir =
             settings.data_dir.clone().ok_or(ConfigError::Missing { flag: "data-dir", variable: "QUORATE_DATA_DIR" })?;
@@ -257,7 +256,7 @@ impl ServeConfig {
         Ok(Self {
             advertise_client_url: advertised.client_url,
             advertise_peer_addr: advertised.peer_addr,
-            said: advertised.explicit,
+            advertised: advertised.explicit,
             learner: advertised.learner,
             name,
             data_dir,
@@ -304,7 +303,7 @@ impl ServeConfig {
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] if there are no or too many nodes, or the ports go beyond 65535.
-    pub fn dev(nodes: u16, data_dir: &Path, port: u16) -> Result<Vec<Self>, ConfigError> {
+    pub(crate) fn dev(nodes: u16, data_dir: &Path, port: u16) -> Result<Vec<Self>, ConfigError> {
         if nodes == 0 || nodes > DEV_NODES_MAX {
             return invalid(format!("--nodes is {nodes}; it must be 1 to {DEV_NODES_MAX}"));
         }
@@ -324,7 +323,7 @@ impl ServeConfig {
         (1..=nodes)
             .map(|node| {
                 let name = name(node)?;
-                Self::resolve(Settings {
+                Self::resolve(NodeSettings {
                     data_dir: Some(data_dir.join(name.as_str())),
                     name: Some(name),
                     client_addr: Some(address(node, 0)),
@@ -332,7 +331,7 @@ impl ServeConfig {
                     initial_cluster: Some(cluster.clone()),
                     // Several nodes share this machine: one thread each.
                     runtime_threads: Some(1),
-                    ..Settings::default()
+                    ..NodeSettings::default()
                 })
             })
             .collect()
@@ -360,8 +359,8 @@ fn check_listeners(client: &HostPort, peer: &HostPort, probes: Option<&HostPort>
 }
 
 /// The TLS files. The certificate, key and CA must be given together.
-fn tls_files(settings: &Settings) -> Result<Option<TlsFiles>, ConfigError> {
-    let Settings { tls_cert, tls_key, tls_ca, tls_client_ca, tls_optional, .. } = settings.clone();
+fn tls_files(settings: &NodeSettings) -> Result<Option<TlsFiles>, ConfigError> {
+    let NodeSettings { tls_cert, tls_key, tls_ca, tls_client_ca, tls_optional, .. } = settings.clone();
     match (tls_cert, tls_key, tls_ca) {
         (Some(certificate), Some(key), Some(authority)) => {
             Ok(Some(TlsFiles { certificate, key, authority, clients: tls_client_ca }))
@@ -372,8 +371,8 @@ fn tls_files(settings: &Settings) -> Result<Option<TlsFiles>, ConfigError> {
 }
 
 /// Issuer and audience are required; otherwise a JWT for another service would be accepted.
-fn jwt(settings: &Settings) -> Result<Option<JwtSettings>, ConfigError> {
-    let Settings { jwt_keys, jwt_issuer, jwt_audience, jwt_claim, .. } = settings.clone();
+fn jwt(settings: &NodeSettings) -> Result<Option<JwtSettings>, ConfigError> {
+    let NodeSettings { jwt_keys, jwt_issuer, jwt_audience, jwt_claim, .. } = settings.clone();
     match (jwt_keys, jwt_issuer, jwt_audience) {
         (Some(keys), Some(issuer), Some(audience)) if !issuer.is_empty() && !audience.is_empty() => {
             Ok(Some(JwtSettings { keys, issuer, audience, claim: jwt_claim.unwrap_or_else(|| "sub".to_owned()) }))
@@ -389,19 +388,19 @@ const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 /// A longer delay would have no practical use.
 const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-fn remove_silent_after(settings: &Settings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {
+fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
     let least = Span(REMOVE_SILENT_AFTER_MIN.max(rtt * 1_000));
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
 }
 
-fn slow_request_threshold(settings: &Settings, rtt: Duration) -> Result<Duration, ConfigError> {
+fn slow_request_threshold(settings: &NodeSettings, rtt: Duration) -> Result<Duration, ConfigError> {
     let default = Span(SLOW_REQUEST_DEFAULT + WRITE_ROUND_TRIPS * rtt);
     Ok(checked!(settings.slow_request_threshold, default, Span(Duration::ZERO), Span(TIMEOUT_MAX), between)?.0)
 }
 
 /// Applies the defaults and bounds of the tuning settings.
-fn tuning(settings: &Settings, rtt: Duration) -> Result<Tuning, ConfigError> {
+fn tuning(settings: &NodeSettings, rtt: Duration) -> Result<ResourceLimits, ConfigError> {
     let bytes = |size: Size| usize::try_from(size.0).unwrap_or(usize::MAX);
     let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
     let (value, value_most) = (Size(VALUE_BYTES_MAX as u64), Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64));
@@ -409,7 +408,7 @@ fn tuning(settings: &Settings, rtt: Duration) -> Result<Tuning, ConfigError> {
     // A write through a follower takes two round trips at best, whatever the load.
     let write_time = Span(api.write_time_target + WRITE_ROUND_TRIPS * rtt);
     let (quick, slow) = (Span(Duration::from_millis(100)), Span(Duration::from_secs(60)));
-    Ok(Tuning {
+    Ok(ResourceLimits {
         value_bytes_max: bytes(checked!(settings.value_bytes_max, value, Size(1), value_most, size)?),
         connections_max: checked!(settings.connections_max, api.connections_max, 1, CONNECTIONS_MAX, between)?,
         connections_per_ip_max: checked!(settings.connections_per_ip_max, per_ip, 1, CONNECTIONS_MAX, between)?,
@@ -425,7 +424,7 @@ fn tuning(settings: &Settings, rtt: Duration) -> Result<Tuning, ConfigError> {
     })
 }
 
-fn catchup_limit(settings: &Settings) -> Result<u64, ConfigError> {
+fn catchup_limit(settings: &NodeSettings) -> Result<u64, ConfigError> {
     let limit = settings.catchup_limit.unwrap_or(CATCHUP_LIMIT_DEFAULT);
     if limit < CATCHUP_LIMIT_MIN {
         return invalid(format!(

@@ -2,7 +2,7 @@
 //!
 //! The doc comments of the fields are the help texts, and the table in `docs/reference/configuration.md`; `-h` shows
 //! their first paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that
-//! names the file and line. [`super::ServeConfig::resolve`] adds the defaults.
+//! names the file and line. [`super::ResolvedConfig::resolve`] adds the defaults.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -27,11 +27,11 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Declares the settings struct, and derives the descriptions and the merging from its fields.
 macro_rules! settings {
-    ($(#[$about:meta])* pub struct $name:ident {
+    ($(#[$about:meta])* pub(crate) struct $name:ident {
         $($(#[doc = $doc:tt])+ #[arg $arg:tt] $(#[$field_about:meta])* pub $field:ident: $kind:ty,)+
     }) => {
         $(#[$about])*
-        pub struct $name {
+        pub(crate) struct $name {
             $($(#[doc = $doc])+ #[arg $arg] $(#[$field_about])* pub $field: $kind,)+
         }
 
@@ -41,7 +41,7 @@ macro_rules! settings {
 
             /// These settings, with missing ones taken from `fallback`.
             #[must_use]
-            pub fn or(self, fallback: Self) -> Self {
+            pub(crate) fn or(self, fallback: Self) -> Self {
                 Self { $($field: self.$field.or(fallback.$field),)+ }
             }
         }
@@ -52,7 +52,7 @@ settings! {
 /// The settings of a node as they were given; `None` was not given.
 #[derive(Debug, Clone, Default, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields)]
-pub struct Settings {
+pub(crate) struct NodeSettings {
     /// Name of this node, unique in the cluster; required
     ///
     /// 1 to 64 characters from a-z, A-Z, 0-9, '.', '_' and '-'
@@ -415,12 +415,12 @@ pub struct Settings {
 }
 }
 
-impl Settings {
+impl NodeSettings {
     /// Reads the settings of a TOML file, whose keys are the flags with `_` for `-`.
     ///
     /// # Errors
     /// [`ConfigError::File`] if it can't be read, [`ConfigError::Syntax`] with the line if it can't be understood.
-    pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn from_file(path: &Path) -> Result<Self, ConfigError> {
         Self::from_file_with_warnings(path).map(|(settings, _)| settings)
     }
 
@@ -449,7 +449,7 @@ impl Settings {
     ///
     /// # Errors
     /// [`ConfigError::Syntax`] with the line.
-    pub fn from_toml(text: &str, path: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn from_toml(text: &str, path: &Path) -> Result<Self, ConfigError> {
         toml::from_str(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start).min(text.len());
             let line = text.as_bytes()[..offset].iter().filter(|byte| **byte == b'\n').count() + 1;

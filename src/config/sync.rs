@@ -71,9 +71,9 @@ pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<Sy
 
 #[cfg(test)]
 mod tests {
-    use super::super::Settings;
+    use super::super::NodeSettings;
 
-    fn read(text: &str) -> Result<Settings, String> {
+    fn read(text: &str) -> Result<NodeSettings, String> {
         toml::from_str(text).map_err(|error| error.to_string())
     }
 

@@ -6,13 +6,13 @@ use super::*;
 
 const PATH: &str = "node.toml";
 
-fn parse(text: &str) -> Result<Settings, ConfigError> {
-    Settings::from_toml(text, Path::new(PATH))
+fn parse(text: &str) -> Result<NodeSettings, ConfigError> {
+    NodeSettings::from_toml(text, Path::new(PATH))
 }
 
 /// Resolves a minimal valid configuration with these lines added.
-fn resolve(more: &str) -> Result<ServeConfig, ConfigError> {
-    ServeConfig::resolve(parse(&format!("name = 'n1'\ndata_dir = '/data'\n{more}"))?)
+fn resolve(more: &str) -> Result<ResolvedConfig, ConfigError> {
+    ResolvedConfig::resolve(parse(&format!("name = 'n1'\ndata_dir = '/data'\n{more}"))?)
 }
 
 fn refusal(more: &str) -> String {
@@ -67,7 +67,7 @@ fn every_setting_can_be_set_in_the_file() {
     assert_eq!(config.advertise_peer_addr.to_string(), "h1:81");
     assert_eq!(config.initial_cluster.map(|cluster| cluster.members().len()), Some(2));
     assert_eq!((config.rtt, config.log_format), (Duration::from_millis(80), LogFormat::Json));
-    let expected = Tuning {
+    let expected = ResourceLimits {
         connections_max: 5,
         connections_per_ip_max: 4,
         in_flight_bytes_max: 64 << 20,
@@ -112,7 +112,7 @@ fn errors_in_the_file_name_the_file_and_the_line() {
     assert!(error("client_addr = true").contains("an address as \"host:port\""));
     assert!(error("runtime_threads = -1").starts_with("node.toml:1: "));
     assert!(!error("name = \n").contains('\n'));
-    let missing = Settings::from_file(Path::new("/nonexistent/node.toml")).unwrap_err().to_string();
+    let missing = NodeSettings::from_file(Path::new("/nonexistent/node.toml")).unwrap_err().to_string();
     assert!(missing.starts_with("can't read the configuration file /nonexistent/node.toml: "));
 }
 
@@ -133,7 +133,7 @@ fn an_error_in_pasted_text_names_its_cause() {
 fn a_file_with_cr_line_ends_is_read() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "# Node\rname = 'n1'\rconnections_max = 10\r").unwrap();
-    assert_eq!(Settings::from_file(file.path()).unwrap().connections_max, Some(10));
+    assert_eq!(NodeSettings::from_file(file.path()).unwrap().connections_max, Some(10));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn ambiguous_values_in_the_file_get_a_warning() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "audit_bytes = '30m'\nrtt = '1m'\n[[backup]]\nname = 'a'\nurl = 's3://b'\nkeep = { window = '6M' }";
     std::fs::write(&file, text).unwrap();
-    let (settings, warnings) = Settings::from_file_with_warnings(file.path()).unwrap();
+    let (settings, warnings) = NodeSettings::from_file_with_warnings(file.path()).unwrap();
     assert_eq!(settings.audit_bytes, Some(Size(30_000_000)));
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(warnings[0].contains("audit_bytes: '30m' is read as a size of 30 MB"), "{warnings:?}");
@@ -156,11 +156,11 @@ fn a_file_with_a_bom_or_in_utf16_is_read() {
     let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [text.into(), format!("\u{feff}{text}").into_bytes(), utf16] {
         std::fs::write(&path, bytes).unwrap();
-        let settings = Settings::from_file(&path).unwrap();
+        let settings = NodeSettings::from_file(&path).unwrap();
         assert_eq!(settings.data_dir.as_deref(), Some(Path::new("grüße")));
     }
     std::fs::write(&path, b"name = 'n1'\ndata_dir = 'gr\xFC\xDFe'\n").unwrap();
-    let error = Settings::from_file(&path).unwrap_err().to_string();
+    let error = NodeSettings::from_file(&path).unwrap_err().to_string();
     assert!(error.contains("line 2") && error.contains("UTF-8"), "{error}");
 }
 
@@ -176,7 +176,7 @@ fn addresses_and_members_can_be_toml_lists() {
 
 #[test]
 fn a_tilde_in_a_path_expands_to_the_home_directory() {
-    let config = ServeConfig::resolve(parse("name = 'n1'\ndata_dir = ' ~/quorate '").unwrap()).unwrap();
+    let config = ResolvedConfig::resolve(parse("name = 'n1'\ndata_dir = ' ~/quorate '").unwrap()).unwrap();
     let home = std::env::home_dir().unwrap();
     assert_eq!(config.data_dir, home.join("quorate"));
     let config = resolve("[[backup]]\nname = 'main'\nurl = 's3://b/p'\nidentity_file = '~/key.txt'").unwrap();
@@ -186,10 +186,10 @@ fn a_tilde_in_a_path_expands_to_the_home_directory() {
 
 #[test]
 fn missing_settings_say_where_to_give_them() {
-    let error = ServeConfig::resolve(Settings::default()).unwrap_err();
+    let error = ResolvedConfig::resolve(NodeSettings::default()).unwrap_err();
     let expected = "--name is missing; give the flag, QUORATE_NAME, or name in the configuration file";
     assert_eq!(error.to_string(), expected);
-    let error = ServeConfig::resolve(parse("name = 'n1'").unwrap()).unwrap_err();
+    let error = ResolvedConfig::resolve(parse("name = 'n1'").unwrap()).unwrap_err();
     assert!(error.to_string().contains("QUORATE_DATA_DIR, or data_dir"));
 }
 
@@ -285,7 +285,7 @@ fn initial_cluster_constrains_only_a_bootstrapping_node() {
     let dir = tempfile::tempdir().unwrap();
     let resolve_in = |text: &str| {
         let settings = parse(text).unwrap().or(parse("name = 'n1'").unwrap());
-        ServeConfig::resolve(Settings { data_dir: Some(dir.path().to_owned()), ..settings })
+        ResolvedConfig::resolve(NodeSettings { data_dir: Some(dir.path().to_owned()), ..settings })
     };
     assert!(resolve_in(&elsewhere).is_err() && resolve_in(later).is_err());
     // `join` takes precedence over an `initial_cluster` in a file that all nodes share.
@@ -300,9 +300,10 @@ fn initial_cluster_constrains_only_a_bootstrapping_node() {
 
 #[test]
 fn explicit_advertised_addresses_are_distinguished_from_defaults() {
-    assert_eq!(resolve("").unwrap().said, AdvertisedLocation::default());
-    let said =
-        resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'").unwrap().said;
+    assert_eq!(resolve("").unwrap().advertised, AdvertisedLocation::default());
+    let said = resolve("client_addr = 'h1:80'\npeer_addr = 'h1:7481'\ninitial_cluster = 'n1=n1.example:7481'")
+        .unwrap()
+        .advertised;
     let (peer, client) = (said.peer_addr.unwrap(), said.client_url.unwrap());
     assert_eq!((peer.address.as_str(), peer.named, peer.listener.as_str()), ("n1.example:7481", true, "h1:7481"));
     assert_eq!((client.address.as_str(), client.named), ("http://h1:80", false));
@@ -310,14 +311,14 @@ fn explicit_advertised_addresses_are_distinguished_from_defaults() {
 
 #[test]
 fn dev_nodes_take_neighbouring_ports() {
-    let nodes = ServeConfig::dev(3, Path::new("d"), 7480).unwrap();
+    let nodes = ResolvedConfig::dev(3, Path::new("d"), 7480).unwrap();
     let ports: Vec<_> = nodes.iter().map(|node| (node.client_addr.port(), node.peer_addr.port())).collect();
     assert_eq!(ports, [(7480, 7481), (7482, 7483), (7484, 7485)]);
     assert_eq!(nodes[2].data_dir, Path::new("d/n3"));
     assert!(nodes.iter().all(|node| node.initial_cluster == nodes[0].initial_cluster));
-    assert!(ServeConfig::dev(3, Path::new("d"), 65530).is_ok());
+    assert!(ResolvedConfig::dev(3, Path::new("d"), 65530).is_ok());
     for (count, port) in [(0, 7480), (DEV_NODES_MAX + 1, 7480), (3, 65531), (1, 0)] {
-        assert!(ServeConfig::dev(count, Path::new("d"), port).is_err());
+        assert!(ResolvedConfig::dev(count, Path::new("d"), port).is_err());
     }
 }
 

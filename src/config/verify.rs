@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::error::{ConfigError, invalid};
-use super::settings::Settings;
+use super::settings::NodeSettings;
 use super::values::{InvalidValue, Rate, Size, Span};
 use crate::node::VerifyConfig;
 
@@ -37,7 +37,7 @@ fn interval(flag: &str, given: Option<Interval>, default: Option<Duration>) -> R
     }
 }
 
-pub(super) fn resolve(settings: &Settings) -> Result<VerifyConfig, ConfigError> {
+pub(super) fn resolve(settings: &NodeSettings) -> Result<VerifyConfig, ConfigError> {
     let default = VerifyConfig::default();
     if let Some(limit) = settings.scrub_limit.filter(|limit| *limit < SCRUB_LIMIT_MIN) {
         return invalid(format!(
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     fn resolved(toml: &str) -> Result<VerifyConfig, String> {
-        let settings = Settings::from_toml(toml, Path::new("test.toml")).map_err(|error| error.to_string())?;
+        let settings = NodeSettings::from_toml(toml, Path::new("test.toml")).map_err(|error| error.to_string())?;
         resolve(&settings).map_err(|error| error.to_string())
     }
 

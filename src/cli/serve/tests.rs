@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::{Arg, Args as _, Command};
 
 use super::Serve;
-use crate::config::{ServeConfig, Settings};
+use crate::config::{NodeSettings, ResolvedConfig};
 use crate::node::AdvertisedLocation;
 use crate::test_support::pages;
 
@@ -61,7 +61,7 @@ fn documentation(attributes: &[syn::Attribute]) -> String {
 #[test]
 fn the_page_has_what_the_code_says_of_settings() {
     let code = |text: &str| format!("`{text}`");
-    let file = Settings::augment_args(Command::new("file"));
+    let file = NodeSettings::augment_args(Command::new("file"));
     let of_option = |option: &Arg| {
         let id = option.get_id().as_str();
         let variable = option.get_env().and_then(OsStr::to_str).unwrap_or(EMPTY_CELL);
@@ -83,9 +83,9 @@ fn the_page_has_what_the_code_says_of_settings() {
 fn the_documented_defaults_are_the_real_ones() {
     let resolved = |line: &str| {
         let text = format!("name = 'n1'\ndata_dir = '/data'\n{line}");
-        let settings = Settings::from_toml(&text, Path::new("node.toml")).ok()?;
+        let settings = NodeSettings::from_toml(&text, Path::new("node.toml")).ok()?;
         // Ignore `said`: it records an explicit value even if that equals the default.
-        Some(ServeConfig { said: AdvertisedLocation::default(), ..ServeConfig::resolve(settings).ok()? })
+        Some(ResolvedConfig { advertised: AdvertisedLocation::default(), ..ResolvedConfig::resolve(settings).ok()? })
     };
     let mut compared = 0;
     for option in options() {

@@ -128,8 +128,17 @@ impl SyncRunner {
         }
         let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
         let remote = range(&part.from, comparing.behind.as_ref())?;
-        let remote = match source.digest(&remote, part.from.len(), DIGEST_KEYS, read).await {
-            Ok(remote) => remote.value,
+        // Confirmed, because the local keys may have come from the same wrong replica.
+        let remote =
+            match source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS as usize), revision.get()).await {
+                // An earlier release can't confirm it.
+                Err(error) if error.code() == Some(Code::BadRequest) => {
+                    source.digest(&remote, part.from.len(), DIGEST_KEYS, read).await.map(|response| response.value)
+                }
+                confirmed => confirmed.map(|response| response.value.reply),
+            };
+        let remote = match remote {
+            Ok(remote) => remote,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
             // An earlier release has no digests.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),

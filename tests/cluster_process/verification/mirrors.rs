@@ -266,3 +266,18 @@ async fn an_earlier_repair_does_not_excuse_a_source_that_has_lost_data() {
     until("the guard", is_stuck).await;
     serves(copy, "lost", "x").await;
 }
+
+#[apply(concurrent_test!)]
+async fn a_comparison_finds_a_corrupt_value_that_the_standby_has_from_the_same_member() {
+    let mut source = cluster_of(3, &["--verify-interval", "off"]).await;
+    source.start_all().await;
+    let (standby, _) = standby_of(&source).await;
+    let copy = &standby.nodes[0];
+    assert_eq!(quorate(copy, "", "sync pause dr").await.0, 0);
+    fill(&source, 0).await;
+    corrupt(&mut source).await;
+    assert_eq!(quorate(copy, "", "sync resume dr").await.0, 0);
+    serves(copy, KEY, WRONG).await;
+    assert_eq!(quorate(copy, "", "sync verify dr").await.0, 0);
+    serves(copy, KEY, VALUE).await;
+}

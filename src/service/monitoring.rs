@@ -197,6 +197,14 @@ impl MonitoringService {
         Some(self.context.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
     }
 
+    /// The revision of the next write, unless it directly follows the current one.
+    pub(crate) fn revision_after_skip(&self) -> Option<u64> {
+        let current = self.context.node.revision();
+        Some(self.context.node.mirrors().next_revision(current))
+            .filter(|next| *next > current.next())
+            .map(|next| next.get())
+    }
+
     /// The log index of the last membership change since the bootstrap.
     pub(crate) fn membership_index(&self) -> Option<u64> {
         Some(self.context.node.roster().ok()?.position?.index.get()).filter(|index| *index > 0)

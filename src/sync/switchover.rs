@@ -16,8 +16,8 @@ use crate::client::{Error, SyncAction};
 use crate::clock;
 use crate::host;
 use crate::node::Node;
-use crate::state::{Mirror, MirrorChange};
-use crate::types::Name;
+use crate::state::{Mirror, MirrorChange, MirrorProgress};
+use crate::types::{Name, Revision};
 use crate::wire::{Code, SyncDeclaration, SyncInfo, SyncPart, SyncState};
 
 /// After this many failed rounds the switchover is rolled back. A round retries transient errors itself.
@@ -130,7 +130,7 @@ impl SyncRunner {
         match phase {
             Phase::NameTaken => return Err(Interrupt::Failed(reverse.name_taken())),
             // The source's later changes are only copies of the keys here.
-            Phase::Committed => return self.complete_switch().await,
+            Phase::Committed => return self.complete_switch(last_skipped_revision(&source).await?).await,
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
         }
         let mut at = mirror.progress;
@@ -146,6 +146,7 @@ impl SyncRunner {
             // A mirror that is stuck or far behind must not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }
+        let skipped = last_skipped_revision(&source).await?;
         self.attempt.may_be_fenced = true;
         if source.client.put_sync(&reverse.name, &reverse.declaration, true, true).await?.value.state
             == SyncState::Paused
@@ -157,10 +158,17 @@ impl SyncRunner {
             self.check_faults(&source).await?;
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
-        self.complete_switch().await
+        self.complete_switch(skipped).await
     }
 
-    async fn complete_switch(&mut self) -> Result<(), Interrupt> {
+    /// Makes the keys writable, at revisions above the source's newest and above `skipped`.
+    async fn complete_switch(&mut self, skipped: Revision) -> Result<(), Interrupt> {
+        let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
+        if skipped > at.revision {
+            // The promotion continues after the progress. The mirror never reads from the source again.
+            let now = MirrorProgress { revision: skipped, ..at.clone() };
+            self.save_progress(&mut at, now).await?;
+        }
         let name = self.name.clone();
         let change = match self.records_leases() {
             true => MirrorChange::CompleteSwitch { name },
@@ -181,7 +189,10 @@ impl SyncRunner {
         let mut outcome = "the switchover failed and was rolled back".to_owned();
         if self.attempt.may_be_fenced {
             match self.unfence(declaration).await {
-                Ok(Some(Phase::Committed)) => return self.complete_switch().await,
+                Ok(Some(Phase::Committed)) => {
+                    let skipped = last_skipped_revision(&self.connect(declaration).await?).await?;
+                    return self.complete_switch(skipped).await;
+                }
                 Ok(Some(_)) => {}
                 Ok(None) => outcome = format!("the switchover failed, and the source denies access ({remedy})"),
                 Err(Interrupt::Failed(why)) => {
@@ -216,6 +227,13 @@ impl SyncRunner {
             phase => Ok(Some(phase?)),
         }
     }
+}
+
+/// The last revision that the source's next write would skip, or zero. Its clients may have seen that revision before
+/// the source was promoted or migrated.
+async fn last_skipped_revision(source: &Source) -> Result<Revision, Error> {
+    let next = source.client.alarms_and_fault().await?.value.next_revision;
+    Ok(Revision::new(next.unwrap_or(0).saturating_sub(1)))
 }
 
 async fn remove_fence(source: &Source, reverse: &ReverseMirror) -> Result<Phase, Error> {

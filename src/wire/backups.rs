@@ -248,6 +248,9 @@ pub(crate) struct AlarmsAndFault {
     /// The log index of the last membership change, if there was one since the bootstrap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) membership_index: Option<u64>,
+    /// The revision of the next write, if it skips revisions after a promotion or a migration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) next_revision: Option<u64>,
 }
 
 /// An active alarm.

@@ -136,7 +136,12 @@ async fn finish_member(
     let initial_member = &with_old_addresses(initial_member, &machine);
     machine.apply_membership(position, encode_membership(&single_voter(initial_member, position)?));
     let revision_before = machine.applied().revision;
-    let revision = bumped_revision(revision_before, raise)?;
+    let base = match raise {
+        // After a promotion or a migration, the lost writes began at a much later revision.
+        RevisionBump::By(1..) => Revision::new(machine.applied().mirrors.next_revision(revision_before).get() - 1),
+        RevisionBump::By(0) | RevisionBump::To(_) => revision_before,
+    };
+    let revision = bumped_revision(base, raise)?;
     machine.skip_to(revision);
     machine.pause_mirrors()?;
     machine.publish();

@@ -281,3 +281,17 @@ async fn a_comparison_finds_a_corrupt_value_that_the_standby_has_from_the_same_m
     assert_eq!(quorate(copy, "", "sync verify dr").await.0, 0);
     serves(copy, KEY, VALUE).await;
 }
+
+#[apply(concurrent_test!)]
+async fn a_switchover_from_a_promoted_standby_without_writes_keeps_its_revisions_rising() {
+    let source = source_of(1).await;
+    let (promoted, _) = standby_of(&source).await;
+    assert_eq!(quorate(&promoted.nodes[0], "", "sync promote dr").await.0, 0);
+    let alarms: Value = serde_json::from_str(&get(&promoted.nodes[0], "", "/v1/alarms").await.unwrap().1).unwrap();
+    let (last, client) = standby_of(&promoted).await;
+    let (code, output) = quorate(&last.nodes[0], "", "sync switch dr").await;
+    assert_eq!(code, 0, "{output}");
+    put(&last.nodes[0], "later", "x".into()).await;
+    let revision = client.status().await.unwrap().value.revision;
+    assert!(revision > 1_000_000_000 && alarms["next_revision"] == revision, "{revision} after {alarms}");
+}

@@ -283,13 +283,12 @@ fn consequences(survivor: &Survivor) -> String {
     }
     if let Some(end) = &survey.lost_end {
         lines.push(format!(
-            "The log has lost its end: at byte {} of {} {}. It is intact up to {}, which is revision {} at most. Writes \
+            "The log has lost its end: at byte {} of {} {}. It is intact up to {}. Writes \
              that were acknowledged after that are lost, unless another node has them.",
             end.offset,
             end.file.display(),
             end.reason,
-            survey.last,
-            survey.revision_max()
+            survey.last
         ));
     }
     let doubtful = survey.doubtful;

@@ -87,7 +87,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// An upper bound of the revision after the last entry, because a command creates at most one revision.
+    /// The revision after the last entry, if every command creates one. It is an upper bound, unless the log has a
+    /// mirror's writes or skips revisions. Compare [`Self::last`] to find the newer of two copies.
     #[must_use]
     pub fn revision_max(&self) -> Revision {
         let begun = self.snapshot.as_ref().map_or(0, |file| file.revision.get());

@@ -263,7 +263,7 @@ fn list(names: &[String]) -> String {
 
 /// The permissions of a role, as the arguments that set them.
 fn rights(role: &RoleDetails) -> String {
-    let shown = |right, bytes: &[u8]| format!("{}:{}", crate::state::Right::from(right), readable(bytes));
+    let shown = |right, bytes: &[u8]| format!("{}:{}", crate::state::Permission::from(right), readable(bytes));
     let on_range = |RangeRight { right, keys }: &RangeRight| match keys {
         Selector::Prefix(prefix) => shown(*right, prefix),
         Selector::Key(key) => format!("--key {}", shown(*right, key)),

@@ -20,7 +20,7 @@ use crate::api::{ApiConfig, JwtKeys, SetupSecret};
 use crate::config::{LogFormat, ResolvedConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
-use crate::node::{AdvertisedLocation, History, Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
+use crate::node::{Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{MemberConfig, Server, ServerError};
 use crate::state::StateConfig;

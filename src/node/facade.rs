@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::alarms::{self, Alarm};
+use super::alarms::Alarm;
 use super::auth::admin_recovery::AdminRecovery;
 use super::changes::{WatchSet, WatchSpec, Watcher};
 use super::cluster::format_level::FormatLevels;
@@ -25,12 +25,10 @@ use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
 use super::request::{ReadError, ReadOptions, ReadView, WriteError};
 use super::status::{ClusterStatus, SnapshotFile};
 use super::{Node, kv};
-use crate::audit::AuditLog;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::{Fatal, Roster};
 use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
-use crate::tls::NodeTls;
 use crate::transport::PeerHandler;
 use crate::types::{LeaseId, Member, NodeId, Revision};
 

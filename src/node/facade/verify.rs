@@ -2,7 +2,7 @@
 
 use crate::clock::Instant;
 use crate::node::verify::Confirmation;
-use crate::node::{DigestScope, Node, ReadError, ReplicaStatus, ScrubSpeed, VerifyConfig};
+use crate::node::{DigestScope, Node, ReadError, ReplicaStatus, ScrubSpeed};
 use crate::state::Digest;
 use crate::types::NodeId;
 

@@ -7,14 +7,13 @@
 
 use std::sync::Arc;
 
-use tokio::runtime::Handle;
-
 use super::bootstrap::LocalIdentity;
 use super::config::{NodeConfig, Origin};
 use super::identity::Startup;
 use super::rejoin::{QuarantineCollector, rejoin};
 use super::start_error::StartError;
 use crate::audit::AuditLog;
+use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
 use crate::node::archiving::Archiving;

@@ -20,14 +20,14 @@ use bytes::Bytes;
 use quorate::backup::catalogue::{Catalogue, CatalogueError};
 use quorate::backup::manifest::Object;
 use quorate::backup::probe::{ProbeError, probe};
-use quorate::backup::prune::{self, How};
+use quorate::backup::prune::{self, PruneOptions};
 use quorate::backup::repository::{Repository, StoreError};
-use quorate::backup::retention::Keep;
+use quorate::backup::retention::RetentionPolicy;
 use quorate::backup::seal::{Identities, Recipients};
 use quorate::backup::segment::{SegmentHeader, SegmentWriter, StateMark};
 use quorate::backup::target::{self, Options};
 use quorate::backup::transfer::{store_entries, store_snapshot};
-use quorate::backup::verify::{Level, Report, Scope, verify};
+use quorate::backup::verify::{Level, Report, VerifyOptions, verify};
 use quorate::backup::{copy, marker};
 use quorate::clock;
 use quorate::state::snapshot::{self, SnapshotMeta};
@@ -129,7 +129,7 @@ async fn append(repository: &Repository, catalogue: &mut Catalogue, adds: Vec<Ob
 }
 
 async fn check(repository: &Repository, identities: &Identities, scratch: &Path) -> Report {
-    let scope = Scope { level: Level::Replay, identities, scratch };
+    let scope = VerifyOptions { level: Level::Replay, identities, scratch };
     let report = verify(repository, CLUSTER, scope, &|_| {}).await.unwrap();
     assert!(report.passed(), "{:?}", report.findings);
     report
@@ -169,11 +169,18 @@ async fn run_suite(url: &str) {
     restored(&repository, &key, &history);
     copy_round_trip(url, &repository, &identities, &history).await;
     many_manifests(&repository, &mut catalogue).await;
-    let keep = Keep { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };
+    let keep = RetentionPolicy {
+        window: Duration::ZERO,
+        hourly: 0,
+        daily: 0,
+        weekly: 0,
+        monthly: 0,
+        object_lock: Duration::ZERO,
+    };
     let (path, meta) = history.snapshot();
     let full = store_snapshot(&repository, &path, &meta, &recipients, async |_| {}).await.unwrap();
     append(&repository, &mut catalogue, vec![full]).await;
-    let how = How { keep: &keep, grace: prune::NAME_WITHIN, by: "test", lost: false, dry_run: false };
+    let how = PruneOptions { keep: &keep, grace: prune::NAME_WITHIN, by: "test", lost: false, dry_run: false };
     let later = WallTime::new(clock::wall().get() + 2 * 60 * 60 * 1000);
     assert_eq!(prune::run(&repository, CLUSTER, how, later).await.unwrap().plan.drops.len(), 3);
     let last = WallTime::new(later.get() + 2 * 60 * 60 * 1000);
@@ -247,7 +254,7 @@ async fn copy_round_trip(url: &str, repository: &Repository, identities: &Identi
     let back = below(url, "back");
     let (new, public) = Identities::generate();
     let recipients = Recipients::parse(&[public]).unwrap();
-    let reseal = copy::Reseal { identities, recipients: &recipients, scratch: history.folder.path() };
+    let reseal = copy::ReencryptOptions { identities, recipients: &recipients, scratch: history.folder.path() };
     copy::copy(&local, &back, CLUSTER, Some(reseal), "test", |_, _| {}).await.unwrap();
     let report = check(&back, &new, history.folder.path()).await;
     assert_eq!(report.reached.unwrap().1, history.mark());

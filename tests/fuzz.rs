@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use quorate::api::model::{SyncDeclaration, WatchMessage};
 use quorate::backup::manifest::Manifest;
-use quorate::backup::proof::Proof;
+use quorate::backup::proof::StoredReport;
 use quorate::backup::schedule::Schedule;
 use quorate::backup::seal::{Identities, OpenReader, Recipients, SealWriter};
 use quorate::backup::segment::SegmentReader;
 use quorate::backup::{address, credentials, layout};
-use quorate::config::{self, ServeConfig, Settings};
+use quorate::config;
 use quorate::encryption::MasterKeys;
 use quorate::state::{Batch, snapshot};
 use quorate::types::{ClusterId, Sink};
@@ -69,13 +69,14 @@ fn fuzzed_objects_of_archives_are_read_or_refused() {
         };
         let opened = OpenReader::new(std::io::Cursor::new(bytes.to_vec()), bytes.starts_with(b"age"), &identities);
         Manifest::decode(bytes, ClusterId::new(0xAB), 2).is_ok()
-            | serde_json::from_slice::<Proof>(bytes).is_ok()
+            | serde_json::from_slice::<StoredReport>(bytes).is_ok()
             | SegmentReader::new(bytes).is_ok_and(is_whole)
             | opened.is_ok_and(|mut reader| std::io::copy(&mut reader, &mut std::io::sink()).is_ok())
     });
 }
 
 #[test]
+#[allow(deprecated, reason = "the only public way to the parser of settings")]
 fn fuzzed_settings_are_resolved_or_refused() {
     let node = "name = 'n1'\ndata_dir = 'none'\n";
     let more = [
@@ -85,7 +86,7 @@ fn fuzzed_settings_are_resolved_or_refused() {
     ];
     fuzz::run(more.map(|more| format!("{node}{more}")), |bytes| {
         let Ok(text) = quorate::codec::text::read(bytes) else { return false };
-        Settings::from_toml(&text, Path::new("quorate.toml")).and_then(ServeConfig::resolve).is_ok()
+        config::Settings::from_toml(&text, Path::new("quorate.toml")).and_then(config::ServeConfig::resolve).is_ok()
     });
 }
 

@@ -75,7 +75,7 @@ async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
 
 fn idempotent_client(endpoints: &[&str]) -> Client {
     let endpoints = endpoints.iter().map(ToString::to_string);
-    Client::builder().endpoints(endpoints).timeout(Duration::from_secs(5)).repeats_writes(true).build().unwrap()
+    Client::builder().endpoints(endpoints).timeout(Duration::from_secs(5)).retry_writes(true).build().unwrap()
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate::workload::Access;
+use quorate::workload::Credentials;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -116,7 +116,7 @@ async fn a_jwt_user_is_authenticated_rate_limited_and_audited_across_members() {
 async fn all_members_reject_the_same_writes_when_authentication_is_enabled_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let token = format!("quorate_0123456789abcdef_{}", "A".repeat(43));
-    let mut load = Registers::start_with(Access { tls: None, token: Some(token.clone()) }, &cluster.endpoints());
+    let mut load = Registers::start_with(Credentials { tls: None, token: Some(token.clone()) }, &cluster.endpoints());
     let anonymous = cluster.nodes.iter().map(async |node| {
         let (client, url) = (http(), node.url(&format!("/v1/kv/{}", node.name)));
         for value in 0_u32..100_000 {

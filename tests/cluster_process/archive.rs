@@ -444,7 +444,7 @@ async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_re
 
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let cluster = &archived.cluster;
-    let client = Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).repeats_writes(true);
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).retry_writes(true);
     let (client, options) = (client.build().unwrap(), WriteOptions::default());
     let (lease, prefix) = (client.grant_lease(900).await.unwrap().value.id, KeyRange::prefix("p/").unwrap());
     let put = |number: u64| {

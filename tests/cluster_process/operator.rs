@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use quorate::tls::{Authority, ClientTls};
+use quorate::tls::{CertificateAuthority, ClientTls};
 use tokio::time::{Instant, sleep};
 
 use crate::encryption::source;
@@ -99,7 +99,8 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
     let key =
         format!("command:[ -e \"$SENT\" ] || {{ touch \"$SENT\"; kill -HUP $PPID; }}; echo {}", hex::encode([1; 32]));
     let mut cluster = alone(&["--encryption-key-from", &key]).await;
-    let (dir, authority) = (cluster.dir.path().to_owned(), Authority::new("test".parse().unwrap(), 100).unwrap());
+    let (dir, authority) =
+        (cluster.dir.path().to_owned(), CertificateAuthority::new("test".parse().unwrap(), 100).unwrap());
     let issue = |days| {
         let issued = authority.member("n1".parse().unwrap(), &[], days).unwrap();
         fs::write(dir.join("n1.pem"), (issued.certificate + &issued.key).replace('\n', " ")).unwrap();

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use quorate::workload::history::{self, Action, Answer, Consistency, Get, GetAnswer, Operation, Outcome, Violation};
-use quorate::workload::{Access, News, RATE_MAX, Recording, RecordingConfig, RecordingProtocol};
+use quorate::workload::history::{self, Action, Answer, Consistency, Get, GetResponse, Operation, Outcome, Violation};
+use quorate::workload::{Credentials, LastAcknowledged, RATE_MAX, Recording, RecordingConfig, RecordingProtocol};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -29,7 +29,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(40);
 /// Running clients.
 pub(crate) struct Registers {
     recording: Recording,
-    news: watch::Receiver<News>,
+    news: watch::Receiver<LastAcknowledged>,
     notes: JoinHandle<Vec<Operation>>,
     /// Operations that the test recorded itself.
     injected: Vec<Operation>,
@@ -37,28 +37,28 @@ pub(crate) struct Registers {
 
 impl Registers {
     pub(crate) fn start(endpoints: &[String]) -> Self {
-        Self::start_with(Access::default(), endpoints)
+        Self::start_with(Credentials::default(), endpoints)
     }
 
-    pub(crate) fn start_with(access: Access, endpoints: &[String]) -> Self {
+    pub(crate) fn start_with(access: Credentials, endpoints: &[String]) -> Self {
         Self::start_as(RecordingProtocol::Http, access, endpoints, |config| config)
     }
 
     /// With watchers, unless the protocol is HTTP.
     pub(crate) fn with_protocol(protocol: RecordingProtocol, endpoints: &[String]) -> Self {
-        Self::start_as(protocol, Access::default(), endpoints, |config| config)
+        Self::start_as(protocol, Credentials::default(), endpoints, |config| config)
     }
 
     /// Many clients without pauses, so that rounds overlap, fill up, and carry each other's commit index.
     pub(crate) fn at_full_speed(endpoints: &[String]) -> Self {
         let crowd =
             |config| RecordingConfig { clients: 64, keys: 64, rate: Some(RATE_MAX), deadline: 10 * DEADLINE, ..config };
-        Self::start_as(RecordingProtocol::Http, Access::default(), endpoints, crowd)
+        Self::start_as(RecordingProtocol::Http, Credentials::default(), endpoints, crowd)
     }
 
     fn start_as(
         protocol: RecordingProtocol,
-        access: Access,
+        access: Credentials,
         endpoints: &[String],
         adapt: fn(RecordingConfig) -> RecordingConfig,
     ) -> Self {
@@ -81,7 +81,7 @@ impl Registers {
             }
             all
         });
-        Self { news: recording.news(), recording, notes, injected: Vec::new() }
+        Self { news: recording.last_acknowledged(), recording, notes, injected: Vec::new() }
     }
 
     /// More clients, at another node.
@@ -129,7 +129,7 @@ impl Registers {
             called,
             returned: Some(self.recording.elapsed()),
             action: Action::Get(Get { key, ..Get::default() }),
-            outcome: Outcome::Done(Answer::Get(GetAnswer { revision, record, staleness_ms: None })),
+            outcome: Outcome::Done(Answer::Get(GetResponse { revision, record, staleness_ms: None })),
         });
     }
 
@@ -151,7 +151,7 @@ impl Registers {
         for endpoint in cluster.endpoints() {
             let node = nodes.iter().position(|node| *node == endpoint).unwrap() as u32;
             let served = |operation: &&Operation| operation.node == node && operation.called > ended;
-            let served = operations.iter().filter(served).filter(|operation| operation.answer().is_some());
+            let served = operations.iter().filter(served).filter(|operation| operation.response().is_some());
             assert!(served.count() as u64 >= summary.keys, "{endpoint} did not serve every key at the end");
         }
         let is = |consistency| {

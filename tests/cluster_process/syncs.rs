@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quorate::api::model::{Record, SyncDeclaration, SyncPart, WatchEvent, WatchMessage};
 use quorate::backup::seal::{Identities, Recipients};
-use quorate::client::{Client, Lasting, ListOptions, ReadOptions, WatchOptions, WriteOptions};
+use quorate::client::{Client, Expiry, ListOptions, ReadOptions, WatchOptions, WriteOptions};
 use quorate::types::{Key, KeyRange, LeaseId, Selector};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +22,7 @@ const KEYS: u64 = 5;
 const FAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 fn client(cluster: &Cluster) -> Client {
-    Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).repeats_writes(true).build().unwrap()
+    Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).retry_writes(true).build().unwrap()
 }
 
 fn range(prefix: &'static str) -> KeyRange {
@@ -147,7 +147,7 @@ async fn a_mirror_leaves_a_member_of_its_source_that_is_cut_off() {
     let (source, links) = Links::start(&Settings::default()).await;
     let copy = Cluster::start(&Settings::default()).await;
     let here = client(&copy);
-    let majority = Client::builder().endpoints(source.endpoints()[1..].to_vec()).timeout(PATIENCE).repeats_writes(true);
+    let majority = Client::builder().endpoints(source.endpoints()[1..].to_vec()).timeout(PATIENCE).retry_writes(true);
     let majority = majority.build().unwrap();
     let data = vec![SyncPart { from: "k/".into(), into: "copy/".into() }];
     let declaration = SyncDeclaration { source: source.endpoints(), data, ..SyncDeclaration::default() };
@@ -170,7 +170,7 @@ async fn a_restored_prefix_keeps_its_ttls_and_its_locks_are_free() {
     let (lock, expiring) = (Key::new("k/lock").unwrap(), Key::new("k/ttl").unwrap());
     let grant = async || LeaseId::new(client.grant_lease(600).await.unwrap().value.id);
     client.lock(&lock, grant().await, 0).await.unwrap();
-    client.put_lasting(&expiring, "1".into(), Lasting::For(Duration::from_secs(900)), options).await.unwrap();
+    client.put_expiring(&expiring, "1".into(), Expiry::Ttl(Duration::from_secs(900)), options).await.unwrap();
     let snapshot = http().get(cluster.nodes[cluster.leader().await].url("/v1/snapshot")).timeout(PATIENCE);
     let [file, identity, archive] = ["snapshot", "identity", "archive"].map(|name| cluster.dir.path().join(name));
     std::fs::write(&file, snapshot.send().await.unwrap().bytes().await.unwrap()).unwrap();

@@ -3,8 +3,8 @@
 use std::io;
 
 use quorate::api::model::{ClusterReply, StatusReply};
-use quorate::tls::{Authority, ClientTls, Issued};
-use quorate::workload::Access;
+use quorate::tls::{CertificateAuthority, ClientTls, IssuedCertificate};
+use quorate::workload::Credentials;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType, date_time_ymd};
 use tempfile::TempDir;
@@ -18,19 +18,20 @@ use crate::registers::Registers;
 
 /// A certificate authority and the files that it has issued.
 struct TestCa {
-    authority: Authority,
+    authority: CertificateAuthority,
     dir: TempDir,
 }
 
 impl TestCa {
     fn new() -> Self {
-        let (authority, dir) = (Authority::new("test".parse().unwrap(), 100).unwrap(), tempfile::tempdir().unwrap());
+        let (authority, dir) =
+            (CertificateAuthority::new("test".parse().unwrap(), 100).unwrap(), tempfile::tempdir().unwrap());
         std::fs::write(dir.path().join("ca.crt"), authority.files().certificate).unwrap();
         Self { authority, dir }
     }
 
     fn issue(&self, node: &str, days: u32) {
-        let Issued { certificate, key } = self.authority.member(node.parse().unwrap(), &[], days).unwrap();
+        let IssuedCertificate { certificate, key } = self.authority.member(node.parse().unwrap(), &[], days).unwrap();
         let write =
             |kind: &str, text: &str| std::fs::write(self.dir.path().join(format!("{node}.{kind}")), text).unwrap();
         write("key", &key);
@@ -104,7 +105,8 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
 
     // Switch the clients to https:// before plaintext is disabled.
     cluster.nodes.iter_mut().for_each(|node| node.settings.tls = Some(ca.client()));
-    let mut encrypted = Registers::start_with(Access { tls: Some(ca.client()), token: None }, &cluster.endpoints());
+    let mut encrypted =
+        Registers::start_with(Credentials { tls: Some(ca.client()), token: None }, &cluster.endpoints());
     let alone = |node: &Member| Settings { flags: ca.flags(&node.name), tls: Some(ca.client()), ..Settings::default() };
     restart_each(&mut cluster, &mut encrypted, alone).await;
     encrypted.judge(&cluster).await;
@@ -119,7 +121,7 @@ async fn a_client_is_the_user_that_its_certificate_names() {
     let ca = TestCa::new();
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let client = |name: &str| {
-        let Issued { certificate, key } = ca.authority.client(&name.parse().unwrap(), 10).unwrap();
+        let IssuedCertificate { certificate, key } = ca.authority.client(&name.parse().unwrap(), 10).unwrap();
         let path = |kind: &str| ca.dir.path().join(format!("client-{name}.{kind}"));
         std::fs::write(path("crt"), certificate).unwrap();
         std::fs::write(path("key"), key).unwrap();

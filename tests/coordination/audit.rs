@@ -1,6 +1,6 @@
 //! The audit log records all admin requests, key access that matches a rule, and no secrets.
 
-use quorate::audit::{Chain, Record};
+use quorate::audit::{ChainVerifier, Record};
 use serde_json::{Value, json};
 
 use crate::http::Http;
@@ -10,7 +10,7 @@ use crate::users::{ask, node_with_auth, user};
 async fn records(http: &Http, root: &str) -> (Vec<Record>, String) {
     let answer = http.send("GET", "/v1/audit", &[("authorization", root)], "").await;
     assert_eq!(answer.status(), 200);
-    let (text, mut chain) = (answer.text().await.unwrap(), Chain::default());
+    let (text, mut chain) = (answer.text().await.unwrap(), ChainVerifier::default());
     (text.lines().map(|line| chain.read(line).unwrap()).collect(), text)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::client::{Lasting, WriteOptions};
+use quorate::client::{Expiry, WriteOptions};
 use quorate::types::LeaseId;
 use serde_json::{Value, json};
 
@@ -109,12 +109,12 @@ async fn a_new_leader_restarts_the_ttl_of_a_lease() {
     let http = Http::new(others().next().unwrap());
     let lease = LeaseId::new(client.grant_lease(4).await.unwrap().value.id);
     let name = key("a");
-    client.put_lasting(&name, "v".into(), Lasting::With(lease), WriteOptions::default()).await.unwrap();
+    client.put_expiring(&name, "v".into(), Expiry::Lease(lease), WriteOptions::default()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let stopped = Instant::now();
     cluster.stop(leader).await;
     // Kept alive through a follower, too.
-    client.keep_lease(lease, None).await.unwrap();
+    client.keep_lease_alive(lease, None).await.unwrap();
     gone(&http, "a").await;
     assert!(stopped.elapsed() >= Duration::from_secs(4), "it ended after {:?}", stopped.elapsed());
 }

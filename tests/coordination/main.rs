@@ -42,5 +42,5 @@ fn key(text: impl Into<String>) -> Key {
 
 /// A client of nodes, by their URLs.
 fn client<'a>(urls: impl IntoIterator<Item = &'a str>) -> Client {
-    Client::builder().endpoints(urls).timeout(Duration::from_secs(30)).repeats_writes(true).build().unwrap()
+    Client::builder().endpoints(urls).timeout(Duration::from_secs(30)).retry_writes(true).build().unwrap()
 }

@@ -27,7 +27,7 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
         "success": [{"txn": {"success": [{"get": {"prefix": "a/", "revision": 1}}]}}, {"get": {"prefix": "a/", "revision": 2}}],
     });
     // A new cluster raises its format level by itself, and that is a command too.
-    until("the newest level", async || (node.node.levels().level == Level::NEWEST).then_some(())).await;
+    until("the newest level", async || (node.node.format_levels().level == Level::NEWEST).then_some(())).await;
     http.txn(ranges.clone()).await;
     let before = commands(&http).await;
     assert_eq!(http.txn(point.clone()).await.revision, 2);

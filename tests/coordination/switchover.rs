@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate::api::model::SyncState;
-use quorate::state::{MirrorChange, MirrorStep, Progress};
+use quorate::state::{MirrorChange, MirrorProgress, MirrorStep};
 use quorate::types::{ClusterId, Revision};
 use serde_json::{Value, json};
 
@@ -232,7 +232,7 @@ async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorde
     // This mirror never reaches a source. Its progress is what a copy below level 9 leaves.
     add(&pair.here, "/v1/syncs/old", &[&pair.mirror.url], "old/", "old/").await;
     let was = pair.mirror.node.mirrors().get("old").unwrap().progress.clone();
-    let now = Progress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };
+    let now = MirrorProgress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };
     let take = MirrorChange::Take { name: "old".into(), was, steps: vec![MirrorStep { now, writes: Vec::new() }] };
     pair.mirror.node.change_mirrors(take, quorate::clock::now() + PATIENCE).await.unwrap();
     assert!(cli_output(&pair.here, "sync promote old").contains("may not expire"));

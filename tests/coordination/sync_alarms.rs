@@ -59,7 +59,7 @@ async fn missing_files_are_refused_when_a_sync_is_added_and_raise_an_alarm_on_ea
     cli_output(&http, &line);
     assert!(alarm(follower, "sync_files_missing").await.contains("hook.secret"));
     provide(follower);
-    let is_over = || follower.node.own_alarms().iter().all(|alarm| alarm.name != "sync_files_missing");
+    let is_over = || follower.node.local_alarms().iter().all(|alarm| alarm.name != "sync_files_missing");
     until("the alarm ends", async || is_over().then_some(())).await;
 
     cli_output(&http, "sync pause hook");

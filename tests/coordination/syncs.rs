@@ -33,7 +33,7 @@ pub(crate) async fn newest_level(node: &support::TestNode) {
 
 /// Waits for an alarm of a node, and returns its detail.
 pub(crate) async fn alarm(node: &support::TestNode, name: &str) -> String {
-    until(name, async || node.node.own_alarms().into_iter().find(|alarm| alarm.name == name)).await.detail
+    until(name, async || node.node.local_alarms().into_iter().find(|alarm| alarm.name == name)).await.detail
 }
 
 pub(crate) async fn syncs(http: &Http) -> Vec<SyncInfo> {

@@ -122,7 +122,7 @@ async fn an_id_that_earlier_releases_refuse_needs_format_level_9() {
         let case = Refused { body: request(id).to_string(), ..refused("POST", "/v1/leases", 409, "conflict") };
         http.refused(&case).await;
     }
-    assert_eq!(node.node.levels().level, Level::FIRST);
+    assert_eq!(node.node.format_levels().level, Level::FIRST);
     ask(&http, "none", "POST", "/v1/leases", request("9007199254740991")).await;
     node.node.raise_level(Level::NEWEST, quorate::clock::now() + support::PATIENCE).await.unwrap();
     ask(&http, "none", "POST", "/v1/leases", request("-31")).await;

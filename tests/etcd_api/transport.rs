@@ -233,7 +233,7 @@ async fn below_format_level_9_the_error_says_what_to_do() {
     let client = connect(&node.url);
     let text = "quorate: the cluster is at format level 1, and this request needs level 9; raise it with 'quorate level raise'";
     assert_error(put(&client, "a", "1").await, Code::FailedPrecondition, text);
-    assert_eq!((node.node.levels().level, node.node.revision().get()), (Level::FIRST, 0));
+    assert_eq!((node.node.format_levels().level, node.node.revision().get()), (Level::FIRST, 0));
     node.node.raise_level(Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
     put(&client, "a", "1").await.unwrap();
 }
@@ -304,6 +304,7 @@ async fn calls_are_authenticated_audited_and_counted() {
 }
 
 #[tokio::test]
+#[allow(deprecated, reason = "a second front end for a running node")]
 async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused() {
     let (node, dir) = (support::single_node().await, tempfile::tempdir().unwrap());
     enable_auth(&node.url).await;

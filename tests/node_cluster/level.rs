@@ -100,7 +100,7 @@ async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
     assert!(refused.to_string().contains("n3"), "{refused}");
     let refused = write(&n2.node, take_k()).await.unwrap_err();
     assert!(refused.to_string().contains("n3 runs a version that supports level 1 at most"), "{refused}");
-    assert_eq!(n1.node.levels().level, Level::FIRST);
+    assert_eq!(n1.node.format_levels().level, Level::FIRST);
     n1.node.compact(Revision::ZERO, Node::deadline_in(PATIENCE)).await.unwrap();
     assert_eq!(unread.get(), None, "the first version can't read this");
 
@@ -112,11 +112,11 @@ async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
     n3.node.ready(Node::deadline_in(PATIENCE)).await.unwrap();
     let future = Revision::new(revision.get() + 1);
     n2.node.compact(future, Node::deadline_in(PATIENCE)).await.unwrap_err();
-    assert_eq!(n2.node.levels().level, Level::FIRST, "what is refused changes nothing");
+    assert_eq!(n2.node.format_levels().level, Level::FIRST, "what is refused changes nothing");
     assert_eq!(n2.node.compact(revision, Node::deadline_in(PATIENCE)).await.unwrap(), revision);
     for node in [&n1, &n2, &n3] {
         node.node.ready(Node::deadline_in(PATIENCE)).await.unwrap();
-        assert_eq!(node.node.levels().level, Level::COMPACTION);
+        assert_eq!(node.node.format_levels().level, Level::COMPACTION);
         assert_eq!(get(&node.node, "k", Consistency::Linearizable).await.as_deref(), Some("1"));
     }
     // The first transaction that needs a higher level raises it.
@@ -125,7 +125,7 @@ async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
     assert_eq!(records[0].value, "1");
     for node in [&n1, &n2, &n3] {
         assert_eq!(get(&node.node, "k", Consistency::Linearizable).await, None);
-        assert_eq!(node.node.levels().level, Level::WIDE_TXNS);
+        assert_eq!(node.node.format_levels().level, Level::EXTENDED_TXNS);
     }
     for node in [n1, n2, n3] {
         node.stop().await;
@@ -146,11 +146,12 @@ async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
     let n3 = start(config(dir.path(), "n3", &first), rebind(&first["n3"]).await).await.unwrap();
     let nodes = [n1, n2, n3];
     for hours in [23, 2] {
-        until("all hear each other", || nodes.iter().all(|node| node.node.levels().held_back_by.is_empty())).await;
-        assert!(nodes.iter().all(|node| node.node.levels().level == Level::FIRST));
+        until("all hear each other", || nodes.iter().all(|node| node.node.format_levels().held_back_by.is_empty()))
+            .await;
+        assert!(nodes.iter().all(|node| node.node.format_levels().level == Level::FIRST));
         skip(hours * HOUR).await;
     }
-    until("the level rises", || nodes.iter().all(|node| node.node.levels().level == Level::NEWEST)).await;
+    until("the level rises", || nodes.iter().all(|node| node.node.format_levels().level == Level::NEWEST)).await;
     for node in nodes {
         node.stop().await;
     }
@@ -163,7 +164,7 @@ async fn automatic_compaction_does_not_end_open_streams() {
     let n1 = start(config(dir.path(), "n1", &first), sockets.remove(0)).await.unwrap();
     let node = &n1.node;
     node.raise_level(Level::NEWEST, Node::deadline_in(PATIENCE)).await.unwrap();
-    node.keep_history(History::Revisions(1), |_| None, dir.path().to_owned());
+    node.start_auto_compaction(History::Revisions(1), |_| None, dir.path().to_owned());
     let (oldest, kept) = (put(node, "k", "1").await.unwrap(), put(node, "k", "2").await.unwrap());
     put(node, "k", "3").await.unwrap();
     let later = SimulatedHost::new(0);
@@ -172,9 +173,9 @@ async fn automatic_compaction_does_not_end_open_streams() {
     skip(HOUR).await;
     until("history is compacted", || node.status().compacted_revision == kept).await;
     drop(later);
-    node.may_hold(oldest).unwrap();
+    node.check_pinned(oldest).unwrap();
     node.compact(kept, Node::deadline_in(PATIENCE)).await.unwrap();
-    assert!(node.may_hold(oldest).is_err() && node.may_hold(kept).is_ok());
+    assert!(node.check_pinned(oldest).is_err() && node.check_pinned(kept).is_ok());
     n1.stop().await;
 }
 
@@ -211,11 +212,11 @@ async fn callers_are_authorized_at_level_eight_and_valid_writes_succeed_through_
         }
     };
     assert_revoked().await;
-    assert_eq!(n1.node.levels().level, Level::LINKED_VALUES);
+    assert_eq!(n1.node.format_levels().level, Level::LINKED_VALUES);
 
     let keep_writing = async |node: &TestNode| {
         let mut written = 0;
-        while node.node.levels().level < Level::CHECKED_APPLY {
+        while node.node.format_levels().level < Level::CHECKED_APPLY {
             write_as(node, root("valid"), None).await.unwrap();
             written += 1;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::node::{
-    Change, ChangeOptions, Changed, ClusterStatus, Join, MemberError, MemberPatch, MemberRef, NewMember, Source,
+    Change, ChangeOptions, ChangeOutcome, ClusterStatus, Join, MemberError, MemberPatch, MemberRef, NewMember, Source,
 };
 use quorate::types::NodeId;
 
@@ -117,7 +117,7 @@ impl Group {
         }
     }
 
-    async fn change(&self, at: &str, change: Change, options: ChangeOptions) -> Result<Changed, MemberError> {
+    async fn change(&self, at: &str, change: Change, options: ChangeOptions) -> Result<ChangeOutcome, MemberError> {
         let deadline = Node::deadline_in(PATIENCE);
         loop {
             match self.node(at).change_members(&change, options, deadline).await {
@@ -204,7 +204,7 @@ async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
 async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     // A new cluster writes one entry by itself.
-    until("the level to rise", || async { group.any().levels().level == quorate::state::Level::NEWEST }).await;
+    until("the level to rise", || async { group.any().format_levels().level == quorate::state::Level::NEWEST }).await;
     let before = group.any().status().last_log_index;
     let reply = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
     assert_eq!((reply.before.voters, reply.before.needed, reply.after.voters, reply.after.needed), (3, 2, 2, 2));
@@ -342,7 +342,7 @@ async fn adding_a_foreign_or_misnamed_node_is_refused_with_the_reason() {
         let new = NewMember { name: name.into(), peer_addr: address.into(), votes: true, ..NewMember::default() };
         Change::Add(new)
     };
-    let conflict = |result: Result<Changed, MemberError>| match result {
+    let conflict = |result: Result<ChangeOutcome, MemberError>| match result {
         Err(MemberError::Conflict(why)) => why,
         other => panic!("{other:?}"),
     };

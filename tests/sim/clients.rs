@@ -257,7 +257,7 @@ async fn execute(
             Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::Rejected(_))) => End::Unknown(error.to_string()),
             Err(error) => End::Refused(error.to_string()),
         },
-        OpKind::Keep(lease) => match node.keep_lease(lease, deadline).await {
+        OpKind::Keep(lease) => match node.keep_lease_alive(lease, deadline).await {
             Ok(_) => End::Kept,
             Err(error) => End::Failed(error.to_string()),
         },

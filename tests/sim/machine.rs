@@ -16,7 +16,7 @@ use axum::Router;
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use quorate::api::{self, Api, ApiConfig, ApiMetrics};
-use quorate::backup::care::Care;
+use quorate::backup::care::MaintenanceSettings;
 use quorate::backup::credentials::Credentials;
 use quorate::backup::seal::Recipients;
 use quorate::backup::settings::TargetSettings;
@@ -148,7 +148,7 @@ fn backup_target(archiving: &Archiving) -> TargetSettings {
         merge_interval: Duration::ZERO,
         bandwidth: None,
         durable: true,
-        care: Care {
+        care: MaintenanceSettings {
             verify: schedule("*/5 * * * *"),
             level: Level::Chain,
             identity_file: None,
@@ -287,6 +287,7 @@ impl Machine {
     }
 
     /// Starts a process. Fails if the node can't be opened.
+    #[allow(deprecated, reason = "a `Server` needs real sockets")]
     pub(crate) fn boot(&mut self, now: u64, settings: &Settings, outbox: &Outbox) -> Result<(), String> {
         assert!(self.process.is_none(), "one process at a time");
         let config = self.config(settings);
@@ -384,7 +385,7 @@ impl Machine {
             let node = node.clone();
             if !is_stopping {
                 runtime.spawn(async move {
-                    node.hand_over().await;
+                    node.step_down().await;
                     node.stop().await;
                     done.store(true, Ordering::Relaxed);
                 });

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorate::api::model::SyncDeclaration;
 use quorate::host;
 use quorate::node::Node;
-use quorate::state::{MirrorChange, MirrorStep, Mirrors, Progress};
+use quorate::state::{MirrorChange, MirrorProgress, MirrorStep, Mirrors};
 use quorate::types::limits::KEY_BYTES_MAX;
 use quorate::types::{ClusterId, Revision};
 use serde_json::json;
@@ -100,14 +100,15 @@ async fn mirror(node: &Node, outside: &Outside) {
     }
 }
 
-fn steps(was: &Progress, planted: Option<Planted>) -> Vec<MirrorStep> {
+fn steps(was: &MirrorProgress, planted: Option<Planted>) -> Vec<MirrorStep> {
     if host::random().is_multiple_of(8) {
         // The longest key of the source does not fit after the mirror's prefix.
         let key = format!("{MIRROR_PREFIX}{}", "x".repeat(KEY_BYTES_MAX));
         return vec![MirrorStep { now: was.clone(), writes: vec![(key.into(), Some(Bytes::new()))] }];
     }
     let step = |revision: u64| {
-        let now = Progress { source: Some(ClusterId::new(7)), revision: Revision::new(revision), comparing: None };
+        let now =
+            MirrorProgress { source: Some(ClusterId::new(7)), revision: Revision::new(revision), comparing: None };
         let is_lost = planted == Some(Planted::LostMirrorWrite) && revision.is_multiple_of(4);
         MirrorStep { now, writes: if is_lost { Vec::new() } else { vec![source_write(revision)] } }
     };

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::node::{KeyChange, Lost, Node, Wanted};
+use quorate::node::{KeyChange, Lost, Node, WatchSpec};
 use quorate::state::{Record, VersionedRecord};
 use quorate::types::{KeyRange, Revision, Selector};
 use rand::Rng;
@@ -64,7 +64,7 @@ struct OpenWatch {
 
 impl OpenWatch {
     /// Nothing arrives if no process runs on the machine.
-    fn new(machine: &Machine, wanted: Wanted) -> Self {
+    fn new(machine: &Machine, wanted: WatchSpec) -> Self {
         let (events, closed) = (Arc::<Mutex<Vec<WatchEvent>>>::default(), CancellationToken::new());
         machine.within(|node, runtime| {
             runtime.spawn(closed.clone().run_until_cancelled_owned(receive(node.clone(), wanted, Arc::clone(&events))));
@@ -77,7 +77,7 @@ impl OpenWatch {
     }
 }
 
-async fn receive(node: Node, wanted: Wanted, events: Arc<Mutex<Vec<WatchEvent>>>) {
+async fn receive(node: Node, wanted: WatchSpec, events: Arc<Mutex<Vec<WatchEvent>>>) {
     let mut watcher = match node.watch(wanted) {
         Ok(watcher) => watcher,
         Err(error) => return events.lock().push(WatchEvent::Failed(error.to_string())),
@@ -95,7 +95,7 @@ async fn receive(node: Node, wanted: Wanted, events: Arc<Mutex<Vec<WatchEvent>>>
 
 /// A watch that does not resume.
 struct ShortWatch {
-    wanted: Wanted,
+    wanted: WatchSpec,
     until: u64,
     watch: OpenWatch,
 }
@@ -115,7 +115,7 @@ fn draw_selector(random: &mut SmallRng) -> Selector {
 
 pub(crate) struct Watcher {
     /// Its selection, and the last revision that it has received.
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: WatchSpec,
     /// The machine, and which of its processes.
     at: Option<(MachineIndex, u64)>,
     until: u64,
@@ -127,7 +127,7 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     fn new(selector: Selector, previous: bool) -> Self {
-        let wanted = Wanted { selector, behind: Revision::ZERO, previous, deletes: None };
+        let wanted = WatchSpec { selector, behind: Revision::ZERO, previous, deletes: None };
         Self { wanted, at: None, until: 0, watch: OpenWatch::default(), short: Vec::new(), random: None }
     }
 
@@ -188,7 +188,7 @@ impl World {
             && watcher.short.len() < SHORT_WATCHES_MAX
             && random.random_ratio(1, SHORT_INTERVAL)
         {
-            let wanted = Wanted {
+            let wanted = WatchSpec {
                 selector: draw_selector(random),
                 behind: Revision::new(newest.saturating_sub(random.random_range(0..=SHORT_REPLAY))),
                 previous: random.random_bool(0.8),

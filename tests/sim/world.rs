@@ -540,7 +540,7 @@ impl World {
     }
 
     fn check_status(&mut self, place: MachineIndex) -> Result<(), Violation> {
-        let both = self.machines[place].within(|node, _| (node.status(), node.quotas_here()));
+        let both = self.machines[place].within(|node, _| (node.status(), node.local_quotas()));
         let Some((status, quotas)) = both else { return Ok(()) };
         if status.role == Role::Removed && self.members[place] {
             self.checks.removed(place, &status)?;

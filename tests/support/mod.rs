@@ -14,8 +14,8 @@ use quorate::api::{ApiConfig, JwtKeys, SetupSecret};
 use quorate::config::DECLARE;
 use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use quorate::server::{Audit, Extras, Server, ServerConfig};
-use quorate::state::{Grant, Level, Right, StateConfig};
+use quorate::server::{AuditConfig, MemberConfig, Server};
+use quorate::state::{Grant, Level, Permission, StateConfig};
 use quorate::types::Member;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -150,7 +150,7 @@ pub(crate) async fn single_node_at_first_level() -> TestNode {
         ready(&mut start()).await;
         let mut node = start();
         ready(&mut node).await;
-        if node.node.levels().level == Level::FIRST {
+        if node.node.format_levels().level == Level::FIRST {
             node._dir = Some(dir);
             return node;
         }
@@ -259,7 +259,8 @@ fn run(
         raft,
         archive: ArchiveConfig { declare: DECLARE, ..ArchiveConfig::default() },
     };
-    let config = ServerConfig { node, client_addr: String::new(), peer_addr: String::new(), api };
+    let mut config = MemberConfig::new(name, dir, "", "");
+    (config.node, config.api, config.jwt, config.setup_secret) = (node, api, jwt, setup_secret);
     let stop = CancellationToken::new();
     let (opened, opening) = mpsc::channel();
     let thread = std::thread::spawn({
@@ -270,9 +271,12 @@ fn run(
                 let (clients, peers) = (TcpListener::from_std(clients).unwrap(), TcpListener::from_std(peers).unwrap());
                 // Enable the audit log, as `quorate serve` does.
                 let rule = |right| Grant { right, prefix: "audited/".into() };
-                let audit = Audit { rules: vec![rule(Right::Read), rule(Right::Write)], bytes_max: 1024 * 1024 };
-                let extras = Extras { audit: Some(audit), jwt, setup_secret, ..Extras::default() };
-                let server = Server::open_on_with(extras, config, clients, peers).unwrap();
+                let audit = AuditConfig {
+                    rules: vec![rule(Permission::Read), rule(Permission::Write)],
+                    bytes_max: 1024 * 1024,
+                };
+                config.audit = Some(audit);
+                let server = Server::with_listeners(config, clients, peers).unwrap();
                 opened.send((server.node().clone(), tokio::runtime::Handle::current())).unwrap();
                 tokio::select! {
                     started = server.start() => started.unwrap(),

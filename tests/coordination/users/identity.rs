@@ -52,7 +52,7 @@ async fn raise_level(node: &support::TestNode) {
 }
 
 fn builder(node: &support::TestNode) -> Builder {
-    Client::builder().endpoints([node.url.clone()]).timeout(PATIENCE).repeats_writes(true)
+    Client::builder().endpoints([node.url.clone()]).timeout(PATIENCE).retry_writes(true)
 }
 
 fn client(node: &support::TestNode, token: &str) -> Client {
@@ -79,7 +79,7 @@ async fn subjects_of_providers_are_users_with_every_kind_of_credential() {
     for user in ["system:serviceaccount:shop:api", "auth0|5f7c8e", "repo:a/b:environment:x%3Ay#?+ü"] {
         let request = SetUserRequest { password: Some("correct: horse".into()), ..with_role("app") };
         assert_eq!(root.put_user(&name(user), &request).await.unwrap().value.name, user);
-        let token = root.new_token(&NewTokenRequest { user: Some(user.into()), ..NewTokenRequest::default() }).await;
+        let token = root.create_token(&NewTokenRequest { user: Some(user.into()), ..NewTokenRequest::default() }).await;
         let callers = [
             client(&node, &jwt(&json!({ "sub": user }))),
             client(&node, &token.unwrap().value.token),
@@ -128,12 +128,12 @@ async fn a_provider_name_is_rejected_until_the_operator_raises_the_format_level(
     let http = Http::new(&node.url);
     for (user, status) in [("ada", 200), ("a%20b", 400), ("a%zz", 400), ("a%FF", 400), ("claim:groups", 400)] {
         assert_eq!(http.send("PUT", &format!("/v1/auth/users/{user}"), &[], "{}").await.status(), status, "{user}");
-        assert_eq!(node.node.levels().level, Level::USERS);
+        assert_eq!(node.node.format_levels().level, Level::USERS);
     }
     let refused = http.send("PUT", "/v1/auth/users/ada@corp.example", &[], "{}").await;
     let (status, problem) = (refused.status(), refused.text().await.unwrap());
     assert!(status == 409 && problem.contains("level raise"), "{problem}");
-    assert_eq!(node.node.levels().level, Level::USERS);
+    assert_eq!(node.node.format_levels().level, Level::USERS);
     raise_level(&node).await;
     assert_eq!(http.send("PUT", "/v1/auth/users/ada@corp.example", &[], "{}").await.status(), 200);
     assert_eq!(http.get("/v1/auth/users/ada%40corp.example").await.status(), 200);
@@ -152,7 +152,7 @@ async fn a_claim_grants_roles_only_while_its_mapping_exists() {
     guest.get(&key("app/1"), ReadOptions::default()).await.unwrap();
     let lease = quorate::types::LeaseId::new(guest.grant_lease(60).await.unwrap().value.id);
     guest.lock(&key("app/lock"), lease, 0).await.unwrap();
-    guest.keep_lease(lease, None).await.unwrap();
+    guest.keep_lease_alive(lease, None).await.unwrap();
     assert_eq!(guest.users().await.unwrap_err().code(), Some(Code::PermissionDenied));
     let other_claim = client(&node, &jwt(&json!({ "sub": "eve", "roles": ["Shop Team"], "name": "Shop Team" })));
     assert_eq!(put(&other_claim, "app/1").await, Err(Some(Code::Unauthenticated)));
@@ -202,7 +202,7 @@ async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
     let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());
     let (path, request) = (dir.path().join("token"), NewTokenRequest::default());
-    let first = root.new_token(&request).await.unwrap().value;
+    let first = root.create_token(&request).await.unwrap().value;
     replace(&path, &first.token);
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.args(["watch", "k", "--from", "1", "--timeout", "60s", "--endpoint", &node.url, "--token-file"]).arg(&path);
@@ -212,7 +212,7 @@ async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
     assert_eq!(lines.next().unwrap().unwrap(), "1\tput\tk\tv");
     root.revoke_token(&first.id.parse().unwrap()).await.unwrap();
     put(&root, "k").await.unwrap();
-    replace(&path, &root.new_token(&request).await.unwrap().value.token);
+    replace(&path, &root.create_token(&request).await.unwrap().value.token);
     let second = lines.next();
     watch.kill().unwrap();
     watch.wait().unwrap();
@@ -227,7 +227,7 @@ async fn a_rejected_write_is_applied_once_with_the_new_password() {
     let password = |text: &str| SetUserRequest { password: Some(text.into()), ..with_role("admin") };
     root.put_user(&name("ada"), &password("first password")).await.unwrap();
     replace(&path, "wrong password");
-    let ada = builder(&node).repeats_writes(false).password_file(name("ada"), &path).build().unwrap();
+    let ada = builder(&node).retry_writes(false).password_file(name("ada"), &path).build().unwrap();
     assert!(matches!(ada.auth().await, Err(Error::Refused(_))));
     replace(&path, "first password");
     put(&ada, "k").await.unwrap();

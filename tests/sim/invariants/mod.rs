@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use quorate::node::{NodeStatus, ReplicaStatus, Wanted, WriteError};
+use quorate::node::{NodeStatus, ReplicaStatus, WatchSpec, WriteError};
 use quorate::raft::types::{Entry, Membership, Vote};
 use quorate::raft::{LogRecord, MemoryLog};
-use quorate::state::{Level, Mirrors, Quotas, Removed, StateMachine, StateView};
+use quorate::state::{Level, Mirrors, Quotas, RemovedRecords, StateMachine, StateView};
 use quorate::types::{LeaseId, LogPosition, NodeId, Revision};
 use rand::rngs::SmallRng;
 
@@ -446,7 +446,7 @@ impl Checks {
     }
 
     /// Checks a watcher's event. Returns the revision after which the watcher resumes.
-    pub(crate) fn watched(&mut self, wanted: &Wanted, event: &WatchEvent) -> Result<Revision, Violation> {
+    pub(crate) fn watched(&mut self, wanted: &WatchSpec, event: &WatchEvent) -> Result<Revision, Violation> {
         if let WatchEvent::Changes(seen, _) = event {
             self.events.watched += seen.len() as u64;
         }
@@ -491,7 +491,7 @@ impl Checks {
 
     /// Checks that the nodes still have all uncompacted history.
     pub(crate) fn kept(&mut self, machines: &[Machine], random: &mut SmallRng) -> Result<(), Violation> {
-        let lacks_some = |state: StateMachine| state.pin().applied().removed != Removed::default();
+        let lacks_some = |state: StateMachine| state.pin().applied().removed != RemovedRecords::default();
         self.events.compacted = machines.iter().filter(|machine| machine.states().any(lacks_some)).count();
         let check = |machine: &Machine| {
             machine.within(|node, _| history::check_kept(node, &self.reference, random)).unwrap_or(Ok(()))

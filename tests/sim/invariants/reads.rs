@@ -10,7 +10,7 @@ use quorate::node::Consistency;
 use quorate::state::{Record, TxnOp};
 use quorate::types::Revision;
 use quorate::workload::history::{
-    self, Action, Answer, Cause, Get, GetAnswer, Operation, Outcome, Put, PutAnswer, Verdict,
+    self, Action, Answer, FailureCause, Get, GetResponse, Operation, Outcome, Put, PutResponse, Verdict,
 };
 
 use super::Violation;
@@ -91,12 +91,12 @@ impl Reads {
         let Some((key, put)) = plain(op) else { return };
         let done = |answer| (Outcome::Done(answer), Some(step));
         let (outcome, returned) = match (&put, end) {
-            (Some(_), Some(End::Written(_))) => done(Answer::Put(PutAnswer::default())),
-            (Some(_), Some(End::Unknown(code))) => (Outcome::Unknown(Cause { code: code.clone() }), None),
-            (Some(_), None) => (Outcome::Unknown(Cause { code: "crashed".to_owned() }), None),
+            (Some(_), Some(End::Written(_))) => done(Answer::Put(PutResponse::default())),
+            (Some(_), Some(End::Unknown(code))) => (Outcome::Unknown(FailureCause { code: code.clone() }), None),
+            (Some(_), None) => (Outcome::Unknown(FailureCause { code: "crashed".to_owned() }), None),
             (None, Some(End::Found { records, .. })) => {
                 let found = |found: &Record| history::Record { value: text(&found.value), ..Default::default() };
-                done(Answer::Get(GetAnswer { record: records.first().map(found), ..GetAnswer::default() }))
+                done(Answer::Get(GetResponse { record: records.first().map(found), ..GetResponse::default() }))
             }
             _ => return,
         };

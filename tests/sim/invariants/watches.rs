@@ -3,7 +3,7 @@
 //! Events are compared with the committed log. No change may be missing up to the revision that a watcher was reported
 //! to have reached. Delivery time is checked only at the end of a run.
 
-use quorate::node::Wanted;
+use quorate::node::WatchSpec;
 use quorate::state::{Change, VersionedRecord};
 use quorate::types::{Revision, Selector};
 
@@ -16,7 +16,7 @@ fn wrong(what: String) -> Violation {
 }
 
 /// The matching changes up to `to` that a watcher has not received.
-pub(super) fn undelivered(wanted: &Wanted, to: Revision, reference: &Reference) -> Vec<VersionedRecord> {
+pub(super) fn undelivered(wanted: &WatchSpec, to: Revision, reference: &Reference) -> Vec<VersionedRecord> {
     let is_wanted = |change: &VersionedRecord| match &wanted.selector {
         Selector::Key(key) => *key == change.key,
         Selector::Range(range) => range.contains(change.key.as_bytes()),
@@ -27,7 +27,7 @@ pub(super) fn undelivered(wanted: &Wanted, to: Revision, reference: &Reference) 
 }
 
 /// Checks a watcher's event. Returns the revision after which the watcher resumes.
-pub(super) fn check(wanted: &Wanted, event: &WatchEvent, reference: &Reference) -> Result<Revision, Violation> {
+pub(super) fn check(wanted: &WatchSpec, event: &WatchEvent, reference: &Reference) -> Result<Revision, Violation> {
     let after = wanted.behind;
     match event {
         WatchEvent::Changes(seen, upto) => {
@@ -49,7 +49,7 @@ pub(super) fn check(wanted: &Wanted, event: &WatchEvent, reference: &Reference) 
     }
 }
 
-fn has_correct_previous(wanted: &Wanted, (change, previous): &Seen, reference: &Reference) -> bool {
+fn has_correct_previous(wanted: &WatchSpec, (change, previous): &Seen, reference: &Reference) -> bool {
     let before = Revision::new(change.revision.get() - 1);
     let expected = reference.at(before).and_then(|view| view.get(&change.key).expect("memory does not fail"));
     // A previous value may be missing if it was compacted.

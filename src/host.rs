@@ -152,7 +152,7 @@ pub fn random() -> u64 {
 }
 
 /// Queues a thread for the simulator to run as a task. On a real machine, does nothing and returns `false`.
-pub(crate) fn begin_simulated_thread(begin: Thread) -> bool {
+pub(crate) fn spawn_simulated_thread(begin: Thread) -> bool {
     simulated().inspect(|host| host.0.lock().threads.0.push(begin)).is_some()
 }
 
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn simulated_threads_are_queued_for_the_simulator() {
-        let begin = || begin_simulated_thread(Box::new(|| Box::pin(async {})));
+        let begin = || spawn_simulated_thread(Box::new(|| Box::pin(async {})));
         assert!(!begin(), "nothing is queued on a real machine");
         let host = SimulatedHost::new(1);
         let entered = host.enter();

@@ -20,7 +20,7 @@ fn help(name: &str, command: &Command) -> String {
 }
 
 #[test]
-fn the_page_has_what_the_code_says_of_commands() {
+fn generated_docs_are_current_for_commands() {
     let root = Cli::command();
     let mut page = "| command | purpose |\n|---|---|\n".to_owned();
     for command in root.get_subcommands() {

@@ -19,7 +19,7 @@ pub(crate) fn write_back(file: &File, bytes: Range<u64>) {
 }
 
 /// Drops the cached pages of a file, or of the files in a directory, so that the next read comes from the disk.
-pub(crate) fn forget(path: &Path) {
+pub(crate) fn evict(path: &Path) {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flatten().for_each(|entry| forget_file(&entry.path())),
         Err(_) => forget_file(path),

@@ -285,7 +285,7 @@ impl Server {
         self.node.start(&self.config, &self.metrics).await?;
         self.started.cancel();
         let (files, declared) = self.syncs.clone();
-        host::spawn(&self.clients, sync::keep(self.node.clone(), files, self.stop_clients.clone()));
+        host::spawn(&self.clients, sync::run(self.node.clone(), files, self.stop_clients.clone()));
         host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
         if let Some(location) = &self.advertised {
             self.node.advertise(&self.config, location.clone());

@@ -224,7 +224,7 @@ impl LeaseService {
         if key.contains('\n') {
             return Ok((view.revision(), None));
         }
-        let stored = view.answer_for(
+        let stored = view.stored_response_for(
             &self.context.node.applied_users()?,
             &caller.principal,
             &caller.scoped_idempotency_key(key),

@@ -665,7 +665,7 @@ impl Engine for SledEngine {
         self.reopen()?;
         *flushed = FlushTotals::default();
         drop(flushed);
-        page_cache::forget(&self.path.join("slabs"));
+        page_cache::evict(&self.path.join("slabs"));
         self.values.forget_pages();
         Ok(())
     }

@@ -120,7 +120,7 @@ impl ValueFiles {
 
     /// Makes the next reads come from the disk.
     pub(super) fn forget_pages(&self) {
-        page_cache::forget(&self.directory);
+        page_cache::evict(&self.directory);
     }
 
     fn path(&self, file: u64) -> PathBuf {

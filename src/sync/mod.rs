@@ -73,7 +73,7 @@ struct Context {
 }
 
 /// Runs the syncs of a started node until it stops. `files` is the directory with their secrets and certificates.
-pub(crate) async fn keep(node: Node, files: PathBuf, stopping: CancellationToken) {
+pub(crate) async fn run(node: Node, files: PathBuf, stopping: CancellationToken) {
     let (files, tasks) = (SyncFiles(files), TaskTracker::new());
     checks::install(&node, files.clone());
     host::spawn(&tasks, stopping.clone().run_until_cancelled_owned(checks::watch_files(node.clone(), files.clone())));

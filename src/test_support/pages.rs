@@ -9,7 +9,7 @@ use std::path::Path;
 const UPDATE: &str = "UPDATE_DOCS";
 
 /// The command that regenerates all sections.
-const COMMAND: &str = "UPDATE_DOCS=1 cargo test --lib the_page_has_what_the_code_says";
+const COMMAND: &str = "UPDATE_DOCS=1 cargo test --lib generated_docs_are_current";
 
 /// The markers before and after a generated section.
 const BEGIN: &str = "<!-- made from the code: ";

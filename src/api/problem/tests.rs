@@ -261,6 +261,6 @@ fn rows() -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_error_table_in_the_manual_matches_the_code() {
+fn generated_docs_are_current_for_errors() {
     pages::check("reference/errors.md", &["status", "code", "meaning", "what to do", "`retryable`"], rows());
 }

@@ -14,7 +14,7 @@ use crate::backup::plan::{self, PlanError};
 use crate::backup::repository::Repository;
 use crate::backup::seal::{Identities, Recipients};
 use crate::backup::stage::{Progress, Stage, StageError, StagedFiles};
-use crate::backup::tests::history::{CLUSTER, Does, History, entries, put, repository};
+use crate::backup::tests::history::{CLUSTER, EntrySpec, History, entries, put, repository};
 use crate::state::Txn;
 use crate::storage::{FaultPoint, MemoryEngine};
 use crate::types::LogIndex;
@@ -131,9 +131,9 @@ proptest! {
 }
 
 /// Twenty entries of three puts each, 10 ms apart.
-fn regular() -> Vec<Does> {
+fn regular() -> Vec<EntrySpec> {
     let one = |name: u8, value: u8| (10, Txn { success: vec![put(name, value)], ..Txn::default() });
-    (0..20).map(|entry| Does::Commands(vec![one(1, entry), one(2, entry), one(3, entry)])).collect()
+    (0..20).map(|entry| EntrySpec::Commands(vec![one(1, entry), one(2, entry), one(3, entry)])).collect()
 }
 
 /// An archive of `regular`: a snapshot at entry 2, and segments of five entries with their final states.
@@ -169,7 +169,7 @@ async fn a_temporarily_wrong_clock_does_not_affect_points_outside_that_period() 
     for off in [600_000, -600_000] {
         let entries = (1..=40).map(|entry: u8| {
             let step = 10_000 + i64::from(entry == 10) * off - i64::from(entry == 13) * off;
-            Does::Commands(vec![(step, Txn { success: vec![put(1, entry)], ..Txn::default() })])
+            EntrySpec::Commands(vec![(step, Txn { success: vec![put(1, entry)], ..Txn::default() })])
         });
         let folder = tempfile::tempdir().unwrap();
         let history = History::new(folder.path(), &entries.collect::<Vec<_>>(), &[2]);
@@ -288,7 +288,7 @@ async fn a_forged_log_fails_the_state_hash_check() {
     let history = History::new(folder.path(), &regular(), &[2]);
     // A forgery with valid checksums: one entry differs.
     let mut other = regular();
-    other[8] = Does::Commands(vec![(10, Txn { success: vec![put(1, 99)], ..Txn::default() })]);
+    other[8] = EntrySpec::Commands(vec![(10, Txn { success: vec![put(1, 99)], ..Txn::default() })]);
     let forged = History { entries: History::new(folder.path(), &other, &[]).entries, ..history };
     let repository = repository();
     let catalogue = forged.archive(&repository, &[(3, 8, true), (9, 12, true)], &Recipients::default()).await;
@@ -452,7 +452,7 @@ fn a_panic_in_a_checkpoint_ends_the_replay() {
     let message = panics(|| {
         let folder = tempfile::tempdir().unwrap();
         let one = |at: u8| (1, Txn { success: vec![put(at, 39)], ..Txn::default() });
-        let entries: Vec<Does> = (0..200).map(|at| Does::Commands(vec![one(at)])).collect();
+        let entries: Vec<EntrySpec> = (0..200).map(|at| EntrySpec::Commands(vec![one(at)])).collect();
         let history = History::new(folder.path(), &entries, &[]);
         let config = StateConfig { overlay_bytes_soft: 500, overlay_bytes_hard: 1_000, cache_bytes: 0 };
         let mut machine = StateMachine::open(Arc::new(Panics(MemoryEngine::new())), config).unwrap();

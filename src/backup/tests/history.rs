@@ -35,7 +35,7 @@ pub(crate) fn repository() -> Repository {
 
 /// What one entry does.
 #[derive(Debug, Clone)]
-pub(crate) enum Does {
+pub(crate) enum EntrySpec {
     /// A new leader begins its term.
     Blank,
     /// The members change.
@@ -81,9 +81,9 @@ fn txn() -> impl Strategy<Value = Txn> {
 }
 
 /// Generates the entries that follow the initial membership entry.
-pub(crate) fn entries(most: usize) -> impl Strategy<Value = Vec<Does>> {
-    let commands = prop::collection::vec((-40..200_i64, txn()), 1..5).prop_map(Does::Commands);
-    let does = prop_oneof![1 => Just(Does::Blank), 1 => Just(Does::Membership), 8 => commands];
+pub(crate) fn entries(most: usize) -> impl Strategy<Value = Vec<EntrySpec>> {
+    let commands = prop::collection::vec((-40..200_i64, txn()), 1..5).prop_map(EntrySpec::Commands);
+    let does = prop_oneof![1 => Just(EntrySpec::Blank), 1 => Just(EntrySpec::Membership), 8 => commands];
     prop::collection::vec(does, 1..most)
 }
 
@@ -108,19 +108,19 @@ pub(crate) struct History {
 
 impl History {
     /// Applies `entries`, and writes a snapshot to `dir` at each index in `fulls`.
-    pub(crate) fn new(dir: &Path, entries: &[Does], fulls: &[u64]) -> Self {
+    pub(crate) fn new(dir: &Path, entries: &[EntrySpec], fulls: &[u64]) -> Self {
         let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
         let mut history = Self { entries: Vec::new(), behind: Vec::new(), commands: Vec::new(), fulls: Vec::new() };
         let (mut term, mut now) = (1, 1_000_000_i64);
-        let all = std::iter::once(&Does::Membership).chain(entries);
+        let all = std::iter::once(&EntrySpec::Membership).chain(entries);
         for (index, does) in (0..).zip(all) {
-            term += u64::from(matches!(does, Does::Blank));
+            term += u64::from(matches!(does, EntrySpec::Blank));
             let leader = NodeId::new(term % 3 + 1);
             let position = LogPosition { term: Term::new(term), leader, index: LogIndex::new(index) };
             let content = match does {
-                Does::Blank => LogContent::Blank,
-                Does::Membership => LogContent::Membership(Bytes::from(vec![9, 9, 9])),
-                Does::Commands(commands) => {
+                EntrySpec::Blank => LogContent::Blank,
+                EntrySpec::Membership => LogContent::Membership(Bytes::from(vec![9, 9, 9])),
+                EntrySpec::Commands(commands) => {
                     let stamped: Vec<Command> = commands
                         .iter()
                         .map(|(step, txn)| {

@@ -59,7 +59,7 @@ fn documentation(attributes: &[syn::Attribute]) -> String {
 }
 
 #[test]
-fn the_page_has_what_the_code_says_of_settings() {
+fn generated_docs_are_current_for_settings() {
     let code = |text: &str| format!("`{text}`");
     let file = NodeSettings::augment_args(Command::new("file"));
     let of_option = |option: &Arg| {

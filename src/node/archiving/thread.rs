@@ -101,7 +101,7 @@ impl TargetThread {
     fn start(self, source: RaftSource, stop: CancellationToken) -> Option<oneshot::Receiver<()>> {
         let (ended, end) = oneshot::channel::<()>();
         if host::is_simulated() {
-            host::begin_simulated_thread(Box::new(move || {
+            host::spawn_simulated_thread(Box::new(move || {
                 Box::pin(async move {
                     let _ended = ended;
                     self.archive_until(&Arc::new(source), &stop).await;

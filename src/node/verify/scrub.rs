@@ -376,7 +376,7 @@ impl Scrub<'_> {
     async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
         let path = file.path().to_owned();
         let open = move || {
-            page_cache::forget(&path);
+            page_cache::evict(&path);
             SnapshotReader::open(&path).map(|reader| Box::new(reader.without_sha256()))
         };
         let mut reader = self.work(open).await?;

@@ -73,7 +73,7 @@ impl LogScrub {
 
     fn open_next(&mut self) -> Result<Option<OpenChunk>, LogError> {
         while let Some((path, bytes)) = self.chunks.pop() {
-            page_cache::forget(&path);
+            page_cache::evict(&path);
             match File::open(&path) {
                 Ok(file) => {
                     return Ok(Some((path, bytes, BufReader::with_capacity(REPLAY_BUFFER_BYTES, file).take(bytes))));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use self::fixture::{Left, OLD, TERM, VOTED, leave, log_id, lose_end, member, put, snapshot};
+use self::fixture::{OLD, StoppedMember, TERM, VOTED, leave, log_id, lose_end, member, put, snapshot};
 use super::*;
 use crate::clock;
 use crate::raft::{Fatal, LogConfig, OpenError, RaftConfig, RaftIdentity, RaftNode};
@@ -28,7 +28,7 @@ fn initial_member() -> InitialMember {
     InitialMember { cluster: NEW, id: NodeId::new(3), member: Member { zone: String::new(), ..member(3) } }
 }
 
-async fn stopped_member(left: Left) -> TempDir {
+async fn stopped_member(left: StoppedMember) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     leave(dir.path(), left).await;
     dir
@@ -101,7 +101,7 @@ fn corrupt(file: &Path) {
 
 #[tokio::test]
 async fn a_survey_reports_positions_counts_and_members() {
-    let dir = stopped_member(Left::default()).await;
+    let dir = stopped_member(StoppedMember::default()).await;
     let found = survey_member(dir.path()).await.unwrap();
     assert_eq!(found.cluster, OLD);
     let snapshot = found.snapshot.as_ref().unwrap();
@@ -116,7 +116,7 @@ async fn a_survey_reports_positions_counts_and_members() {
 
 #[tokio::test]
 async fn survey_and_recovery_leave_the_source_unchanged() {
-    let dir = stopped_member(Left::default()).await;
+    let dir = stopped_member(StoppedMember::default()).await;
     let before = files(dir.path());
     let surveyed = survey_member(dir.path()).await.unwrap();
     recover_new(&surveyed, 1_000).await;
@@ -128,11 +128,20 @@ async fn survey_and_recovery_leave_the_source_unchanged() {
 #[tokio::test]
 async fn the_new_cluster_has_all_data_of_the_member_and_accepts_writes() {
     for (name, data) in [
-        ("snapshot and log", Left::default()),
-        ("log alone", Left { snapshots: &[], purged: None, ..Left::default() }),
-        ("snapshot at the end of the log", Left { snapshots: &[20], purged: Some(20), ..Left::default() }),
-        ("snapshot at the purge mark", Left { snapshots: &[10], purged: Some(10), ..Left::default() }),
-        ("nothing marked as committed", Left { snapshots: &[], purged: None, committed: 0, ..Left::default() }),
+        ("snapshot and log", StoppedMember::default()),
+        ("log alone", StoppedMember { snapshots: &[], purged: None, ..StoppedMember::default() }),
+        (
+            "snapshot at the end of the log",
+            StoppedMember { snapshots: &[20], purged: Some(20), ..StoppedMember::default() },
+        ),
+        (
+            "snapshot at the purge mark",
+            StoppedMember { snapshots: &[10], purged: Some(10), ..StoppedMember::default() },
+        ),
+        (
+            "nothing marked as committed",
+            StoppedMember { snapshots: &[], purged: None, committed: 0, ..StoppedMember::default() },
+        ),
     ] {
         let dir = stopped_member(data).await;
         let survey = survey_member(dir.path()).await.unwrap();
@@ -150,7 +159,7 @@ async fn the_new_cluster_has_all_data_of_the_member_and_accepts_writes() {
 
 #[tokio::test]
 async fn history_is_compacted_only_if_revisions_are_skipped() {
-    let dir = stopped_member(Left::default()).await;
+    let dir = stopped_member(StoppedMember::default()).await;
     let survey = survey_member(dir.path()).await.unwrap();
     for (skipped, readable) in [(0, true), (7, false)] {
         let (into, recovered) = recover_new(&survey, skipped).await;
@@ -191,7 +200,7 @@ async fn a_snapshot_file_alone_is_enough() {
 
 #[tokio::test]
 async fn a_corrupt_snapshot_is_skipped_if_the_log_continues_an_older_one() {
-    let dir = stopped_member(Left::default()).await;
+    let dir = stopped_member(StoppedMember::default()).await;
     corrupt(&dir.path().join("snapshots/2-10.snapshot"));
     let survey = survey_member(dir.path()).await.unwrap();
     assert_eq!(survey.snapshot.as_ref().unwrap().position, log_id(8).into());
@@ -207,14 +216,14 @@ async fn a_corrupt_snapshot_is_skipped_if_the_log_continues_an_older_one() {
 /// The user may lack permission, or run an older version. The surviving member's data may still be intact.
 #[tokio::test]
 async fn an_unreadable_snapshot_is_not_reported_as_corrupt() {
-    let dir = stopped_member(Left { snapshots: &[8], ..Left::default() }).await;
+    let dir = stopped_member(StoppedMember { snapshots: &[8], ..StoppedMember::default() }).await;
     let file = dir.path().join("snapshots/2-8.snapshot");
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
     let refused = survey_member(dir.path()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::Io { .. }) && !refused.is_damage(), "{refused}");
     // Where the log reaches back to its first entry, no snapshot is needed.
-    let dir = stopped_member(Left { snapshots: &[], purged: None, ..Left::default() }).await;
+    let dir = stopped_member(StoppedMember { snapshots: &[], purged: None, ..StoppedMember::default() }).await;
     fs::create_dir_all(dir.path().join("snapshots/2-8.snapshot")).unwrap();
     assert_eq!(survey_member(dir.path()).await.unwrap().last.index.get(), 20);
 }
@@ -222,7 +231,7 @@ async fn an_unreadable_snapshot_is_not_reported_as_corrupt() {
 #[tokio::test]
 async fn a_snapshot_ahead_of_the_log_takes_precedence() {
     // As after a power cut that lost the end of the log.
-    let dir = stopped_member(Left { last: 12, committed: 12, ..Left::default() }).await;
+    let dir = stopped_member(StoppedMember { last: 12, committed: 12, ..StoppedMember::default() }).await;
     snapshot(&dir.path().join("snapshots"), OLD, 15, 3);
     let survey = survey_member(dir.path()).await.unwrap();
     assert_eq!((survey.last, survey.logged), (log_id(15).into(), EntryCounts::default()));
@@ -233,7 +242,7 @@ async fn a_snapshot_ahead_of_the_log_takes_precedence() {
 
 #[tokio::test]
 async fn a_corrupt_log_and_a_snapshot_of_another_cluster_are_rejected() {
-    let dir = stopped_member(Left { purged: None, snapshots: &[], ..Left::default() }).await;
+    let dir = stopped_member(StoppedMember { purged: None, snapshots: &[], ..StoppedMember::default() }).await;
     let log = files(&dir.path().join("log")).into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
     let mut bytes = log.1;
     let middle = bytes.len() / 2;
@@ -242,7 +251,7 @@ async fn a_corrupt_log_and_a_snapshot_of_another_cluster_are_rejected() {
     let refused = survey_member(dir.path()).await.unwrap_err();
     assert!(refused.is_damage(), "{refused}");
 
-    let dir = stopped_member(Left { snapshots: &[], ..Left::default() }).await;
+    let dir = stopped_member(StoppedMember { snapshots: &[], ..StoppedMember::default() }).await;
     snapshot(&dir.path().join("snapshots"), NEW, 10, 3);
     let refused = survey_member(dir.path()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::Unrecoverable { .. }), "{refused}");
@@ -252,7 +261,7 @@ async fn a_corrupt_log_and_a_snapshot_of_another_cluster_are_rejected() {
 #[tokio::test]
 async fn a_log_that_lost_its_end_is_recovered_and_the_loss_is_reported() {
     for kept in [0, 30] {
-        let dir = stopped_member(Left::default()).await;
+        let dir = stopped_member(StoppedMember::default()).await;
         assert_eq!(survey_member(dir.path()).await.unwrap().lost_end, None);
         let lost = lose_end(dir.path(), 20, kept);
         let survey = survey_member(dir.path()).await.unwrap();
@@ -271,7 +280,7 @@ async fn a_log_that_lost_its_end_is_recovered_and_the_loss_is_reported() {
 
 #[tokio::test]
 async fn the_old_cluster_can_not_be_opened_with_the_new_data_or_the_other_way_round() {
-    let dir = stopped_member(Left::default()).await;
+    let dir = stopped_member(StoppedMember::default()).await;
     let survey = survey_member(dir.path()).await.unwrap();
     let (into, _) = recover_new(&survey, 0).await;
     for (data, cluster) in [(into.path(), OLD), (dir.path(), NEW)] {

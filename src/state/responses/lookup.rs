@@ -157,7 +157,7 @@ impl StateView {
 
     /// Like [`Self::stored_response`], for a caller: also across a change of authentication, and only if the caller may
     /// still read it.
-    pub(crate) fn answer_for(
+    pub(crate) fn stored_response_for(
         &self,
         users: &Users,
         principal: &Principal,

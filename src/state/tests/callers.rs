@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     fn outcome_for(&self, principal: &Principal, name: &str) -> Result<bool, Denial> {
-        let found = self.view().answer_for(&self.applied().users, principal, &own_name(principal, name));
+        let found = self.view().stored_response_for(&self.applied().users, principal, &own_name(principal, name));
         found.unwrap().map(|found| found.is_some())
     }
 }

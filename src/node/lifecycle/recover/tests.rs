@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::node::{Node, NodeConfig, StartError};
 use crate::raft::RaftConfig;
-use crate::raft::fixture::{Left, OLD, leave, lose_end, member, snapshot};
+use crate::raft::fixture::{OLD, StoppedMember, leave, lose_end, member, snapshot};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 
@@ -16,7 +16,7 @@ use crate::transport::memory::Network;
 const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The directory of the stopped member `id`.
-async fn stopped(id: u64, left: Left) -> TempDir {
+async fn stopped(id: u64, left: StoppedMember) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let directory = Directory::open(dir.path()).unwrap();
     let name = format!("n{id}");
@@ -73,7 +73,7 @@ async fn serves(dir: &Path, name: &str, cluster: ClusterId, revision: u64) {
 
 #[tokio::test]
 async fn a_survivor_becomes_a_cluster_of_its_own_and_keeps_its_name() {
-    let dir = stopped(3, Left::default()).await;
+    let dir = stopped(3, StoppedMember::default()).await;
     let survivor = survivor(dir.path()).await;
     assert_eq!(survivor.cut_off().map(|(id, ..)| id.get()).collect::<Vec<_>>(), [1, 2]);
     let recovered = survivor.recover(&options()).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_survivor_becomes_a_cluster_of_its_own_and_keeps_its_name() {
 #[tokio::test]
 async fn a_pending_role_change_of_the_survivor_is_dropped() {
     for wish in [DesiredRole::Leave, DesiredRole::Vote { replaces: Some(NodeId::new(1)) }] {
-        let dir = stopped(3, Left::default()).await;
+        let dir = stopped(3, StoppedMember::default()).await;
         let mut survivor = survivor(dir.path()).await;
         survivor.survey.members.iter_mut().for_each(|(_, member, _)| member.wish = wish);
         let recovered = survivor.recover(&options()).await.unwrap();
@@ -106,7 +106,7 @@ async fn a_pending_role_change_of_the_survivor_is_dropped() {
 
 #[tokio::test]
 async fn the_survivor_keeps_its_addresses_unless_others_are_given() {
-    let dir = stopped(2, Left::default()).await;
+    let dir = stopped(2, StoppedMember::default()).await;
     let other = RecoverOptions { peer_addr: Some("elsewhere:9".into()), ..options() };
     let recovered = survivor(dir.path()).await.recover(&other).await.unwrap();
     assert_eq!(recovered.founder.member, Member { peer_addr: "elsewhere:9".into(), ..member(2) });
@@ -116,7 +116,7 @@ async fn the_survivor_keeps_its_addresses_unless_others_are_given() {
 async fn a_recovery_can_be_finished_after_a_crash_at_any_step() {
     let mut stop = 0;
     loop {
-        let dir = stopped(3, Left::default()).await;
+        let dir = stopped(3, StoppedMember::default()).await;
         let survivor = survivor(dir.path()).await;
         let (founder, _, swap) = survivor.prepare(&options(), Some(options().skipped_revisions)).await.unwrap();
         let mut is_over = false;
@@ -143,7 +143,7 @@ async fn a_recovery_can_be_finished_after_a_crash_at_any_step() {
 
 #[tokio::test]
 async fn a_crash_while_the_new_data_is_built_leaves_the_old_member_unchanged() {
-    let dir = stopped(3, Left::default()).await;
+    let dir = stopped(3, StoppedMember::default()).await;
     let survivor_of = survivor(dir.path()).await;
     drop(survivor_of.prepare(&options(), Some(options().skipped_revisions)).await.unwrap());
     drop(survivor_of);
@@ -169,18 +169,18 @@ async fn an_unsuitable_directory_is_refused_and_left_unchanged() {
     }
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 
-    let alone = stopped(1, Left { voters: 1, ..Left::default() }).await;
+    let alone = stopped(1, StoppedMember { voters: 1, ..StoppedMember::default() }).await;
     let refused = survivor(alone.path()).await.recover(&options()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::HasQuorum(_)), "{refused}");
 
     // A removed member has data, but its address is no longer in the membership.
-    let removed = stopped(9, Left::default()).await;
+    let removed = stopped(9, StoppedMember::default()).await;
     let refused = survivor(removed.path()).await.recover(&options()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::NoAddress(_)), "{refused}");
     let known = RecoverOptions { peer_addr: Some("n9:1".into()), ..options() };
     assert!(survivor(removed.path()).await.recover(&known).await.is_ok());
 
-    let in_use = stopped(3, Left::default()).await;
+    let in_use = stopped(3, StoppedMember::default()).await;
     let _held = Directory::open(in_use.path()).unwrap();
     let refused = Survivor::open(in_use.path(), LogConfig::default()).await.unwrap_err();
     assert!(matches!(refused, RecoverError::Directory(DirectoryError::InUse(_))), "{refused}");
@@ -192,7 +192,7 @@ async fn an_unsuitable_directory_is_refused_and_left_unchanged() {
 async fn a_log_that_lost_its_end_is_recovered_only_with_accept_lost_end() {
     let accepting = RecoverOptions { accept_lost_end: true, ..options() };
     for (id, voters) in [(3, 3), (1, 1)] {
-        let dir = stopped(id, Left { voters, ..Left::default() }).await;
+        let dir = stopped(id, StoppedMember { voters, ..StoppedMember::default() }).await;
         let lost = lose_end(dir.path(), 20, 30);
         let refused = survivor(dir.path()).await.recover(&options()).await.unwrap_err();
         assert!(refused.is_damage() && refused.to_string().contains("--accept-lost-end"), "{refused}");
@@ -207,13 +207,13 @@ async fn a_log_that_lost_its_end_is_recovered_only_with_accept_lost_end() {
         assert_eq!(aside.survey().lost_end.as_ref().map(|end| end.missing_bytes), Some(lost));
     }
     // The option does no harm if the log is intact.
-    let whole = stopped(3, Left::default()).await;
+    let whole = stopped(3, StoppedMember::default()).await;
     assert!(survivor(whole.path()).await.recover(&accepting).await.is_ok());
 }
 
 #[tokio::test]
 async fn a_log_that_is_corrupt_in_the_middle_is_refused_even_if_its_end_is_lost() {
-    let dir = stopped(3, Left::default()).await;
+    let dir = stopped(3, StoppedMember::default()).await;
     lose_end(dir.path(), 20, 0);
     let chunks = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
     let path = chunks.max_by_key(|path| path.metadata().unwrap().len()).unwrap();

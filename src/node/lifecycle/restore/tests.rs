@@ -13,7 +13,7 @@ use crate::backup::plan::{self, Plan};
 use crate::backup::repository::Repository;
 use crate::backup::seal::{Identities, Recipients};
 use crate::backup::stage::Stage;
-use crate::backup::tests::history::{CLUSTER, Does, History, put, repository};
+use crate::backup::tests::history::{CLUSTER, EntrySpec, History, put, repository};
 use crate::clock;
 use crate::node::{
     ArchiveConfig, Consistency, MemberPolicy, Node, NodeConfig, Origin, ReadError, ReadOptions, StartError,
@@ -38,9 +38,9 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let one = |entry: u8| Does::Commands(vec![(10, Txn { success: vec![put(entry, 7)], ..Txn::default() })]);
-        let mut entries: Vec<Does> = (0..9).map(one).collect();
-        entries.extend([Does::Membership, Does::Blank, one(9)]);
+        let one = |entry: u8| EntrySpec::Commands(vec![(10, Txn { success: vec![put(entry, 7)], ..Txn::default() })]);
+        let mut entries: Vec<EntrySpec> = (0..9).map(one).collect();
+        entries.extend([EntrySpec::Membership, EntrySpec::Blank, one(9)]);
         let history = History::new(dir.path(), &entries, &[4]);
         let repository = repository();
         let catalogue = history.archive(&repository, &[(1, 6, true), (7, 12, true)], &Recipients::default()).await;

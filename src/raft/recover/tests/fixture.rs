@@ -26,7 +26,7 @@ pub(crate) const VOTED: Term = Term::new(5);
 
 /// The data of a stopped member. Entry 0 sets the membership; entry `i` puts `key-i` and creates revision `i`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Left {
+pub(crate) struct StoppedMember {
     /// The number of voters. Their ids start at 1.
     pub(crate) voters: u64,
     /// The entries that snapshots end with.
@@ -39,7 +39,7 @@ pub(crate) struct Left {
     pub(crate) last: u64,
 }
 
-impl Default for Left {
+impl Default for StoppedMember {
     fn default() -> Self {
         Self { voters: 3, snapshots: &[8, 10], purged: Some(5), committed: 17, last: 20 }
     }
@@ -76,7 +76,7 @@ pub(crate) fn entry(index: u64, voters: u64) -> Entry {
 }
 
 /// Writes the log and the snapshots of a stopped member into `dir`.
-pub(crate) async fn leave(dir: &Path, left: Left) {
+pub(crate) async fn leave(dir: &Path, left: StoppedMember) {
     let mut log = LogStore::open(&dir.join("log"), LogConfig::default()).unwrap();
     let (flushed, done) = TypeConfig::oneshot();
     let entries: Vec<Entry> = (0..=left.last).map(|index| entry(index, left.voters)).collect();

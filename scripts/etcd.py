@@ -8,9 +8,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from cluster import NODES, ROOT, Failure, Processes, free_ports, load, run
+from cluster import NODES, ROOT, Failure, Processes, load, run
+from launcher import EtcdLauncher
 
 ASK_SECONDS_MAX = 60
+ETCD_FLAGS = ("--initial-cluster-token", "bench", "--quota-backend-bytes", 8 << 30, "--log-level", "error")
 
 
 def find_etcd(named: str | None) -> Path:
@@ -44,19 +46,9 @@ class Etcd:
         return text.splitlines()[0].replace("etcd Version:", "etcd").strip()
 
     def start(self, processes: Processes) -> None:
-        ports = free_ports(2 * len(NODES))
-        peers = {name: f"http://127.0.0.1:{ports[2 * i + 1]}" for i, name in enumerate(NODES)}
-        self.addresses = [f"127.0.0.1:{ports[2 * i]}" for i in range(len(NODES))]
-        for name, address in zip(NODES, self.addresses, strict=True):
-            command = [self.binary, "--name", name, "--data-dir", processes.folder / name]
-            command += ["--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"]
-            command += ["--listen-peer-urls", peers[name], "--initial-advertise-peer-urls", peers[name]]
-            command += ["--initial-cluster", ",".join(f"{peer}={url}" for peer, url in peers.items())]
-            command += ["--initial-cluster-state", "new", "--initial-cluster-token", "bench"]
-            command += ["--quota-backend-bytes", 8 << 30, "--log-level", "error", *self.flags]
-            processes.start(name, command)
-        for address in self.addresses:
-            processes.wait_ready(f"http://{address}/health", lambda body: json.loads(body).get("health") == "true")
+        launcher = EtcdLauncher(self.binary, processes, [*ETCD_FLAGS, *self.flags])
+        self.addresses = [launcher.add(name).client for name in NODES]
+        launcher.bootstrap()
 
     def load(self, kind: str, clients: int, seconds: float, keys: int, value_bytes: int, flags: Iterable[object] = ()) -> dict[str, Any]:
         command = [self.load_binary, kind, "--clients", clients, "--duration", f"{round(seconds * 1000)}ms", "--warmup", "0s"]

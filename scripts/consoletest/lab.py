@@ -3,19 +3,17 @@
 import contextlib
 import http.client
 import json
-import os
 import shutil
-import signal
 import socket
-import ssl
 import subprocess
-import time
 import urllib.parse
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from cluster import Failure, Processes
+from launcher import CONNECTION_ERRORS, QuorateLauncher, clean_environment
+from waiting import Waiter
 
 # Generous, because the tests must pass with a debug build on a loaded machine. Only a failing test waits this long.
 WAIT_SECONDS = 30
@@ -23,19 +21,7 @@ PORTS = 200
 ZONES = {"n1": "frankfurt", "n2": "amsterdam", "n3": "paris"}
 PASSWORD = "correct horse battery"
 
-T = TypeVar("T")
-
-
-def wait_until(what: str, probe: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    """Polls until the probe returns a true value. A node that cannot be reached counts as "not yet"."""
-    deadline = time.monotonic() + seconds
-    while True:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            if found := probe():
-                return found
-        if time.monotonic() > deadline:
-            raise Failure(f"waited {seconds} s in vain until {what}")
-        time.sleep(0.05)
+wait_until = Waiter(WAIT_SECONDS, retry_on=CONNECTION_ERRORS).until
 
 
 def quoted(text: str | bytes) -> str:
@@ -59,8 +45,7 @@ class Site:
         self.program, self.processes, self.tls = program, processes, tls
         self.folder: Path = processes.folder
         self.ports = iter(range(port_base, port_base + PORTS))
-        # A developer's own endpoint, token or configuration must not reach the test's processes.
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+        self.environment = clean_environment()
 
     def port(self) -> int:
         """The next port that is free."""
@@ -89,39 +74,27 @@ class Site:
         return done.stdout
 
 
-class Lab:
+class Lab(QuorateLauncher):
     """One cluster. After `enable_auth`, requests are sent as the administrator `root`."""
 
     def __init__(self, site: Site, zones: Mapping[str, str], flags: Sequence[object] = ()) -> None:
-        self.site, self.zones, self.flags = site, dict(zones), list(flags)
+        # Slower timers than the default, so that a loaded machine causes no elections.
+        super().__init__(site.program, site.processes, ["--rtt", "80ms", *flags], site.environment, 2 * WAIT_SECONDS)
+        self.site = site
         self.token: str | None = None
-        self.running: list[str] = []
-        self.urls: dict[str, str] = {}
-        self.peers: dict[str, str] = {}
-        self.commands: dict[str, list[object]] = {}
-        self.ca = site.folder / "tls" / "ca.crt"
         for name in zones:
             self.declare(name, zones[name])
 
     def declare(self, name: str, zone: str) -> None:
         site = self.site
-        client, self.peers[name] = f"127.0.0.1:{site.port()}", f"127.0.0.1:{site.port()}"
-        self.urls[name] = f"{'https' if site.tls else 'http'}://{client}"
-        command: list[object] = [site.program, "serve", "--name", name, "--data-dir", site.folder / name]
-        # Slower timers than the default, so that a loaded machine causes no elections.
-        command += ["--client-addr", client, "--peer-addr", self.peers[name], "--zone", zone, "--rtt", "80ms"]
+        node = self.add(name, f"127.0.0.1:{site.port()}", f"127.0.0.1:{site.port()}")
+        node.flags += ["--zone", zone]
         if site.tls:
-            tls = self.ca.parent
-            site.execute([site.program, "tls", "init", "--dir", tls, "--node", f"{name}=127.0.0.1"])
-            command += ["--tls-cert", tls / f"{name}.crt", "--tls-key", tls / f"{name}.key", "--tls-ca", self.ca]
-        self.commands[name] = command + self.flags
+            self.enable_tls(site.folder / "tls", name)
 
     def bootstrap(self) -> None:
         """Starts a new cluster, and waits until it has the newest format level."""
-        initial = ",".join(f"{name}={peer}" for name, peer in self.peers.items())
-        for command in self.commands.values():
-            command += ["--initial-cluster", initial]
-        self.heal()
+        super().bootstrap()
 
         def has_newest_level() -> bool:
             levels = [self.request("GET", "/v1/status", node=name).json().get("format") for name in self.running]
@@ -133,30 +106,9 @@ class Lab:
         self.token = self.call("POST", "/v1/auth/enable", {"user": "root"})["token"]
         self.call("PUT", "/v1/auth/users/root", {"password": PASSWORD})
 
-    def start(self, *names: str) -> None:
-        """Starts stopped nodes, and waits until they are ready."""
-        for name in names:
-            self.site.processes.start(name, self.commands[name], self.site.environment)
-            self.running.append(name)
-        self.wait_ready(*names)
-
-    def wait_ready(self, *names: str) -> None:
-        def are_ready() -> bool:
-            for name, child in self.site.processes.children:
-                if name in names and child.poll() is not None:
-                    log = (self.site.folder / f"{name}.log").read_text(errors="replace")[-2000:]
-                    raise Failure(f"{name} exited with {child.returncode}:\n{log}")
-            return all(self.request("GET", "/readyz", node=name).status == 200 for name in names)
-
-        wait_until(f"{', '.join(names)} are ready", are_ready, 2 * WAIT_SECONDS)
-
-    def stop(self, name: str, how: signal.Signals = signal.SIGKILL) -> None:
-        self.site.processes.stop(name, how)
-        self.running.remove(name)
-
     def heal(self) -> None:
         """Starts every stopped node, and waits until all nodes are ready."""
-        self.start(*(name for name in self.commands if name not in self.running))
+        self.start(*(name for name in self.nodes if name not in self.running))
         self.wait_ready(*self.running)
 
     def leader(self) -> str:
@@ -192,14 +144,7 @@ class Lab:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Sends one request. A body that is not bytes or text is sent as JSON."""
-        address = urllib.parse.urlsplit(self.urls[node or self.running[0]]).netloc
-        if self.site.tls:
-            context = ssl.create_default_context(cafile=self.ca)
-            connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-                address, timeout=WAIT_SECONDS, context=context
-            )
-        else:
-            connection = http.client.HTTPConnection(address, timeout=WAIT_SECONDS)
+        connection = self.connect(node or self.running[0], WAIT_SECONDS)
         token = token or self.token
         fields = ({"Authorization": f"Bearer {token}"} if token else {}) | dict(headers or {})
         if not (body is None or isinstance(body, bytes)):

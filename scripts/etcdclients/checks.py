@@ -1,17 +1,16 @@
 """Assertions, polling and HTTP requests for the scenarios."""
 
-import http.client
 import json
 import ssl
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster import Failure
+from launcher import CONNECTION_ERRORS
+from waiting import Waiter
 
-T = TypeVar("T")
 WAIT_SECONDS = 120
 REQUEST_SECONDS = 60
 
@@ -23,7 +22,10 @@ class HttpError(Exception):
 
 
 # What a request raises while its server starts or fails over.
-REQUEST_ERRORS = (HttpError, OSError, http.client.HTTPException)
+REQUEST_ERRORS = (HttpError, *CONNECTION_ERRORS)
+
+WAITER = Waiter(WAIT_SECONDS, poll_seconds=0.25, retry_on=REQUEST_ERRORS)
+wait_until = WAITER.until
 
 
 def expect(condition: object, problem: str) -> None:
@@ -42,19 +44,6 @@ def expect_status(status: int, subject: str, action: Callable[[], object]) -> No
         expect(error.status == status, f"{subject}: expected {status}, but {error}")
     else:
         raise Failure(f"{subject}: expected {status}, but the request succeeded")
-
-
-def until(event: str, probe: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    """Polls until the probe returns a true value. A failed request counts as "not yet"."""
-    deadline, last = time.monotonic() + seconds, None
-    while time.monotonic() < deadline:
-        try:
-            if result := probe():
-                return result
-        except REQUEST_ERRORS as error:
-            last = error
-        time.sleep(0.25)
-    raise Failure(f"waited {seconds:.0f} s in vain until {event}" + (f"; last error: {last}" if last else ""))
 
 
 def open_url(

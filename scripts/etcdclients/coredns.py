@@ -6,7 +6,7 @@ import struct
 
 from cluster import free_ports
 
-from .checks import until
+from .checks import wait_until
 from .lab import Lab
 from .store import encoded
 
@@ -31,8 +31,8 @@ def run(lab: Lab) -> None:
 
     def publish(address: str) -> None:
         record = {"key": encoded("/skydns/test/web"), "value": encoded(json.dumps({"host": address}))}
-        until("the record is written", lambda: lab.store.gateway("kv/put", record))
-        until(f"web.test resolves to {address}", lambda: resolves(port, "web.test", address), seconds=30)
+        wait_until("the record is written", lambda: lab.store.gateway("kv/put", record))
+        wait_until(f"web.test resolves to {address}", lambda: resolves(port, "web.test", address), seconds=30)
 
     publish("127.0.0.11")
     with lab.leader_down():

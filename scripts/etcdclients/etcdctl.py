@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster import free_ports
 
-from .checks import expect, expect_equal, request, until
+from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 
@@ -41,13 +41,13 @@ class Etcdctl:
         expect(code != 0 and message in errors, f'etcdctl {line}: expected the error "{message}", got {output}{errors}')
 
     def eventually(self, line: str) -> None:
-        until(f"etcdctl {line} succeeds", lambda: self.lab.attempt([*self.command, *line.split()])[0] == 0)
+        wait_until(f"etcdctl {line} succeeds", lambda: self.lab.attempt([*self.command, *line.split()])[0] == 0)
 
     def start(self, name: str, line: str) -> None:
         self.lab.start(name, [*self.command, *line.split()])
 
     def wait_for_output(self, name: str, text: str) -> None:
-        until(f'etcdctl ({name}) prints "{text}"', lambda: text in self.lab.log(name))
+        wait_until(f'etcdctl ({name}) prints "{text}"', lambda: text in self.lab.log(name))
 
 
 def keys(lab: Lab, ctl: Etcdctl) -> None:
@@ -99,8 +99,8 @@ def long_running_commands(lab: Lab, ctl: Etcdctl) -> None:
     ctl.start("observer", "elect --listen office")
     ctl.wait_for_output("observer", "one")
     mirror = Etcdctl(lab, destination.endpoints())
-    until("the mirror has the existing key", lambda: mirror("get m/0"))
-    until("both rivals wait", lambda: [lab.store.prefix(name)["count"] for name in ("mutex/", "office/")] == ["2", "2"])
+    wait_until("the mirror has the existing key", lambda: mirror("get m/0"))
+    wait_until("both rivals wait", lambda: [lab.store.prefix(name)["count"] for name in ("mutex/", "office/")] == ["2", "2"])
 
     with lab.leader_down():
         for number in range(1, 6):
@@ -111,9 +111,9 @@ def long_running_commands(lab: Lab, ctl: Etcdctl) -> None:
     expect_equal(
         list(dict.fromkeys(re.findall(r"PUT\n(m/\d)", lab.log("watch")))), [f"m/{number}" for number in range(6)], "the watched keys"
     )
-    until("the mirror has caught up", lambda: mirror("get a --from-key") == ctl("get a --from-key"))
+    wait_until("the mirror has caught up", lambda: mirror("get a --from-key") == ctl("get a --from-key"))
     renewals = lab.log("keep-alive").count("keepalived")
-    until("the lease is renewed again", lambda: lab.log("keep-alive").count("keepalived") > renewals)
+    wait_until("the lease is renewed again", lambda: lab.log("keep-alive").count("keepalived") > renewals)
     expect("acquired" not in lab.log("waiter") and "two" not in lab.log("candidate2"), "a rival did not wait")
     for name in ("holder", "candidate1"):
         lab.processes.stop(name, signal.SIGINT)
@@ -127,7 +127,7 @@ def long_running_commands(lab: Lab, ctl: Etcdctl) -> None:
 def maintenance(lab: Lab, ctl: Etcdctl) -> None:
     ctl.mentions("endpoint health --cluster", "is healthy")
     revision = ctl.json("put hashed x")["header"]["revision"]
-    until(
+    wait_until(
         "all members have applied it", lambda: all(one["Status"]["header"]["revision"] >= revision for one in ctl.json("endpoint status"))
     )
     hashes = [one["HashKV"]["hash"] for one in ctl.json(f"endpoint hashkv --rev {revision}")]
@@ -162,25 +162,25 @@ def members(lab: Lab, ctl: Etcdctl) -> None:
 
     def add(url: str) -> tuple[str, str]:
         """The new member's ID and its --initial-cluster. etcd rejects the request until all members have been connected for 5 s."""
-        output = until("a member is added", lambda: lab.attempt([*ctl.command, "member", "add", "n4", "--learner", "--peer-urls", url])[1])
+        output = wait_until("a member is added", lambda: lab.attempt([*ctl.command, "member", "add", "n4", "--learner", "--peer-urls", url])[1])
         return output.split()[1], re.findall(r'ETCD_INITIAL_CLUSTER="(.*)"', output)[0]
 
     first_url, second_url, peer_url = (f"http://127.0.0.1:{port}" for port in free_ports(3))
     member_id, _ = add(first_url)
     ctl.mentions(f"member update {member_id} --peer-urls {second_url}", "updated")
-    until("the member has its new URL", lambda: member(member_id)[3:4] == [second_url])
+    wait_until("the member has its new URL", lambda: member(member_id)[3:4] == [second_url])
     ctl.eventually(f"member remove {member_id}")
 
     member_id, initial_cluster = add(peer_url)
-    until("the member is listed as unstarted", lambda: member(member_id)[1:] == ["unstarted", "", peer_url, "", "true"])
+    wait_until("the member is listed as unstarted", lambda: member(member_id)[1:] == ["unstarted", "", peer_url, "", "true"])
     ctl.fails(f"member promote {member_id}", "can only promote a learner member which is in sync with leader")
     lab.store.start_learner("n4", peer_url, initial_cluster)
-    until("the member has started", lambda: member(member_id)[1:3] == ["started", "n4"])
+    wait_until("the member has started", lambda: member(member_id)[1:3] == ["started", "n4"])
     ctl.eventually(f"member promote {member_id}")
-    until("the member is a voter", lambda: member(member_id)[5] == "false")
+    wait_until("the member is a voter", lambda: member(member_id)[5] == "false")
     Etcdctl(lab, member(member_id)[4]).prints("get hashed", "hashed", "x")
     ctl.eventually(f"member remove {member_id}")
-    until("the member is gone", lambda: not member(member_id))
+    wait_until("the member is gone", lambda: not member(member_id))
     ctl.fails(f"member remove {member_id}", "member not found")
 
 

@@ -20,7 +20,7 @@ from .checks import (
     metric,
     open_url,
     request,
-    until,
+    wait_until,
 )
 from .lab import Lab
 
@@ -79,7 +79,7 @@ class ControlPlane:
             )
             return bool(self.call("/readyz") == "ok" and self.call("/api/v1/namespaces/default"))
 
-        until("kube-apiserver is ready", is_ready, START_SECONDS)
+        wait_until("kube-apiserver is ready", is_ready, START_SECONDS)
 
     def start_controllers(self) -> None:
         program = self.lab.cache.program("kubernetes", "kube-controller-manager")
@@ -115,7 +115,7 @@ class ControlPlane:
                 self.call(path, "POST", body)
             return self.call(f"{path}/{name}")
 
-        return until(f"{name} is created", exists)
+        return wait_until(f"{name} is created", exists)
 
     def items(self, path: str) -> list[Any]:
         return list(self.call(path)["items"])
@@ -133,11 +133,11 @@ class ControlPlane:
 
     def scale(self, namespace: str, name: str, replicas: int) -> None:
         scale = {"metadata": {"name": name, "namespace": namespace}, "spec": {"replicas": replicas}}
-        until(f"{name} is scaled", lambda: self.call(f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}/scale", "PUT", scale))
+        wait_until(f"{name} is scaled", lambda: self.call(f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}/scale", "PUT", scale))
         self.wait_for_pods(namespace, replicas)
 
     def wait_for_pods(self, namespace: str, count: int) -> None:
-        until(f"{namespace} has {count} pods", lambda: len(self.items(collection(namespace, "pods"))) == count)
+        wait_until(f"{namespace} has {count} pods", lambda: len(self.items(collection(namespace, "pods"))) == count)
 
 
 def collection(namespace: str, resource: str) -> str:
@@ -189,11 +189,11 @@ def custom_resources(plane: ControlPlane) -> None:
     definition = {"group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"}, "versions": versions}
     definitions, widgets = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "/apis/example.com/v1/namespaces/shop/widgets"
     plane.create(definitions, "widgets.example.com", spec=definition)
-    until("widgets are served", lambda: plane.call(widgets))
+    wait_until("widgets are served", lambda: plane.call(widgets))
     widget = plane.create(widgets, "one", apiVersion="example.com/v1", kind="Widget", spec={"size": 3})
     expect_equal(plane.items(widgets), [widget], "the widgets")
     plane.call(f"{definitions}/widgets.example.com", "DELETE")
-    until("the definition is gone", lambda: plane.is_gone(f"{definitions}/widgets.example.com"))
+    wait_until("the definition is gone", lambda: plane.is_gone(f"{definitions}/widgets.example.com"))
     expect_equal(plane.lab.store.prefix("/registry/example.com/").get("kvs"), None, "the stored widgets")
 
 
@@ -224,7 +224,7 @@ def compaction(lab: Lab, plane: ControlPlane, old_version: str) -> None:
             return error.status == 410
         return False
 
-    until("a list at a compacted revision gets 410", is_expired)
+    wait_until("a list at a compacted revision gets 410", is_expired)
     try:
         lab.store.prefix("/registry/", revision=old_version, count_only=True)
     except HttpError as error:
@@ -257,7 +257,7 @@ def run(lab: Lab) -> None:
         lab.step("consistent reads from the watch cache")
         consistent_reads(plane)
     lab.step("event TTL and compaction")
-    until("the event has expired", lambda: plane.is_gone(f"{collection('shop', 'events')}/{event['metadata']['name']}"))
+    wait_until("the event has expired", lambda: plane.is_gone(f"{collection('shop', 'events')}/{event['metadata']['name']}"))
     compaction(lab, plane, version(namespace))
     lab.step("restarting kube-apiserver without its watch cache")
     before = plane.items(CONFIGMAPS)

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from cluster import NODES, Failure
 
-from .checks import WAIT_SECONDS, expect, expect_equal, expect_status, until
+from .checks import WAIT_SECONDS, expect, expect_equal, expect_status, wait_until
 from .kubernetes import CONFIGMAPS, ControlPlane, collection, version
 from .lab import Lab
 from .store import QuorateStore, Store
@@ -81,7 +81,7 @@ def run(lab: Lab) -> None:
 
     lab.step("copying while the control plane writes")
     migration = lab.start("migrate", [store.binary, "migrate", "--from", source, "--follow", *store.first_member_flags()])
-    until("the migration has caught up", lambda: "caught up with revision" in lab.log("migrate") or migration.poll() is not None)
+    wait_until("the migration has caught up", lambda: "caught up with revision" in lab.log("migrate") or migration.poll() is not None)
     plane.scale("shop", "web", 4)
     event = f"{collection('shop', 'events')}/note"
     plane.create(collection("shop", "events"), "note", involvedObject={"namespace": "shop"})
@@ -94,16 +94,16 @@ def run(lab: Lab) -> None:
     expect(migration.wait(WAIT_SECONDS) == 0, f"quorate migrate failed:\n{lab.log('migrate')[-1500:]}")
     expected = records(etcd)
     for name in NODES:
-        etcd.kill(name)
+        etcd.launcher.stop(name)
     store.start_from_first_member()
     expect_equal(records(store), expected, "the migrated records")
     forwarder.switch(store.urls[NODES[1]])
     plane.wait_ready()
 
     lab.step("using the resource versions that etcd gave out")
-    expect_equal(until("pods are listed", lambda: plane.items(collection("shop", "pods"))), pods, "the pods")
+    expect_equal(wait_until("pods are listed", lambda: plane.items(collection("shop", "pods"))), pods, "the pods")
     expect_status(409, "an update of an old version", lambda: plane.call(f"{CONFIGMAPS}/settings", "PUT", outdated))
     updated = plane.call(f"{CONFIGMAPS}/settings", "PUT", current | {"data": {"n": "3"}})
     expect(int(version(updated)) > int(version(current)), f"the revision went back from {version(current)} to {version(updated)}")
     plane.scale("shop", "web", 6)
-    until("the event has expired with its migrated lease", lambda: plane.is_gone(event))
+    wait_until("the event has expired with its migrated lease", lambda: plane.is_gone(event))

@@ -6,7 +6,7 @@ from typing import Any
 
 from cluster import NODES, Failure
 
-from .checks import expect, expect_equal, expect_status, request, until
+from .checks import expect, expect_equal, expect_status, request, wait_until
 from .kubernetes import CONFIGMAPS, ControlPlane, collection, names, version
 from .lab import Lab
 from .store import QuorateStore
@@ -43,7 +43,7 @@ def run(lab: Lab) -> None:
     plane.create("/api/v1/namespaces", "shop")
     plane.create(collection("shop", "secrets"), "password", stringData={"password": "swordfish"})
     plane.deploy("shop", "web", 3)
-    until("the Deployment has settled", lambda: plane.call("/apis/apps/v1/namespaces/shop/deployments/web")["status"].get("replicas") == 3)
+    wait_until("the Deployment has settled", lambda: plane.call("/apis/apps/v1/namespaces/shop/deployments/web")["status"].get("replicas") == 3)
     updated = plane.create(DEFAULT_CONFIGMAPS, "updated", data={"state": "before"})
     plane.create(CONFIGMAPS, "last-write", data={"state": "kept"})
     # Kubernetes records the time of a deletion in whole seconds.
@@ -53,10 +53,10 @@ def run(lab: Lab) -> None:
     lab.step("deleting the namespace")
     deleted_at = datetime.fromisoformat(plane.call(SHOP, "DELETE")["metadata"]["deletionTimestamp"])
     moment = (deleted_at - timedelta(seconds=1)).astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    until("the namespace is gone", lambda: plane.is_gone(SHOP))
+    wait_until("the namespace is gone", lambda: plane.is_gone(SHOP))
     plane.create(DEFAULT_CONFIGMAPS, "created-later")
     lost = plane.call(f"{DEFAULT_CONFIGMAPS}/updated", "PUT", updated | {"data": {"state": "after"}})
-    until("the deletion is archived", lambda: request(f"{store.urls[NODES[0]]}/v1/kv/marker?durability=offsite", "PUT", "x") is not None)
+    wait_until("the deletion is archived", lambda: request(f"{store.urls[NODES[0]]}/v1/kv/marker?durability=offsite", "PUT", "x") is not None)
 
     lab.step(f"restoring to {moment}; kube-apiserver keeps running, as if it had been forgotten")
     plane.kill("controllers")
@@ -66,7 +66,7 @@ def run(lab: Lab) -> None:
     store.start_from_first_member()
     for path, expected in (("/api/v1/namespaces", "shop"), (CONFIGMAPS, "last-write"), (collection("shop", "secrets"), "password")):
         wait_for_cache(plane, path, expected)
-    until("the running kube-apiserver serves the restored objects", lambda: contents(plane) == before)
+    wait_until("the running kube-apiserver serves the restored objects", lambda: contents(plane) == before)
     expect_restored(plane, before, lost)
 
     lab.step("restarting the control plane")
@@ -80,4 +80,4 @@ def run(lab: Lab) -> None:
 
 def wait_for_cache(plane: ControlPlane, path: str, name: str) -> None:
     """Resource version 0 reads the watch cache without asking the store."""
-    until(f"the watch cache has {name} again", lambda: name in names(plane.items(f"{path}?resourceVersion=0")))
+    wait_until(f"the watch cache has {name} again", lambda: name in names(plane.items(f"{path}?resourceVersion=0")))

@@ -14,15 +14,14 @@ def run(lab: Lab) -> None:
         raise Failure("the certificates are Quorate's")
     store.wipe()
     tls = lab.files / "tls"
-    lab.output([store.binary, "tls", "init", "--dir", tls, *(f"--node={name}=127.0.0.1" for name in NODES)])
+    store.launcher.enable_tls(tls, *NODES)
     client_ca, certificate, key = tls / "client-ca.crt", tls / "client.crt", tls / "client.key"
     new_certificate = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes"]
     lab.output([*new_certificate, "-subj", "/CN=etcd-ca", "-keyout", tls / "client-ca.key", "-out", client_ca])
     client = ["-subj", "/CN=kube-apiserver-etcd-client", "-addext", "basicConstraints=CA:FALSE", "-addext", "extendedKeyUsage=clientAuth"]
     lab.output([*new_certificate, *client, "-CA", client_ca, "-CAkey", tls / "client-ca.key", "-keyout", key, "-out", certificate])
-    for name in NODES:
-        own = ["--tls-cert", tls / f"{name}.crt", "--tls-key", tls / f"{name}.key"]
-        store.processes.start(name, [*store.cluster.commands[name], *own, "--tls-ca", tls / "ca.crt", "--tls-client-ca", client_ca])
+    store.launcher.flags += ["--tls-client-ca", client_ca]
+    store.launcher.launch_all()
     endpoints = store.endpoints().replace("http://", "https://")
 
     lab.step("etcdctl")

@@ -16,7 +16,7 @@ from cluster import Failure, Processes, say
 
 from .checks import WAIT_SECONDS, expect
 from .install import Cache
-from .store import EtcdStore, QuorateStore, Store
+from .store import QuorateStore, Store, etcd_store
 
 CLONE_NEWUSER, CLONE_NEWNET = 0x1000_0000, 0x4000_0000
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
@@ -59,7 +59,7 @@ class Lab:
             if self.quorate:
                 self.store = QuorateStore(self.quorate, store_processes)
             else:
-                self.store = EtcdStore(self.cache.program("etcd", "etcd"), store_processes)
+                self.store = etcd_store(self.cache.program("etcd", "etcd"), store_processes)
             self.processes = self.cleanup.enter_context(Processes(self.folder / "clients"))
             self.cleanup = self.cleanup.pop_all()
         return self
@@ -67,9 +67,9 @@ class Lab:
     def __exit__(self, *_: object) -> None:
         self.cleanup.close()
 
-    def start_etcd(self) -> EtcdStore:
+    def start_etcd(self) -> Store:
         """A second cluster, of real etcd."""
-        return EtcdStore(self.cache.program("etcd", "etcd"), self.cleanup.enter_context(Processes(self.folder / "etcd")))
+        return etcd_store(self.cache.program("etcd", "etcd"), self.cleanup.enter_context(Processes(self.folder / "etcd")))
 
     def start(self, name: str, command: Sequence[object], **environment: str) -> "subprocess.Popen[bytes]":
         child: subprocess.Popen[bytes] = self.processes.start(name, command, self.environment | environment)
@@ -106,7 +106,7 @@ class Lab:
             return
         leader = self.store.leader()
         self.step(f"killing the leader, {leader}")
-        self.store.kill(leader)
+        self.store.launcher.stop(leader)
         yield
         self.store.leader()
-        self.store.restart(leader)
+        self.store.launcher.start(leader)

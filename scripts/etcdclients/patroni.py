@@ -7,7 +7,7 @@ import signal
 
 from cluster import free_ports
 
-from .checks import expect, expect_equal, request, until
+from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 # Patroni's minimum for the leader key's TTL is 20 s, and loop_wait + 2 * retry_timeout must fit into it.
@@ -65,7 +65,7 @@ class Node:
         return output.strip() if code == 0 else None
 
     def wait_for_rows(self, count: int) -> None:
-        until(f"{self.name} has {count} rows", lambda: self.sql("select count(*) from t") == str(count))
+        wait_until(f"{self.name} has {count} rows", lambda: self.sql("select count(*) from t") == str(count))
 
 
 def patronictl(lab: Lab, node: Node, *arguments: str) -> str:
@@ -75,31 +75,31 @@ def patronictl(lab: Lab, node: Node, *arguments: str) -> str:
 def run(lab: Lab) -> None:
     lab.step("bootstrapping a primary and a replica")
     first = Node(lab, "pg1")
-    until("pg1 is the primary", first.is_primary)
+    wait_until("pg1 is the primary", first.is_primary)
     second = Node(lab, "pg2")
-    until("pg2 streams from pg1", second.is_streaming)
+    wait_until("pg2 streams from pg1", second.is_streaming)
     expect(first.sql("create table t as select 1 as n"), "pg1 rejected a write")
     second.wait_for_rows(1)
 
     lab.step("changing the configuration, which the replica learns from its watch")
     with lab.leader_down():
         change = {"postgresql": {"parameters": {"work_mem": "7MB"}}}
-        until("the configuration is changed", lambda: request(f"{first.url}/config", "PATCH", change))
-        until("pg2 has the new configuration", lambda: second.sql("show work_mem") == "7MB")
+        wait_until("the configuration is changed", lambda: request(f"{first.url}/config", "PATCH", change))
+        wait_until("pg2 has the new configuration", lambda: second.sql("show work_mem") == "7MB")
     expect(first.is_primary() and "demot" not in lab.log("pg1").lower(), "pg1 was demoted")
 
     lab.step("switchover")
-    until("pg2 is listed as streaming", lambda: "streaming" in patronictl(lab, first, "list"))
+    wait_until("pg2 is listed as streaming", lambda: "streaming" in patronictl(lab, first, "list"))
     patronictl(lab, first, "switchover", "--leader", "pg1", "--candidate", "pg2", "--force")
-    until("pg2 is the primary", second.is_primary)
-    until("pg1 streams from pg2", first.is_streaming)
+    wait_until("pg2 is the primary", second.is_primary)
+    wait_until("pg1 streams from pg2", first.is_streaming)
     expect(second.sql("insert into t values (2)"), "pg2 rejected a write")
     first.wait_for_rows(2)
 
     lab.step("failover: the leader key's lease expires")
     second.crash()
     with lab.leader_down():
-        until("pg1 is the primary again", first.is_primary)
-    until("pg1 accepts a write", lambda: first.sql("insert into t values (3)"))
+        wait_until("pg1 is the primary again", first.is_primary)
+    wait_until("pg1 accepts a write", lambda: first.sql("insert into t values (3)"))
     first.wait_for_rows(3)
     expect_equal(request(f"{first.url}/patroni")["timeline"], 3, "the timeline after two promotions")

@@ -6,7 +6,7 @@ from typing import Any
 
 from cluster import free_ports
 
-from .checks import expect, expect_equal, request, until
+from .checks import expect, expect_equal, request, wait_until
 from .lab import Lab
 
 # Vault's plugins would otherwise probe for a cloud provider and a desktop session when the program loads.
@@ -35,7 +35,7 @@ class Server:
         }
         (lab.files / f"{name}.json").write_text(json.dumps(configuration))
         lab.start(name, [lab.cache.program("vault", "vault"), "server", "-config", lab.files / f"{name}.json"], **ENVIRONMENT)
-        until(f"{name} listens", lambda: self.call("sys/seal-status"))
+        wait_until(f"{name} listens", lambda: self.call("sys/seal-status"))
 
     def call(self, path: str, body: object = None) -> Any:
         return request(f"{self.url}/v1/{path}", "GET" if body is None else "POST", body, {"X-Vault-Token": self.token})
@@ -44,10 +44,10 @@ class Server:
         return bool(self.call("sys/leader")["is_self"])
 
     def write(self, name: str) -> None:
-        until(f"the secret {name} is written", lambda: self.call(f"secret/{name}", {"value": name}) is not None)
+        wait_until(f"the secret {name} is written", lambda: self.call(f"secret/{name}", {"value": name}) is not None)
 
     def expect_secrets(self, names: list[str]) -> None:
-        expect_equal(until("secrets are listed", lambda: self.call("secret?list=true"))["data"]["keys"], sorted(names), "the secrets")
+        expect_equal(wait_until("secrets are listed", lambda: self.call("secret?list=true"))["data"]["keys"], sorted(names), "the secrets")
         for name in names:
             expect_equal(self.call(f"secret/{name}")["data"], {"value": name}, f"the secret {name}")
 
@@ -59,8 +59,8 @@ def run(lab: Lab) -> None:
     for server in (first, second):
         server.token = keys["root_token"]
         server.call("sys/unseal", {"key": keys["keys"][0]})
-        until("vault1 is active", first.is_active)
-    until("vault2 is a standby of vault1", lambda: second.call("sys/leader")["leader_address"] == first.url)
+        wait_until("vault1 is active", first.is_active)
+    wait_until("vault2 is a standby of vault1", lambda: second.call("sys/leader")["leader_address"] == first.url)
 
     lab.step("writing secrets")
     first.call("sys/mounts/secret", {"type": "kv"})
@@ -75,12 +75,12 @@ def run(lab: Lab) -> None:
 
     lab.step("step-down: the lock is released")
     first.call("sys/step-down", {})
-    until("vault2 is active", second.is_active)
+    wait_until("vault2 is active", second.is_active)
     expect(not first.is_active(), "both servers are active")
     second.write("after-step-down")
 
     lab.step("failover: the lock's lease expires")
     lab.processes.stop("vault2", signal.SIGKILL)
     with lab.leader_down():
-        until("vault1 is active again", first.is_active)
+        wait_until("vault1 is active again", first.is_active)
     first.expect_secrets([*names, "after-step-down"])

@@ -4,8 +4,10 @@ import contextlib
 import itertools
 import re
 import shutil
-import time
 from pathlib import Path
+
+from cluster import Failure
+from waiting import Waiter
 
 from faultlib import Bench, Row, Skip
 from faultlib.lab import POLL_SECONDS, Lab, Violation
@@ -28,11 +30,11 @@ def linked(lab: Lab) -> set[Path]:
 
 def wait_for_link(lab: Lab) -> None:
     """Returns as soon as some node has begun to share a chunk."""
-    before, deadline = linked(lab), time.monotonic() + LINK_SECONDS_MAX
-    while linked(lab) <= before:
-        if time.monotonic() > deadline:
-            raise Violation(f"no chunk was linked within {LINK_SECONDS_MAX} s: the row proves nothing")
-        time.sleep(POLL_SECONDS)
+    before = linked(lab)
+    try:
+        Waiter(LINK_SECONDS_MAX, POLL_SECONDS).until("a chunk is linked", lambda: linked(lab) - before)
+    except Failure as timeout:
+        raise Violation(f"{timeout}: the row proves nothing") from None
 
 
 def read_everything(lab: Lab) -> None:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from etcdclients.checks import request, until
+from etcdclients.checks import request, wait_until
 from etcdclients.kubernetes import ControlPlane
 from etcdclients.lab import Lab
 
@@ -39,7 +39,7 @@ class ScheduledControlPlane(ControlPlane):
         versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
         spec = {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": versions}
         self.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", f"{plural}.{group}", spec=spec)
-        until(f"{plural} are served", lambda: self.call(f"/apis/{group}/v1/{plural}"))
+        wait_until(f"{plural} are served", lambda: self.call(f"/apis/{group}/v1/{plural}"))
 
     def create_restricted_namespace(self, name: str) -> None:
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}

@@ -1,15 +1,16 @@
 """Replaces the kubelet and a volume provisioner in one namespace: runs pods as containers, probes them, and reports their status."""
 
 import contextlib
+import dataclasses
 import subprocess
 import threading
 import time
 import traceback
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
-from etcdclients.checks import WAIT_SECONDS, HttpError, expect, until
+from etcdclients.checks import WAIT_SECONDS, WAITER, HttpError, expect
 from etcdclients.kubernetes import collection
 
 from .container import Containers
@@ -17,7 +18,6 @@ from .control_plane import ScheduledControlPlane
 from .docker import Docker, docker
 from .probe import Probe
 
-T = TypeVar("T")
 TICK_SECONDS = 0.5
 RESTART_SECONDS = 2
 FILE_UPDATE_SECONDS = 10
@@ -34,6 +34,7 @@ class Kubelet:
         self.errors: list[str] = []
         # The fewest pods that were ready at once since a scenario last set this.
         self.fewest_ready = 0
+        self.wait_until = dataclasses.replace(WAITER, seconds=2 * WAIT_SECONDS, check=self.check).until
 
     def __enter__(self) -> Self:
         self.plane.create_restricted_namespace(self.namespace)
@@ -64,13 +65,6 @@ class Kubelet:
 
     def check(self) -> None:
         expect(not self.errors, "\n".join(self.errors))
-
-    def until(self, event: str, probe: Callable[[], T | None]) -> T:
-        def checked() -> T | None:
-            self.check()
-            return probe()
-
-        return until(event, checked, 2 * WAIT_SECONDS)
 
     def run(self) -> None:
         provisioned: set[str] = set()

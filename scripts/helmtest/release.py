@@ -77,7 +77,7 @@ class Release:
             command, env=environment, cwd=self.folder, stdin=nothing, stdout=pipe, stderr=pipe, text=True, process_group=0
         ) as child:
             try:
-                output, errors = self.kubelet.until(f"this has finished: {script}", lambda: result_of(child))
+                output, errors = self.kubelet.wait_until(f"this has finished: {script}", lambda: result_of(child))
             except BaseException:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(child.pid, signal.SIGKILL)
@@ -123,7 +123,7 @@ class Release:
             return view if members and sorted(members, key=str) == [(pod, "voter", True, None) for pod in pods] else None
 
         try:
-            view = self.kubelet.until(f"{count} pods are ready voters", settled)
+            view = self.kubelet.wait_until(f"{count} pods are ready voters", settled)
         except Failure as error:
             raise Failure(f"{error}; ready: {self.kubelet.ready()}; members: {self.cluster()}") from None
         return view

@@ -108,7 +108,7 @@ def evict(release: Release) -> None:
     release.lab.step("the disruption budget")
     namespace = release.kubelet.namespace
     budget = f"/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/quorate"
-    release.kubelet.until("one disruption is allowed", lambda: release.plane.call(budget)["status"]["disruptionsAllowed"] == 1)
+    release.kubelet.wait_until("one disruption is allowed", lambda: release.plane.call(budget)["status"]["disruptionsAllowed"] == 1)
 
     def eviction(pod: str) -> object:
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
@@ -117,7 +117,7 @@ def evict(release: Release) -> None:
     before, evicted = ids(release.wait_for_voters(3)), release.kubelet.pods()["quorate-1"]
     eviction("quorate-1")
     expect_status(429, "a second eviction", lambda: eviction("quorate-2"))
-    release.kubelet.until("the pod is evicted", lambda: evicted.is_deleted)
+    release.kubelet.wait_until("the pod is evicted", lambda: evicted.is_deleted)
     expect_equal(ids(release.wait_for_voters(3)), before, "the member ids after an eviction")
 
 
@@ -133,8 +133,8 @@ def lose_quorum(release: Release, pods: list[str], message: str) -> None:
         expect(not set(pods) & set(release.kubelet.ready()), "a pod with an empty volume is ready: it has bootstrapped another cluster")
         return all(pod in workers and message in workers[pod].log.read_text() for pod in pods)
 
-    release.kubelet.until(f"the pods log '{message}'", all_logged)
-    release.kubelet.until("no pod is ready", lambda: not release.kubelet.ready())
+    release.kubelet.wait_until(f"the pods log '{message}'", all_logged)
+    release.kubelet.wait_until("no pod is ready", lambda: not release.kubelet.ready())
 
 
 def plaintext(release: Release) -> None:
@@ -232,7 +232,7 @@ def secure(release: Release) -> None:
     release.lab.step("renewing the certificates")
     logs = {worker.log: worker.log.read_text().count("certificates reloaded") for worker in release.kubelet.pods().values()}
     issuer.renew_all()
-    release.kubelet.until("all have reloaded", lambda: all(log.read_text().count("certificates reloaded") > n for log, n in logs.items()))
+    release.kubelet.wait_until("all have reloaded", lambda: all(log.read_text().count("certificates reloaded") > n for log, n in logs.items()))
 
     release.write("archived", "--offsite")
     lose_quorum(release, ["quorate-0", "quorate-1", "quorate-2"], "has not joined the cluster yet")
@@ -249,7 +249,7 @@ def wait_until_stuck(release: Release, pod: str, words: str) -> None:
         worker = release.kubelet.pods().get(pod)
         return worker is not None and worker.exits > 1 and words in worker.log.read_text()
 
-    release.kubelet.until(f"{pod} keeps exiting with '{words}'", is_stuck)
+    release.kubelet.wait_until(f"{pod} keeps exiting with '{words}'", is_stuck)
     expect_equal(len(release.kubelet.ready()), 2, "the ready pods while the update is stuck")
 
 
@@ -285,7 +285,7 @@ def updates(release: Release) -> None:
     def has_https_urls() -> bool:
         return all(member["client_url"].startswith("https://") for member in release.wait_for_voters(3)["members"])
 
-    release.kubelet.until("all members advertise https", has_https_urls)
+    release.kubelet.wait_until("all members advertise https", has_https_urls)
     release.lab.step("uninstalling, and installing again")
     release.shell(f"helm uninstall quorate --wait; kubectl wait pod {ALL_PODS} --for=delete --timeout=2m")
     release.shell("kubectl create secret generic cas --from-file=tls/ca.crt")

@@ -54,15 +54,6 @@ class Settings:
     flags: Sequence[str] = ()
 
 
-class Store(QuorateStore):
-    def __init__(self, settings: Settings) -> None:
-        super().__init__(settings.binary, read_leases=False)
-        self.flags = [*memory.flags(settings.in_flight_bytes), *settings.flags]
-
-    def command(self, member: Member, members: list[Member], data: Path) -> list[object]:
-        return [*super().command(member, members, data), *self.flags]
-
-
 class Lab:
     """What a load works with."""
 
@@ -181,11 +172,12 @@ async def judge(load: Load, cluster: Cluster, settings: Settings, started: float
 def run_load(load: Load, settings: Settings) -> Outcome:
     started = time.monotonic()
     members = [dataclasses.replace(member, zone="dc1", advertised_port=PEER_PORT) for member in members_of([3])]
+    flags = [*memory.flags(settings.in_flight_bytes), *settings.flags]
+    store = QuorateStore(settings.binary, read_leases=False, extra_flags=flags)
     with Processes(settings.folder) as processes:
-        cluster = Cluster(Store(settings), members, SHORT_RTT_MS if settings.is_short else RTT_MS, processes)
+        cluster = Cluster(store, members, SHORT_RTT_MS if settings.is_short else RTT_MS, processes)
         try:
-            for member in members:
-                cluster.start(member)
+            cluster.launcher.launch_all()
             return asyncio.run(judge(load, cluster, settings, started))
         except ERRORS as error:
             raise Failure(f"the cluster did not start: {error}; logs in {settings.folder}") from error

@@ -2,23 +2,22 @@
 
 import contextlib
 import json
-import os
 import shutil
 import socket
-import ssl
 import subprocess
 import threading
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 from cluster import NODES, Failure, Processes
 from faultlib import shim
+from launcher import QuorateLauncher, clean_environment, require_running
+from waiting import Waiter
 
 from monitoringtest.files import CONFIGURATION, RULES, program
 
@@ -42,68 +41,40 @@ class Webhook(BaseHTTPRequestHandler):
         pass
 
 
-class Lab:
+class Lab(QuorateLauncher):
     def __init__(self, quorate: Path, processes: Processes, port_base: int) -> None:
-        self.quorate, self.processes, self.port_base = quorate, processes, port_base
+        # Longer timers keep a busy machine from causing elections.
+        super().__init__(quorate, processes, ["--rtt", "100ms"], clean_environment(), START_SECONDS_MAX)
+        self.port_base = port_base
+        self.waiter = Waiter(START_SECONDS_MAX, 1, check=lambda: require_running(processes), logs=processes.folder)
         # A subfolder, because Processes removes those and keeps the logs.
         self.folder: Path = processes.folder / "data"
         self.archive = self.folder / "archive"
         self.archive.mkdir(parents=True)
-        self.addresses = {name: f"127.0.0.1:{port_base + 2 * number}" for number, name in enumerate(NODES)}
-        self.peers = {name: f"127.0.0.1:{port_base + 2 * number + 1}" for number, name in enumerate(NODES)}
+        library = shim.build(self.folder)
+        self.shims: dict[str, shim.Shim] = {}
+        for number, name in enumerate(NODES):
+            port = port_base + 2 * number
+            node = self.add(name, f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}")
+            self.shims[name] = shim.Shim(library, self.folder / f"{name}.shim", node.data)
+            node.environment = self.shims[name].env()
+        self.enable_tls(self.folder, *NODES)
         self.prometheus = f"127.0.0.1:{port_base + PROMETHEUS_PORT}"
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
         self.client_environment = self.environment | {
-            "QUORATE_ENDPOINT": ",".join(f"https://{address}" for address in self.addresses.values()),
-            "QUORATE_CACERT": str(self.folder / "ca.crt"),
+            "QUORATE_ENDPOINT": ",".join(self.urls.values()),
+            "QUORATE_CACERT": str(self.ca),
             "QUORATE_TIMEOUT": f"{REQUEST_SECONDS_MAX}s",
         }
-        library = shim.build(self.folder)
-        self.shims = {name: shim.Shim(library, self.folder / f"{name}.shim", self.folder / name) for name in NODES}
 
     def cli(self, *arguments: str | Path) -> str:
-        command = [self.quorate, *arguments]
+        command = [self.binary, *arguments]
         done = subprocess.run(command, env=self.client_environment, check=False, capture_output=True, text=True, timeout=START_SECONDS_MAX)
         if done.returncode != 0:
             raise Failure(f"quorate {' '.join(map(str, arguments))} exited with {done.returncode}: {done.stderr.strip()}")
         return done.stdout.strip()
 
-    def wait(self, what: str, is_done: Callable[[], object], seconds_max: float) -> float:
-        """Polls until the condition holds, and returns the seconds that took. Fails early if a process has exited."""
-        started = time.monotonic()
-        while not is_done():
-            for name, child in self.processes.children:
-                if child.poll() is not None:
-                    raise Failure(f"{name} exited with {child.returncode}; see {self.processes.folder}/{name}.log")
-            if time.monotonic() - started > seconds_max:
-                raise Failure(f"waited {seconds_max} s in vain for {what}; the logs are in {self.processes.folder}")
-            time.sleep(1)
-        return time.monotonic() - started
-
-    def wait_for_url(self, url: str) -> None:
-        context = ssl.create_default_context(cafile=self.folder / "ca.crt")
-
-        def responds() -> bool:
-            with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=5, context=context):
-                return True
-            return False
-
-        self.wait(url, responds, START_SECONDS_MAX)
-
-    def start_nodes(self, names: list[str]) -> None:
-        initial = ",".join(f"{name}={address}" for name, address in self.peers.items())
-        for name in names:
-            command = [self.quorate, "serve", "--name", name, "--data-dir", self.folder / name, "--initial-cluster", initial]
-            command += ["--client-addr", self.addresses[name], "--peer-addr", self.peers[name], "--tls-ca", self.folder / "ca.crt"]
-            command += ["--tls-cert", self.folder / f"{name}.crt", "--tls-key", self.folder / f"{name}.key"]
-            # Longer timers keep a busy machine from causing elections.
-            self.processes.start(name, [*command, "--rtt", "100ms"], self.environment | self.shims[name].env())
-        for name in names:
-            self.wait_for_url(f"https://{self.addresses[name]}/readyz")
-
     def start_cluster(self) -> None:
-        self.cli("tls", "init", "--dir", self.folder, *(f"--node={name}=127.0.0.1" for name in NODES))
-        self.start_nodes(list(NODES))
+        self.bootstrap()
         self.cli("level", "raise")
         self.client_environment["QUORATE_TOKEN"] = self.cli("auth", "enable")
         # As in docs/operate/monitoring.md, plus the permission that shows the quota's series.
@@ -119,21 +90,21 @@ class Lab:
         self.cli("backup", "drill", "main", "--scratch", self.folder)
 
     def start_load(self) -> None:
-        command = [self.quorate, "workload", "--protocol", "mixed", "--clients", "6", "--rate", "12", "--deadline", "5s"]
+        command = [self.binary, "workload", "--protocol", "mixed", "--clients", "6", "--rate", "12", "--deadline", "5s"]
         self.processes.start("load", [*command, "--duration", "1h", "--history", self.folder / "history"], self.client_environment)
 
     def start_prometheus(self) -> None:
         """Uses the shipped rules and configuration. Only the addresses differ."""
         configuration = CONFIGURATION.read_text()
-        for name, address in self.addresses.items():
-            configuration = configuration.replace(f"{name}.example:7480", f'"{address}"')
+        for name, node in self.nodes.items():
+            configuration = configuration.replace(f"{name}.example:7480", f'"{node.client}"')
         if ".example" in configuration:
             raise Failure(f"{CONFIGURATION.name} must name only the targets n1.example:7480 to n3.example:7480")
         (self.folder / CONFIGURATION.name).write_text(configuration)
         shutil.copy(RULES, self.folder)
         command = [program("prometheus"), "--config.file", self.folder / CONFIGURATION.name, "--web.listen-address", self.prometheus]
         self.processes.start("prometheus", [*command, "--storage.tsdb.path", self.folder / "tsdb"])
-        self.wait_for_url(f"http://{self.prometheus}/-/ready")
+        self.processes.wait_ready(f"http://{self.prometheus}/-/ready", lambda _: True, START_SECONDS_MAX)
 
     def api(self, path: str, **parameters: str | float) -> Any:
         url = f"http://{self.prometheus}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
@@ -147,7 +118,7 @@ class Lab:
 
     def followers(self) -> list[str]:
         found = {series["metric"]["instance"] for series in self.api("query", query="quorate_raft_is_leader == 0")["result"]}
-        return [name for name, address in self.addresses.items() if address in found]
+        return [name for name, node in self.nodes.items() if node.client in found]
 
 
 @contextlib.contextmanager

@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import math
 import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -58,9 +57,9 @@ def two_members_killed(lab: Lab) -> Iterator[None]:
     """The leader survives, so that it has to notice the loss itself."""
     names = lab.followers()[:2]
     for name in names:
-        lab.processes.stop(name, signal.SIGKILL)
+        lab.stop(name)
     yield
-    lab.start_nodes(names)
+    lab.start(*names)
 
 
 class Fault(NamedTuple):
@@ -93,20 +92,20 @@ def check_healthy(lab: Lab) -> None:
     def is_scraped() -> bool:
         return len(lab.api("query", query="up == 1")["result"]) == len(NODES)
 
-    lab.wait("Prometheus to scrape all nodes", is_scraped, 60)
+    lab.waiter.until("Prometheus scrapes all nodes", is_scraped, 60)
     until = time.monotonic() + HEALTHY_SECONDS
     # The run is shorter than many a `for`, so a pending alert must end too.
-    lab.wait("no pending alert", lambda: not active_alerts(lab) and time.monotonic() > until, HEALTHY_SECONDS + PENDING_SECONDS_MAX)
+    lab.waiter.until("no alert is pending", lambda: not active_alerts(lab) and time.monotonic() > until, HEALTHY_SECONDS + PENDING_SECONDS_MAX)
     say("healthy: no alert is firing or pending")
 
 
 def check_fault(lab: Lab, name: str) -> None:
     inject, alert = FAULTS[name]
     with inject(lab):
-        fired = lab.wait(f"{alert} to fire", lambda: active_alerts(lab, alert).get(alert) == "firing", ALERT_SECONDS_MAX)
+        fired = lab.waiter.seconds_until(f"{alert} fires", lambda: active_alerts(lab, alert).get(alert) == "firing", ALERT_SECONDS_MAX)
         descriptions = [one["annotations"]["description"] for one in lab.api("alerts")["alerts"] if one["state"] == "firing"]
         say(f"{name}: only {alert} fired, after {fired:.0f} s: {' '.join(descriptions)}")
-    resolved = lab.wait(f"{alert} to resolve", lambda: alert not in active_alerts(lab, alert), ALERT_SECONDS_MAX)
+    resolved = lab.waiter.seconds_until(f"{alert} resolves", lambda: alert not in active_alerts(lab, alert), ALERT_SECONDS_MAX)
     say(f"{name}: {alert} resolved {resolved:.0f} s after the repair")
 
 
@@ -147,7 +146,7 @@ def run(quorate: Path, folder: Path, port_base: int, faults: list[str]) -> None:
         check_rule_health(lab)
         is_complete = set(faults) == set(FAULTS)
         if is_complete:
-            lab.wait("the baselines", lambda: time.time() > started + BASELINE_SECONDS, BASELINE_SECONDS)
+            lab.waiter.until("the baselines are exported", lambda: time.time() > started + BASELINE_SECONDS, BASELINE_SECONDS)
         empty = without_data(lab, late, started)
         if is_complete:
             require_data(empty)

@@ -46,8 +46,7 @@ def network(store: Store, rtt_ms: float, folder: Path) -> Iterator[Network]:
         else:
             cluster = Cluster(store, members, rtt_ms, stack.enter_context(Processes(folder)))
             stack.callback(cluster.kill)
-            for member in members:
-                cluster.start(member)
+            cluster.launcher.launch_all()
             yield Network(cluster, isolate, drops_packets=True)
             return
         cluster, links = stack.enter_context(proxied(store, ZONES, rtt_ms, folder))

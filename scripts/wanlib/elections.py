@@ -104,8 +104,7 @@ def start(store: QuorateStore, plan: Plan, stack: contextlib.ExitStack) -> tuple
         links.loss = plan.loss_percent / 100
         return cluster, None
     cluster = Cluster(store, members, plan.rtt_ms, stack.enter_context(Processes(folder)))
-    for member in members:
-        cluster.start(member)
+    cluster.launcher.launch_all()
     cluster.settle()
     network.lose(plan.loss_percent)
     return cluster, network

@@ -102,5 +102,5 @@ def interrupt(cluster: Cluster, leader: Member, fault: str, writers: Writers) ->
             process.send_signal(signal.SIGCONT)
     if fault == "kill":
         process.wait()
-        cluster.start(leader)
+        cluster.launcher.relaunch(leader.name)
     return (served - signalled) * 1000

@@ -5,20 +5,20 @@ import dataclasses
 import math
 import os
 import subprocess
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from cluster import Failure, Processes
+from launcher import EtcdLauncher, QuorateLauncher, clean_environment, require_running
 from links import Links, caller_by_process
+from waiting import Waiter
 
-from wanlib.clients import ERRORS, Address, Client, Gateway, Grpc, Http
+from wanlib.clients import ERRORS, Address, Client, Gateway, Grpc, Http, RequestFailed
 
 # Below the range of ephemeral ports, so that no connection takes the port of a member while it is down.
 CLIENT_PORT, PEER_PORT, PROXY_PORT = 26480, 26481, 26482
 SETTLE_SECONDS_MAX = 60
-POLL_SECONDS = 0.05
 STATUS_SECONDS_MAX = 2.0
 
 
@@ -53,6 +53,7 @@ def output_of(binary: Path, *words: str) -> str:
 
 class EtcdStore:
     title = "etcd"
+    launcher_class = EtcdLauncher
 
     def __init__(self, binary: Path) -> None:
         self.binary = binary
@@ -63,23 +64,18 @@ class EtcdStore:
         heartbeat = max(100, math.ceil(rtt_ms))
         return [f"--heartbeat-interval={heartbeat}", f"--election-timeout={10 * heartbeat}", "--pre-vote=true"]
 
-    def command(self, member: Member, members: list[Member], data: Path) -> list[object]:
-        client = f"http://{member.host}:{CLIENT_PORT}"
-        peers = {one.name: f"http://{one.host}:{one.advertised_port}" for one in members}
-        return [
-            self.binary, "--name", member.name, "--data-dir", data, "--logger", "zap", "--log-level", "warn",
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", f"http://{member.host}:{PEER_PORT}", "--initial-advertise-peer-urls", peers[member.name],
-            "--initial-cluster", ",".join(f"{name}={url}" for name, url in peers.items()),
-        ]
+    def flags(self, member: Member) -> list[object]:
+        return ["--logger", "zap", "--log-level", "warn"]
 
     def client(self, protocol: str, member: Member) -> Client:
         return Grpc(member.client) if protocol == "gRPC" else Gateway(member.client)
 
 
 class QuorateStore:
-    def __init__(self, binary: Path, read_leases: bool) -> None:
-        self.binary, self.read_leases = binary, read_leases
+    launcher_class = QuorateLauncher
+
+    def __init__(self, binary: Path, read_leases: bool, extra_flags: Sequence[str] = ()) -> None:
+        self.binary, self.read_leases, self.extra_flags = binary, read_leases, extra_flags
         self.title = "Quorate, read leases" if read_leases else "Quorate"
         self.version = output_of(binary, "--version").partition("\n")[0]
         if read_leases and "--read-leases" not in output_of(binary, "serve", "--help"):
@@ -88,15 +84,8 @@ class QuorateStore:
     def timers(self, rtt_ms: float) -> list[str]:
         return [f"--rtt={max(10, math.ceil(rtt_ms))}ms"]
 
-    def command(self, member: Member, members: list[Member], data: Path) -> list[object]:
-        peers = {one.name: f"{one.host}:{one.advertised_port}" for one in members}
-        return [
-            self.binary, "serve", "--name", member.name, "--zone", member.zone, "--data-dir", data,
-            "--client-addr", f"{member.host}:{CLIENT_PORT}", "--peer-addr", f"{member.host}:{PEER_PORT}",
-            "--advertise-peer-addr", peers[member.name],
-            "--initial-cluster", ",".join(f"{name}={address}" for name, address in peers.items()),
-            *(["--read-leases"] if self.read_leases else []),
-        ]
+    def flags(self, member: Member) -> list[object]:
+        return ["--zone", member.zone, *(["--read-leases"] if self.read_leases else []), *self.extra_flags]
 
     def client(self, protocol: str, member: Member) -> Client:
         return Grpc(member.client) if protocol == "gRPC" else Http(member.client)
@@ -110,15 +99,14 @@ class Cluster:
 
     def __init__(self, store: Store, members: list[Member], rtt_ms: float, processes: Processes) -> None:
         self.store, self.members, self.rtt_ms, self.processes = store, members, rtt_ms, processes
-
-    def start(self, member: Member) -> None:
-        command = self.store.command(member, self.members, self.processes.folder / member.name)
-        # Settings of the caller's shell must not change what is measured.
-        env = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "ETCD_"))}
-        self.processes.start(member.name, [*member.prefix, *command, *self.store.timers(self.rtt_ms)], env)
+        self.launcher = store.launcher_class(store.binary, processes, store.timers(rtt_ms), clean_environment())
+        for member in members:
+            node = self.launcher.add(member.name, f"{member.host}:{CLIENT_PORT}", f"{member.host}:{PEER_PORT}")
+            node.advertised_peer = f"{member.host}:{member.advertised_port}"
+            node.flags, node.wrapper = store.flags(member), member.prefix
 
     def process(self, member: Member) -> "subprocess.Popen[bytes]":
-        return dict(self.processes.children)[member.name]
+        return self.launcher.process(member.name)
 
     def kill(self) -> None:
         """Ends a measurement. Its data is not kept, and a clean shutdown of all members can take seconds."""
@@ -126,10 +114,7 @@ class Cluster:
             child.kill()
 
     def require_running(self) -> None:
-        for name, child in self.processes.children:
-            if child.poll() is not None:
-                log = (self.processes.folder / f"{name}.log").read_text(errors="replace")[-2000:]
-                raise Failure(f"{self.store.title}: {name} exited with {child.returncode}:\n{log}")
+        require_running(self.processes)
 
     def status(self, member: Member) -> Any:
         with contextlib.closing(Gateway(member.client, STATUS_SECONDS_MAX)) as client:
@@ -145,24 +130,22 @@ class Cluster:
 
     def settle(self, wanted: Member | None = None) -> Member:
         """Waits until every member acknowledges a write under one leader, and returns it. `wanted` is made the leader."""
-        deadline, problem = time.monotonic() + SETTLE_SECONDS_MAX, "the members name no common leader"
-        while time.monotonic() < deadline:
-            self.require_running()
-            try:
-                leader = self.agreed_leader()
-                if leader and wanted and leader != wanted:
-                    problem = f"{wanted.name} does not become the leader"
-                    with contextlib.closing(Gateway(leader.client)) as client:
-                        client.call("maintenance/transfer-leadership", {"targetID": self.status(wanted)["header"]["member_id"]})
-                elif leader:
-                    for member in self.members:
-                        with contextlib.closing(Gateway(member.client, max(STATUS_SECONDS_MAX, self.rtt_ms / 100))) as client:
-                            client.put(b"settled")
-                    return leader
-            except ERRORS as error:
-                problem = str(error)
-            time.sleep(POLL_SECONDS)
-        raise Failure(f"{self.store.title} does not serve after {SETTLE_SECONDS_MAX} s: {problem}; logs in {self.processes.folder}")
+
+        def serving_leader() -> Member:
+            if not (leader := self.agreed_leader()):
+                raise RequestFailed("the members name no common leader")
+            if wanted and leader != wanted:
+                target = self.status(wanted)["header"]["member_id"]
+                with contextlib.closing(Gateway(leader.client)) as client:
+                    client.call("maintenance/transfer-leadership", {"targetID": target})
+                raise RequestFailed(f"{wanted.name} is not the leader yet")
+            for member in self.members:
+                with contextlib.closing(Gateway(member.client, max(STATUS_SECONDS_MAX, self.rtt_ms / 100))) as client:
+                    client.put(b"settled")
+            return leader
+
+        waiter = Waiter(SETTLE_SECONDS_MAX, retry_on=ERRORS, check=self.require_running, logs=self.processes.folder)
+        return waiter.until(f"{self.store.title} serves", serving_leader)
 
 
 @contextlib.contextmanager
@@ -176,7 +159,6 @@ def proxied(store: Store, zones: Sequence[int], rtt_ms: float, folder: Path) -> 
         caller_of = caller_by_process(lambda: {child.pid: zone_of[name] for name, child in processes.children})
         for member in members:
             links.serve((member.host, PROXY_PORT), (member.host, PEER_PORT), member.zone, caller_of)
-        for member in members:
-            cluster.start(member)
+        cluster.launcher.launch_all()
         cluster.settle()
         yield cluster, links

@@ -144,8 +144,7 @@ def measure_large_put(plan: Plan, store: Store, folder: Path) -> Iterator[Figure
     delays = dict.fromkeys(itertools.permutations(("near", "far")), CLIENT_RTT_MS / 2000)
     with contextlib.closing(Links(delays)) as links, Processes(folder) as processes:
         cluster = Cluster(store, members, 0, processes)
-        for member in members:
-            cluster.start(member)
+        cluster.launcher.launch_all()
         leader = cluster.settle()
         links.serve((leader.host, PROXY_PORT), leader.client, "near", lambda *_: "far")
         with in_process(bursts.put_large, (leader.host, PROXY_PORT), LARGE_BYTES, plan.samples) as running:

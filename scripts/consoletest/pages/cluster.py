@@ -116,9 +116,7 @@ def a_member_is_added_promoted_changed_and_removed(console: Console) -> None:
     with console.lab.other("m1") as lab:
         lab.declare("m2", "lisbon")
         # The node waits to be added, because the cluster that it wants to join does not answer.
-        lab.commands["m2"] += ["--join", f"127.0.0.1:{lab.site.port()}"]
-        lab.site.processes.start("m2", lab.commands["m2"], lab.site.environment)
-        lab.running.append("m2")
+        lab.launch("m2", "--join", f"127.0.0.1:{lab.site.port()}")
         wait_until("m2 listens", lambda: lab.request("GET", "/healthz", node="m2").status == 200)
         page = console.open(lab=lab)
         dialog = page.get_by_role("dialog")
@@ -129,7 +127,7 @@ def a_member_is_added_promoted_changed_and_removed(console: Console) -> None:
         dialog.get_by_label("Peer address").fill("no-port")
         page.keyboard.press("Enter")
         expect(dialog.get_by_role("alert")).to_contain_text("is not an address")
-        dialog.get_by_label("Peer address").fill(lab.peers["m2"])
+        dialog.get_by_label("Peer address").fill(lab.nodes["m2"].peer)
         page.keyboard.press("Enter")
         expect(effect(page, "Voters")).to_have_text(["1", "2"])
         dialog.get_by_label("Role").select_option("learner")

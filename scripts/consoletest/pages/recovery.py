@@ -99,7 +99,7 @@ def the_command_shown_restores_the_moment_picked(console: Console) -> None:
         directory = lab.site.folder / f"data {AWKWARD}"
         page.get_by_label("Data directory").fill(str(directory))
         page.get_by_label("Node name").fill("restored")
-        page.get_by_label("Peer address").fill(new.peers["restored"])
+        page.get_by_label("Peer address").fill(new.nodes["restored"].peer)
         page.get_by_label("Client URL").fill(new.urls["restored"])
         page.get_by_label("Private key file").fill(f"~/key {AWKWARD}")
         run_shown(console, "2. Restore", "--yes")
@@ -225,7 +225,7 @@ def a_drill_and_a_failing_store_are_shown(console: Console) -> None:
 
 def add_mirror(lab: Lab, name: str, source: Lab, prefix: str) -> None:
     declaration: dict[str, object] = {"source": list(source.urls.values()), "data": [{"from": "", "into": prefix}]}
-    if lab.site.tls:
+    if lab.ca:
         for node in lab.urls:
             files = lab.site.folder / node / "sync-files"
             files.mkdir(exist_ok=True)

@@ -15,7 +15,7 @@ RUN groupadd --gid 10001 quorate \
 USER 10001:10001
 WORKDIR /var/lib/quorate
 VOLUME /var/lib/quorate
-# Clients; members.
+# The client port and the peer port.
 EXPOSE 7480 7481
 ENTRYPOINT ["quorate"]
 

@@ -1,4 +1,4 @@
-"""A cluster of etcd on loopback and its load generator, for the scripts here that compare with it. No script of its own."""
+"""An etcd cluster on loopback and its load generator, for the scripts that compare Quorate with etcd."""
 
 import json
 import shutil
@@ -11,12 +11,12 @@ from typing import Any
 from cluster import NODES, ROOT, Failure, Processes, load, run
 from launcher import EtcdLauncher
 
-ASK_SECONDS_MAX = 60
+REQUEST_SECONDS_MAX = 60
 ETCD_FLAGS = ("--initial-cluster-token", "bench", "--quota-backend-bytes", 8 << 30, "--log-level", "error")
 
 
 def find_etcd(named: str | None) -> Path:
-    """The etcd binary: named, or installed."""
+    """The given etcd binary, or else the one in the PATH."""
     if named:
         return Path(named)
     if installed := shutil.which("etcd"):
@@ -25,17 +25,17 @@ def find_etcd(named: str | None) -> Path:
 
 
 def build_load(named: Path | None) -> Path:
-    """The load generator: named, or a release build."""
+    """The given load generator, or else a release build of it."""
     if named:
         return named
     target = ROOT / "target" / "etcd-load"
-    what = ["--example", "etcd-load", "--manifest-path", "scripts/etcd-load/Cargo.toml", "--target-dir", target]
-    run(["cargo", "build", "--release", "--locked", *what])
+    arguments = ["--example", "etcd-load", "--manifest-path", "scripts/etcd-load/Cargo.toml", "--target-dir", target]
+    run(["cargo", "build", "--release", "--locked", *arguments])
     return target / "release" / "examples" / "etcd-load"
 
 
 class Etcd:
-    """Three etcd members. `flags` are further ones of theirs."""
+    """Three etcd members. `flags` are added to their command lines."""
 
     def __init__(self, binary: Path, load_binary: Path, flags: Iterable[object] = ()) -> None:
         self.binary, self.load_binary, self.flags = binary, load_binary, list(flags)
@@ -56,8 +56,8 @@ class Etcd:
         found: dict[str, Any] = load(command, seconds)
         return found
 
-    def ask(self, address: str, path: str, what: dict[str, Any]) -> Any:
-        """One call by way of a member's JSON gateway."""
-        request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(what).encode(), {"Content-Type": "application/json"})
-        with urllib.request.urlopen(request, timeout=ASK_SECONDS_MAX) as answer:
+    def gateway(self, address: str, path: str, arguments: dict[str, Any]) -> Any:
+        """One call through a member's JSON gateway."""
+        request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(arguments).encode(), {"Content-Type": "application/json"})
+        with urllib.request.urlopen(request, timeout=REQUEST_SECONDS_MAX) as answer:
             return json.load(answer)

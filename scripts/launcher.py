@@ -1,4 +1,4 @@
-"""Starts, stops and restarts the nodes of a Quorate or etcd cluster. No script of its own.
+"""Starts, stops and restarts the nodes of a Quorate or etcd cluster.
 
     with Processes(folder) as processes:
         launcher = QuorateLauncher(binary, processes)

@@ -1,4 +1,4 @@
-"""Merges mutants into one program, in which an environment variable selects one. For scripts/mutants; no script of its own.
+"""Merges mutants into one program, in which an environment variable selects one. For scripts/mutants.
 
 A build takes minutes, and there are over a hundred mutants. So each function that a mutant changes gets all its bodies,
 as the arms of a `match`. Functions are found by their indentation, which rustfmt guarantees.

@@ -1,4 +1,4 @@
-"""Finds the process behind a loopback connection, for the proxies of links.py. No script of its own.
+"""Finds the process that owns a loopback connection, for the proxies of links.py.
 
 The kernel is asked for the one socket (sock_diag). Reading /proc/net/tcp takes longer with every connection of the machine:
 members then time out and reconnect, which makes it slower still.

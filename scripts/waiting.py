@@ -1,4 +1,4 @@
-"""Polls for a condition until a deadline. No script of its own."""
+"""Polls for a condition until a deadline."""
 
 import dataclasses
 import time

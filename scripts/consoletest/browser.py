@@ -118,7 +118,7 @@ class Console:
             policy = lab.request("GET", "/console/").headers.get("Content-Security-Policy", "")
             files = re.compile(r"^https?://127\.0\.0\.1:\d+/console/")
             self.context.route(files, lambda route: chromium.serve_asset(policy, route))
-        # For what a view needs until its screenshots are taken.
+        # Holds a view's resources until its screenshots are taken.
         self.cleanup = contextlib.ExitStack()
         self.origin = ""
         self.problems: list[str] = []

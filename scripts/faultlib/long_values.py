@@ -1,4 +1,4 @@
-"""The row D8: power cuts while log and state share files of long values, which the small files of other rows never do. No script of its own."""
+"""Row D8: power cuts while log and state share files of long values. Other rows' files are too small to be shared."""
 
 import contextlib
 import itertools
@@ -13,15 +13,15 @@ from faultlib import Bench, Row, Skip
 from faultlib.lab import POLL_SECONDS, Lab, Violation
 from faultlib.power import FILESYSTEMS, cut_some, disks_for, need
 
-# Checkpoints and chunks of 8 MiB, and every read from the files.
+# Gives checkpoints and chunks of 8 MiB. The cache is so small that reads go to the files.
 FLAGS = ("--write-buffer-bytes", "32MiB", "--snapshot-log-bytes", "32MiB", "--value-cache-bytes", "1MiB")
 VALUE_BYTES = 64 << 10
 DISK_BYTES = 4 << 30
 ROUND_CUTS = 4
 LINK_SECONDS_MAX = 60
 SNAPSHOT_SECONDS_MAX = 120
-# A node would heal this by a rebuild, and nothing else would show.
-VALUES_DAMAGED = re.compile(r".*(file [0-9]+ of values|value file [0-9]+|the value of [0-9]+ bytes at).*")
+# A node repairs a corrupt value file by rebuilding its state, so only its log shows the corruption.
+CORRUPT_VALUE_LINE = re.compile(r".*(file [0-9]+ of values|value file [0-9]+|the value of [0-9]+ bytes at).*")
 
 
 def linked(lab: Lab) -> set[Path]:
@@ -38,17 +38,17 @@ def wait_for_link(lab: Lab) -> None:
 
 
 def read_everything(lab: Lab) -> None:
-    """A snapshot takes every version out of its file."""
+    """A snapshot reads every version from its value file."""
     for name, node in lab.nodes.items():
         status, _ = lab.request(name, "GET", "/v1/snapshot", timeout=SNAPSHOT_SECONDS_MAX)
-        if damaged := VALUES_DAMAGED.search(node.log.read_text(errors="replace")):
-            raise Violation(f"{name}: {damaged[0]}")
+        if corruption := CORRUPT_VALUE_LINE.search(node.log.read_text(errors="replace")):
+            raise Violation(f"{name}: {corruption[0]}")
         if status != 200:
-            raise Violation(f"{name} makes no snapshot: {status}")
+            raise Violation(f"{name} failed to create a snapshot: {status}")
 
 
 def one_round(bench: Bench, kind: str) -> None:
-    """On a cluster of its own, since history fills the disks."""
+    """Each round gets a new cluster, because history fills the disks."""
     need(kind)
     lab = bench.lab(flags=FLAGS)
     with contextlib.ExitStack() as stack:

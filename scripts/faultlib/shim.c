@@ -1,31 +1,32 @@
-/* Preloaded into a node by scripts/faults: makes its disk fail, lie or dawdle, its wall clock jump, and itself stop at a point.
+/* Preloaded into a node by scripts/faults. Fails or delays disk calls, skips fsyncs, shifts the wall clock, and kills
+ * or pauses the node at a chosen call.
  *
  * FAULTS_DATA names the node's directory; only files in it are touched. FAULTS_CONTROL names a file of the numbers below,
  * 8 bytes each, which is mapped and may be changed while the node runs (scripts/faultlib/shim.py):
  *
  *   calls[6]        calls of each kind so far; counted here
  *   fail_at[6]      the call of this kind that fails, from 1; 0 for none
- *   fail_errno      what it fails with
+ *   fail_errno      the errno of that failure
  *   fail_forever    0: that call alone; 1: that one and all later ones of its kind
  *   failed          calls that failed; counted here
- *   syncs_off       syncs are said to be done, and are not
- *   sync_delay_us   a sync takes so much longer
- *   write_delay_us  a write, too
- *   clock_offset_s  what is added to the wall clock
- *   slowed          calls that took longer; counted here
+ *   syncs_off       fsyncs report success, but do nothing
+ *   sync_delay_us   delay added to each fsync
+ *   write_delay_us  delay added to each write
+ *   clock_offset_s  offset of the wall clock
+ *   slowed          delayed calls; counted here
  *   clock_reads     reads of the wall clock; counted here
- *   stop_at         the call of this kind in this place at which the process stops, from 1; 0 for none
- *   stop_kind       of which kind
- *   stop_place      in which place
- *   stop_behind     0: before it is done; 1: behind
- *   stop_us         0: the process is killed there; otherwise the thread stands still for so long
+ *   stop_at         the call of stop_kind in stop_place at which the process stops, from 1; 0 for none
+ *   stop_kind       the kind of that call
+ *   stop_place      the place of its file
+ *   stop_behind     0: stop before the call; 1: after it
+ *   stop_us         0: the process is killed there; otherwise the thread pauses for this long
  *   stop_calls      calls of that kind in that place so far; counted here
  *   stopped         calls at which it stopped; counted here
- *   clock_offset_us what is added to the wall clock besides; not negative
+ *   clock_offset_us a further offset of the wall clock; not negative
  *
  * Kinds: 0 write, 1 sync, 2 create or truncate on opening, 3 rename or unlink or mkdir, 4 change of length, 5 read. Places: 0 the
  * log, 1 the state, 2 the snapshots, 3 all else in the directory, and the directory. The shim of
- * tests/cluster_process notes every call for a proof of durability; this one only counts, so that it can be told to fail at any.
+ * tests/cluster_process records every call, to check durability. This one only counts calls, so that any can be failed.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -48,7 +49,7 @@
 
 enum kind { WRITE, SYNC, CREATE, NAME, LENGTH, READ, KINDS };
 enum place { NOT_OURS = -1, LOG, STATE, SNAPSHOTS, ELSE };
-enum side { BEFORE, BEHIND };
+enum side { BEFORE, AFTER };
 
 struct control {
     _Atomic long calls[KINDS];
@@ -83,7 +84,7 @@ __attribute__((constructor)) static void begin(void) {
     control = mapped;
 }
 
-/* Which of our places a path lies in. */
+/* The part of the data directory that contains a path. */
 static enum place place_of(const char *path) {
     static const char *const folders[] = {"/log", "/state", "/snapshots"};
     if (data_length == 0 || strncmp(path, data, data_length) != 0) return NOT_OURS;
@@ -110,7 +111,7 @@ static enum place place_of_file(int fd) {
 
 static const char *const kinds[KINDS] = {"write", "sync", "create", "name", "length", "read"};
 
-/* Counts a call; whether it fails. The first one that does is told in the node's log, with the file if it is known. */
+/* Counts a call, and returns whether it must fail. Logs the first failure, with the file if it is known. */
 static int fails(enum kind kind, int fd, const char *path) {
     long number = atomic_fetch_add(&control->calls[kind], 1) + 1;
     long at = control->fail_at[kind];
@@ -128,14 +129,14 @@ static int fails(enum kind kind, int fd, const char *path) {
     return 1;
 }
 
-static void dawdle(long microseconds) {
+static void delay(long microseconds) {
     struct timespec time = {microseconds / 1000000, microseconds % 1000000 * 1000};
     if (microseconds <= 0) return;
     nanosleep(&time, NULL);
     atomic_fetch_add(&control->slowed, 1);
 }
 
-/* Counts a call at which to stop; whether it is the one. */
+/* Counts a call that matches stop_kind and stop_place, and returns whether to stop at it. */
 static int is_the_point(enum kind kind, enum place place) {
     long at = control->stop_at;
     if (at == 0 || control->stop_kind != kind || control->stop_place != place) return 0;
@@ -157,25 +158,25 @@ static void stop(enum kind kind, enum side side) {
     errno = before;
 }
 
-/* A call that is ours, with what may stop before and behind it. */
+/* Makes a call on the data directory, and stops before or after it if it is the stop point. */
 #define DONE(kind, place, call)                          \
     int is_point = is_the_point(kind, place);            \
     if (is_point) stop(kind, BEFORE);                    \
     __typeof__(call) result = call;                      \
-    if (is_point) stop(kind, BEHIND);                    \
+    if (is_point) stop(kind, AFTER);                     \
     return result;
 
 #define ON_FILE(kind, call)                                 \
     enum place place = place_of_file(fd);                   \
     if (place == NOT_OURS) return call;                     \
-    if (kind == WRITE) dawdle(control->write_delay_us);     \
+    if (kind == WRITE) delay(control->write_delay_us);      \
     if (fails(kind, fd, NULL)) return -1;                   \
     DONE(kind, place, call)
 
 #define ON_SYNC(call)                       \
     enum place place = place_of_file(fd);   \
     if (place == NOT_OURS) return call;     \
-    dawdle(control->sync_delay_us);         \
+    delay(control->sync_delay_us);          \
     if (fails(SYNC, fd, NULL)) return -1;   \
     if (control->syncs_off) return 0;       \
     DONE(SYNC, place, call)

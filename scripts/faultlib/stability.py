@@ -1,4 +1,4 @@
-"""Rows in which the leader must stay: N4 and D9. No script of its own."""
+"""Rows in which the leader must stay: N4 and D9."""
 
 import contextlib
 import dataclasses
@@ -22,7 +22,7 @@ BAD_LINK_TIMEOUTS = 3
 BETWEEN_RESETS_SECONDS = (0.01, 0.3)
 
 SYNC_SECONDS = 1.5
-# The disks stay slow for at least the first time, and until every node has acknowledged enough writes.
+# The disks stay slow for at least SLOW_SECONDS, and until every node has acknowledged enough writes.
 SLOW_SECONDS, SLOW_SECONDS_MAX, WRITES_MIN = 8, 45, 2
 # Reads have the default deadline. A write waits for several fsyncs: of the batch before it, and its own.
 READ_SECONDS_MAX, WRITE_SECONDS_MAX = 5, 15

@@ -1,4 +1,4 @@
-"""The settings that every row can run with: read leases, and the timers of a WAN. No script of its own."""
+"""The settings that every row can run with: read leases, and the timers of a WAN."""
 
 import argparse
 import dataclasses

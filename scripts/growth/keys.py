@@ -1,4 +1,4 @@
-"""The section of bench-growth that fills a store with more and more keys. No script of its own."""
+"""The section of bench-growth that fills a store with more and more keys."""
 
 import statistics
 from collections.abc import Iterator
@@ -21,14 +21,14 @@ from growth import (
 from growth.sweeps import CACHES_MIB, EMPTY_KEYS, figures_of, sweep_figure
 
 CACHE = "--value-cache-bytes"
-# What a key takes in that cache beside its value, with some to spare.
+# The overhead per key in that cache, with a margin.
 CACHED_BYTES = 256
-# Gets go to this store and to a small one in so many turns, as machines drift.
+# Gets alternate this many times between the large and a small cluster, because a machine's speed drifts.
 TURNS = 7
 
 
-def grown(bench: Bench, counts: list[int], cache_mib: int) -> Iterator[dict[str, Any]]:
-    """What one cluster does each time that it was filled further."""
+def measure_while_growing(bench: Bench, counts: list[int], cache_mib: int) -> Iterator[dict[str, Any]]:
+    """Fills one cluster to each number of keys in turn, and yields the measurements."""
     seconds = bench.options.seconds / TURNS
     with bench.cluster(EMPTY_KEYS, below="small") as (small, _), bench.cluster(flags=(CACHE, f"{cache_mib}MiB"), below="large") as (large, processes):
         for filled, count in zip([0, *counts], counts):
@@ -37,8 +37,8 @@ def grown(bench: Bench, counts: list[int], cache_mib: int) -> Iterator[dict[str,
             yield {
                 "keys": count,
                 "cache_mib": cache_mib,
-                "share": statistics.median(here["rate"] / there["rate"] for there, here in turns),
-                "get": sorted((here for _, here in turns), key=lambda result: result["rate"])[TURNS // 2],
+                "share": statistics.median(on_large["rate"] / on_small["rate"] for on_small, on_large in turns),
+                "get": sorted((on_large for _, on_large in turns), key=lambda result: result["rate"])[TURNS // 2],
                 "put": bench.cell(large, "put", count),
                 "memory": processes.memory_mib(),
                 "disk_mib": processes.disk_bytes() / len(NODES) / (1 << 20),
@@ -51,12 +51,12 @@ def row(found: dict[str, Any]) -> list[str]:
 
 
 def keys(bench: Bench) -> Section:
-    """Gets and puts on more and more keys; on the most of them also with a cache that holds them all."""
+    """Gets and puts by number of keys. The largest number is also measured with a cache that holds all values."""
     counts = bench.options.keys
     bench.need_disk(filled_bytes(max(counts), VALUE_BYTES) + written_bytes(bench.options.seconds * len(counts), VALUE_BYTES))
-    found = list(grown(bench, counts, CACHES_MIB[CACHE]))
+    found = list(measure_while_growing(bench, counts, CACHES_MIB[CACHE]))
     ample_mib = max(counts) * (VALUE_BYTES + CACHED_BYTES) >> 20
-    cached = list(grown(bench, counts[-1:], ample_mib)) if ample_mib > CACHES_MIB[CACHE] else []
+    cached = list(measure_while_growing(bench, counts[-1:], ample_mib)) if ample_mib > CACHES_MIB[CACHE] else []
     by_kind, memory = {kind: [one[kind] for one in found] for kind in ("get", "put")}, [one["memory"] for one in found]
     series = [line("after the loads", counts, [now for now, _ in memory], plot.BLUE), line("most so far", counts, [most for _, most in memory], plot.GREY, dashed=True)]
     resident = {"title": "Resident memory of the largest node", "y_label": "MiB", "series": series}

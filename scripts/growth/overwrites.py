@@ -1,4 +1,4 @@
-"""The section of bench-growth in which a few keys are overwritten for long and history is given up, beside etcd. No script of its own."""
+"""The section of bench-growth that overwrites a few keys many times and compacts history, for Quorate and etcd."""
 
 import contextlib
 import json
@@ -31,15 +31,15 @@ KEY_BYTES = 15
 MIB = 1 << 20
 COMMAND_SECONDS_MAX = 60
 WINDOW_SECONDS = 1.0
-# Nodes look every ten seconds whether log and snapshots can be smaller.
+# Nodes check every ten seconds whether they can shrink the log and the snapshots.
 STILL_SECONDS = 15.0
-# A member makes a snapshot after so many entries, which it holds in memory until then; with more puts in each entry, after as
-# many puts.
+# etcd keeps this many entries in memory before it takes a snapshot. An entry here has many puts, so the setting is
+# scaled down to the same number of puts.
 ETCD_SNAPSHOT_ENTRIES = 100_000
 
 
-class QuorateStore(Quorate):
-    """Quorate, whose user gives up history now and then."""
+class CompactedQuorate(Quorate):
+    """Quorate, with a client that compacts its history periodically."""
 
     name = "Quorate"
     parts: ClassVar = {"state": "state", "log": "log", "snapshots": "snapshots"}
@@ -47,27 +47,27 @@ class QuorateStore(Quorate):
     def __init__(self, options: Any) -> None:
         super().__init__(options.quorate, start_seconds_max=START_SECONDS_MAX)
         self.keep = options.overwrites_keep
-        self.before = 0
+        self.previous_revision = 0
 
     def revision(self) -> int:
         with urllib.request.urlopen(f"{self.urls[NODES[0]]}/v1/status", timeout=COMMAND_SECONDS_MAX) as answer:
             return int(json.load(answer)["revision"])
 
     def compact(self, revision: int | None = None) -> None:
-        # Under full load a node may have it wait.
+        # Under full load, the request may have to wait.
         command = [str(self.binary), "compact", str(revision or self.revision()), "--endpoint", ",".join(self.urls.values())]
         command += ["--timeout", f"{COMMAND_SECONDS_MAX}s"]
         done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=2 * COMMAND_SECONDS_MAX)
         if done.returncode != 0:
-            raise Failure(f"'quorate compact' ended with {done.returncode}: {done.stderr.strip()[-500:]}")
+            raise Failure(f"'quorate compact' exited with {done.returncode}: {done.stderr.strip()[-500:]}")
 
     def compact_older(self) -> None:
-        """Gives up what was no longer current when this was called last."""
-        if self.before:
-            self.compact(self.before)
-        self.before = self.revision()
+        """Compacts up to the revision that was current at the previous call."""
+        if self.previous_revision:
+            self.compact(self.previous_revision)
+        self.previous_revision = self.revision()
 
-    def kept(self) -> contextlib.AbstractContextManager[Any]:
+    def periodic_compaction(self) -> contextlib.AbstractContextManager[Any]:
         return Watcher(self.keep, self.compact_older)
 
     def overwrite(self, passes: int) -> None:
@@ -78,12 +78,12 @@ class QuorateStore(Quorate):
         return found
 
     def removed(self) -> tuple[float, float]:
-        """Versions that a node has removed so far, on average; and what grows while any of them removes some."""
+        """The versions removed so far per node, and a progress counter that rises while any node removes versions."""
         versions = sum(self.metrics(name)["compacted_versions_total"] for name in self.nodes)
         return versions / len(self.nodes), versions
 
 
-class EtcdStore(Etcd):
+class CompactedEtcd(Etcd):
     """etcd, which compacts by itself."""
 
     name = "etcd"
@@ -95,12 +95,12 @@ class EtcdStore(Etcd):
         super().__init__(find_etcd(options.etcd), build_load(options.etcd_load), flags)
 
     def compact(self) -> None:
-        revision = self.ask(self.addresses[0], "maintenance/status", {})["header"]["revision"]
-        # Its own compaction may have come before.
+        revision = self.gateway(self.addresses[0], "maintenance/status", {})["header"]["revision"]
+        # Auto-compaction may have reached this revision already.
         with contextlib.suppress(urllib.error.HTTPError):
-            self.ask(self.addresses[0], "kv/compaction", {"revision": revision})
+            self.gateway(self.addresses[0], "kv/compaction", {"revision": revision})
 
-    def kept(self) -> contextlib.AbstractContextManager[Any]:
+    def periodic_compaction(self) -> contextlib.AbstractContextManager[Any]:
         return contextlib.nullcontext()
 
     def overwrite(self, passes: int) -> None:
@@ -110,7 +110,7 @@ class EtcdStore(Etcd):
         return self.load("put", CLIENTS, WINDOW_SECONDS, KEYS, VALUE_BYTES)
 
     def removed(self) -> tuple[float, float]:
-        """As of Quorate. Versions are counted at the end of a compaction, and its pauses on the way."""
+        """As for Quorate. etcd counts versions only when a compaction ends, so its pauses serve as progress."""
         versions = pauses = 0.0
         for address in self.addresses:
             with urllib.request.urlopen(f"http://{address}/metrics", timeout=COMMAND_SECONDS_MAX) as answer:
@@ -121,17 +121,20 @@ class EtcdStore(Etcd):
 
     def defragment(self) -> None:
         for address in self.addresses:
-            self.ask(address, "maintenance/defragment", {})
+            self.gateway(address, "maintenance/defragment", {})
 
 
 def sizes(processes: Processes, parts: dict[str, str]) -> dict[str, float]:
-    """What the parts of the largest node take."""
+    """The disk usage of each part of the largest node."""
     by_node = [{part: processes.disk_bytes(f"{name}/{pattern}") for part, pattern in parts.items()} for name in NODES]
     return max(by_node, key=lambda node: sum(node.values()))
 
 
 def windows(store: Any, before: float, count: int, whole: bool) -> list[dict[str, Any]]:
-    """Puts in so many windows, or until removing has begun and ended; `before` is how far it had come."""
+    """Measures puts in `count` windows. Unless `whole` is set, stops once a compaction has begun and ended.
+
+    `before` is the progress counter at the start.
+    """
     found: list[dict[str, Any]] = []
     while len(found) < count and (whole or not any(one["removes"] for one in found) or found[-1]["removes"]):
         one = store.put()
@@ -141,8 +144,8 @@ def windows(store: Any, before: float, count: int, whole: bool) -> list[dict[str
     return found
 
 
-def rested(store: Any) -> float:
-    """Waits until nothing is removed any more; how far removing has come."""
+def wait_for_compaction(store: Any) -> float:
+    """Waits until no more versions are removed, and returns the progress counter."""
     before, deadline = -1.0, time.monotonic() + REST_SECONDS_MAX
     while (now := store.removed()[1]) > before:
         if time.monotonic() > deadline:
@@ -162,79 +165,79 @@ def settle(processes: Processes, store: Any) -> None:
         time.sleep(WINDOW_SECONDS)
 
 
-def lived(bench: Bench, store: Any) -> dict[str, Any]:
-    """Everything that one store goes through."""
+def measure_store(bench: Bench, store: Any) -> dict[str, Any]:
+    """Runs all phases of the measurement on one store."""
     options = bench.options
     seen: list[dict[str, Any]] = []
     with Processes(bench.folder) as processes:
 
-        def look(when: str) -> None:
+        def record_sizes(when: str) -> None:
             memory, most = processes.memory_mib()
             seen.append({"when": when, "rss_mib": memory, "peak_mib": most} | sizes(processes, store.parts))
             say(f"    {store.name} {when}: " + ", ".join(f"{part} {seen[-1][part] / MIB:,.1f} MiB" for part in store.parts) + f", memory {memory:,.0f} MiB")
 
         store.start(processes)
-        with store.kept():
+        with store.periodic_compaction():
             began = time.monotonic()
             store.overwrite(max(1, options.overwrites // KEYS))
             took = time.monotonic() - began
             say(f"    {store.name}: {options.overwrites:,} overwrites in {took:.0f} s")
-            look("after the load")
+            record_sizes("after the load")
             before, steps = store.removed()
             store.compact()
             removing = windows(store, steps, options.overwrites_windows, whole=False)
         store.compact()
         time.sleep(options.overwrites_pause)
         after, _ = store.removed()
-        look(f"{options.overwrites_pause:g} s later")
-        if isinstance(store, EtcdStore):
+        record_sizes(f"{options.overwrites_pause:g} s later")
+        if isinstance(store, CompactedEtcd):
             store.defragment()
-            look("defragmented")
-        steps = rested(store)
+            record_sizes("defragmented")
+        steps = wait_for_compaction(store)
         settle(processes, store)
-        look("once all is removed")
+        record_sizes("once all is removed")
         quiet = windows(store, steps, options.overwrites_windows, whole=True)
     bench.errors += sum(one["errors"] for one in removing + quiet)
     return {"store": store.name, "seconds": took, "seen": seen, "removed": after - before, "removing": removing, "quiet": quiet}
 
 
-def told_sizes(seen: list[dict[str, Any]], moments: list[str], live: int) -> list[str]:
-    """Cells with the sizes at each moment; not every store goes through all of them."""
+def size_cells(seen: list[dict[str, Any]], moments: list[str], live: int) -> list[str]:
+    """Cells with the sizes at each moment; only etcd has the one after defragmentation."""
     by_moment = {one["when"]: one for one in seen}
-    parts = list(QuorateStore.parts)
+    parts = list(CompactedQuorate.parts)
     columns = [[one[part] / MIB for part in parts] + [sum(one[part] for part in parts) / live, one["rss_mib"]] for one in seen]
     cells = dict(zip(by_moment, columns, strict=True))
     nothing = ["–"] * (len(parts) + 2)
-    told = [[report.figure(figure) for figure in cells[moment]] if moment in cells else nothing for moment in moments]
-    return [" → ".join(column) for column in zip(*told, strict=True)]
+    texts = [[report.figure(figure) for figure in cells[moment]] if moment in cells else nothing for moment in moments]
+    return [" → ".join(column) for column in zip(*texts, strict=True)]
 
 
 def overwrites(bench: Bench) -> Section:
     """Size and memory after many overwrites of few keys, and puts while old versions are removed."""
     options = bench.options
     live = KEYS * (KEY_BYTES + VALUE_BYTES)
-    # Once, since most of it is removed meanwhile.
+    # No safety factor, because most of the data is compacted during the load.
     bench.need_disk(filled_bytes(options.overwrites, VALUE_BYTES), factor=1)
     beside, found = [], []
-    for store in (QuorateStore(options), EtcdStore(options)):
-        one = lived(bench, store)
+    for store in (CompactedQuorate(options), CompactedEtcd(options)):
+        one = measure_store(bench, store)
         found.append(one)
         removing = [window for window in one["removing"] if window["removes"]]
         quiet = [window for window in one["quiet"] if not window["removes"]]
         if removing and quiet:
             cells, _ = summary(removing, quiet, float("inf"))
             beside.append(beside_row("old versions are removed" + ("" if store.name == "Quorate" else f", {store.name}"), "put", cells))
-    told = "; ".join(
+    summaries = "; ".join(
         f"{one['store']} took {one['seconds']:.0f} s, and had {one['removed']:,.0f} versions to remove then"
         for one in found
     )
     about = (
         f"{options.overwrites:,} overwrites of {KEYS:,} keys of {VALUE_BYTES} bytes ({live / MIB:.1f} MiB), {FILL_KEYS} in a transaction; history of "
         f"{options.overwrites_keep:g} s is kept, by `quorate compact` and by etcd's auto-compaction; then all history is compacted, under puts in windows of "
-        f"{WINDOW_SECONDS:g} s; the largest of three nodes; {told}"
+        f"{WINDOW_SECONDS:g} s; the largest of three nodes; {summaries}"
     )
-    # etcd goes through all of them.
+    # Only etcd has all moments.
     moments = [seen["when"] for seen in found[-1]["seen"]]
-    head = [" → ".join(moments), *(f"{part} MiB" for part in QuorateStore.parts), "× live data", "memory MiB"]
-    rows = [[one["store"], *told_sizes(one["seen"], moments, live)] for one in found]
+    head = [" → ".join(moments), *(f"{part} MiB" for part in CompactedQuorate.parts), "× live data", "memory MiB"]
+    rows = [[one["store"], *size_cells(one["seen"], moments, live)] for one in found]
     return Section(about, report.table(head, rows), [], {"stores": found, "live_bytes": live}, beside=beside, in_full=True)

@@ -1,4 +1,4 @@
-"""Sections of bench-growth that hold two clusters against each other, in alternating rounds. No script of its own."""
+"""Sections of bench-growth that compare two clusters in alternating rounds."""
 
 import contextlib
 import itertools
@@ -15,14 +15,15 @@ KEYS = 20_000
 NODES_CLIENTS = (1, 64, 256)
 BUILDS_KINDS, BUILDS_CLIENTS = ("put", "get"), (1, 64)
 
-# How the cluster of each side is made, by its title; and by work and clients what each side did in each round.
+# The cluster options of each side, by its title.
 Sides = dict[str, dict[str, Any]]
-Found = dict[tuple[str, int], dict[str, list[dict[str, Any]]]]
+# Each side's result in each round, by kind of load and number of clients.
+Results = dict[tuple[str, int], dict[str, list[dict[str, Any]]]]
 
 
-def in_turn(bench: Bench, sides: Sides, kinds: tuple[str, ...], counts: list[int]) -> Found:
-    """The same loads on a cluster of each side, one right behind the other, as machines drift; who is first changes from round to round."""
-    found: Found = {}
+def measure_alternating(bench: Bench, sides: Sides, kinds: tuple[str, ...], counts: list[int]) -> Results:
+    """Runs each load on both sides back to back, because a machine's speed drifts. The order alternates by round."""
+    found: Results = {}
     with contextlib.ExitStack() as running:
         clusters = {title: running.enter_context(bench.cluster(KEYS, below=str(at), **how))[0] for at, (title, how) in enumerate(sides.items())}
         for number, kind, count in itertools.product(range(bench.options.rounds), kinds, counts):
@@ -33,8 +34,8 @@ def in_turn(bench: Bench, sides: Sides, kinds: tuple[str, ...], counts: list[int
     return found
 
 
-def section(bench: Bench, found: Found, what: str, about: str) -> Section:
-    """All figures as a table; for the documents those of as many clients as its other rows have, and of one."""
+def section(bench: Bench, found: Results, what: str, about: str) -> Section:
+    """A table of all results, and rows for the manual with the results of `CLIENTS` clients."""
     rows, beside, titles = [], [], list(next(iter(found.values())))
     for (kind, count), by_side in found.items():
         row, short = [kind, count], []
@@ -59,19 +60,19 @@ def nodes(bench: Bench) -> Section:
     """Five nodes against three."""
     counts = [count for count in NODES_CLIENTS if count <= max(bench.options.clients)]
     bench.need_disk(written_bytes(bench.options.seconds * bench.options.rounds * 2 * len(counts), VALUE_BYTES), len(NODES + FIVE_NODES))
-    found = in_turn(bench, {f"{len(names)} nodes": {"nodes": names} for names in (NODES, FIVE_NODES)}, KINDS, counts)
+    found = measure_alternating(bench, {f"{len(names)} nodes": {"nodes": names} for names in (NODES, FIVE_NODES)}, KINDS, counts)
     return section(bench, found, "five nodes instead of three", "all nodes on one machine")
 
 
 def builds(bench: Bench) -> Section:
-    """This program against another one, under the load that this one makes."""
+    """Compares this program with another. Both get their load from this program."""
     named = bench.options.beside
     if not Path(named).is_file() and not commit_of(named):
         raise Failure(f'--beside: "{named}" is neither a built quorate nor a commit')
     other = program_of(named)
     title = Path(named).name
     bench.need_disk(written_bytes(bench.options.seconds * bench.options.rounds * len(BUILDS_CLIENTS), VALUE_BYTES), 2 * len(NODES))
-    found = in_turn(bench, {title: {"binary": other}, "this program": {}}, BUILDS_KINDS, list(BUILDS_CLIENTS))
+    found = measure_alternating(bench, {title: {"binary": other}, "this program": {}}, BUILDS_KINDS, list(BUILDS_CLIENTS))
     one = {kind: [report.figure(median(results, "rate")) for results in found[kind, 1].values()] for kind in BUILDS_KINDS}
     alone = ", ".join(f"{before} and {now} {kind}s/s" for kind, (before, now) in one.items())
     return section(bench, found, f"this program instead of {title}", f"both under the load generator of this one; with one client {alone}")

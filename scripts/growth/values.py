@@ -1,4 +1,4 @@
-"""The section of bench-growth that puts and gets larger and larger values, beside etcd. No script of its own."""
+"""The section of bench-growth that puts and gets larger and larger values, for Quorate and etcd."""
 
 from typing import Any
 
@@ -20,14 +20,14 @@ from growth import (
     written_bytes,
 )
 
-# What reads comes first: what writes leaves work behind.
+# Reads run first, because writes leave background work behind.
 KINDS = ("get", "put")
 # From this size on there are fewer clients.
 LARGE_BYTES, LARGE_CLIENTS = 512 << 10, 16
-# What is shown of each kind of work, as Quorate's : etcd's.
+# The columns for each kind of load. A cell reads "Quorate : etcd".
 SHOWN = (("rate", "{}s/s"), ("p99_ms", "p99 ms"), ("cpu_us", "CPU µs"))
 
-# The results of one round, by kind of work.
+# The results of one round, by kind of load.
 Round = dict[str, dict[str, Any]]
 
 
@@ -35,12 +35,12 @@ def clients_for(size: int) -> int:
     return LARGE_CLIENTS if size >= LARGE_BYTES else int(CLIENTS)
 
 
-def of_quorate(bench: Bench, size: int) -> Round:
+def measure_quorate(bench: Bench, size: int) -> Round:
     with bench.cluster(keys_for(size), size) as (quorate, processes):
         return {kind: processes.costed(bench.cell, quorate, kind, keys_for(size), size, clients_for(size)) for kind in KINDS}
 
 
-def of_etcd(bench: Bench, size: int) -> Round:
+def measure_etcd(bench: Bench, size: int) -> Round:
     etcd = Etcd(bench.options.etcd, bench.options.etcd_load)
     with Processes(bench.folder) as processes:
         etcd.start(processes)
@@ -52,7 +52,7 @@ def of_etcd(bench: Bench, size: int) -> Round:
     return found
 
 
-SYSTEMS = {"Quorate": (of_quorate, plot.BLUE), "etcd": (of_etcd, plot.RED)}
+SYSTEMS = {"Quorate": (measure_quorate, plot.BLUE), "etcd": (measure_etcd, plot.RED)}
 
 
 def values(bench: Bench) -> Section:
@@ -66,11 +66,11 @@ def values(bench: Bench) -> Section:
             for name in list(SYSTEMS)[:: -1 if number % 2 else 1]:
                 found[size][name].append(SYSTEMS[name][0](bench, size))
 
-    def middle(size: int, name: str, kind: str, field: str) -> float:
+    def median_of(size: int, name: str, kind: str, field: str) -> float:
         return float(median([one[kind] for one in found[size][name]], field))
 
     def cell(size: int, kind: str, field: str) -> str:
-        ours, theirs = (middle(size, name, kind, field) for name in SYSTEMS)
+        ours, theirs = (median_of(size, name, kind, field) for name in SYSTEMS)
         return f"{report.figure(ours)} : {report.figure(theirs)}" + (f" = **{ours / theirs:.2f}**" if field == "rate" and theirs else "")
 
     columns = [(kind, field, title.format(kind)) for kind in KINDS[::-1] for field, title in SHOWN] + [("put", "memory_mib", "memory MiB")]
@@ -78,7 +78,7 @@ def values(bench: Bench) -> Section:
     axis = {"x_label": "value", "x_log": True, "x_ticks": [[size, size_name(size)] for size in sizes], "y_label": "MB/s", "y_log": True}
     panels = []
     for kind in KINDS[::-1]:
-        series = [line(name, sizes, [middle(size, name, kind, "rate") * size / 1e6 for size in sizes], color) for name, (_, color) in SYSTEMS.items()]
+        series = [line(name, sizes, [median_of(size, name, kind, "rate") * size / 1e6 for size in sizes], color) for name, (_, color) in SYSTEMS.items()]
         panels.append(axis | {"title": f"{kind.title()}s", "series": series})
     about = (
         f"{CLIENTS} clients, {LARGE_CLIENTS} from {size_name(LARGE_BYTES)} on; median of {options.rounds} rounds of {options.seconds:g} s in turn with "

@@ -22,7 +22,7 @@ class Response:
         self.status = int(first.split()[1])
         self.headers = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
         self.is_chunked = self.headers.get("transfer-encoding") == "chunked"
-        # Of the body, or of the current chunk.
+        # The unread bytes of the body, or of the current chunk.
         self.left = int(self.headers.get("content-length", 0))
         self.has_ended = False
         self.buffer = bytearray()

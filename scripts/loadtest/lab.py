@@ -34,7 +34,7 @@ from loadtest.requests import HTTP_LIMITS, MIB, Get, Keys, Put, Record, Watch
 
 # `--rtt` sets the election timeout: 0.5 to 1 s by default, and 1 to 2 s in the short setting, which is for unoptimized builds.
 RTT_MS, SHORT_RTT_MS = 10, 100
-# Of the leases that the monitor keeps alive.
+# The TTL of the leases that the monitor keeps alive.
 TTL_SECONDS, SHORT_TTL_SECONDS = 5, 20
 LOAD_SECONDS_MAX, SHORT_LOAD_SECONDS_MAX = 900, 180
 FILL_WRITERS = 2
@@ -55,7 +55,7 @@ class Settings:
 
 
 class Lab:
-    """What a load works with."""
+    """The cluster, the clients and the monitor of one load."""
 
     def __init__(self, cluster: Cluster, settings: Settings, stack: contextlib.AsyncExitStack) -> None:
         self.cluster, self.settings, self.is_short, self.stack = cluster, settings, settings.is_short, stack
@@ -121,7 +121,7 @@ class Lab:
         return [Finding(Check.EXIT, f"{name} exited with {child.returncode}") for name, child in children if child.poll() is not None]
 
     async def elections(self) -> list[Finding]:
-        """Terms only rise, so one look at the end finds every election."""
+        """Terms only rise, so one check at the end finds every election."""
         for member in self.cluster.members:
             with contextlib.suppress(*LOAD_ERRORS):
                 async with asyncio.timeout(DEADLINE_SECONDS):

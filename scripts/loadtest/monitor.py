@@ -96,7 +96,7 @@ class Probes:
         self.seen.leases.append(self.lease)
 
     async def pause(self, seconds: float) -> bool:
-        """Whether to go on."""
+        """Sleeps, and returns whether the monitor is still running."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.stopping.wait(), seconds)
         return not self.stopping.is_set()
@@ -193,7 +193,7 @@ def main(pipe: Connection, task: Task) -> None:
 
 
 class Monitor:
-    """The process. It observes from its creation until `finish`."""
+    """The monitor's process. It observes from its creation until `finish`."""
 
     def __init__(self, task: Task) -> None:
         context = multiprocessing.get_context("spawn")

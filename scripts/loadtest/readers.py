@@ -36,16 +36,16 @@ from loadtest.requests import (
 )
 
 LARGE_VALUE_BYTES, TRANSACTIONS, GETS = 1_400_000, 300, 8
-# A member that has begun no further response for this long is taken to wait for its readers.
+# A member that has begun no further response for this long is assumed to be waiting for its readers.
 QUIET_SECONDS = 1.5
 POLL_SECONDS = 0.05
-# Of the responses that were held, so many are read to their end. The others are canceled.
+# Of the responses that were held, this many are read to their end. The others are canceled.
 CHECKED_RESPONSES = 4
 # A record with a key of 12 bytes and a value of 16, in the gateway's JSON.
 SMALL_VALUE_BYTES, SMALL_JSON_BYTES = 16, 120
 # A watch stream begins with a small message, which is not yet the response that a reader holds.
 WATCH_CREATED_BYTES_MAX = 1_000
-# Those of a load of the gateway, with the monitor's.
+# The connections of a gateway load, including the monitor's.
 GATEWAY_CONNECTIONS = 24
 
 # Sends a request, reads its response at a pace, and checks it.

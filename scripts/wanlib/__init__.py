@@ -1,1 +1,1 @@
-"""The measurements of scripts/wan: the comparison with etcd, and the count of elections. No script of its own."""
+"""The measurements of scripts/wan: the comparison with etcd, and the count of elections."""

@@ -1,4 +1,4 @@
-"""The gRPC clients of scripts/wan --stress: many leases, many watches, and a large put. No script of its own.
+"""The gRPC clients of scripts/wan --stress: many leases, many watches, and a large put.
 
 Each runs in a process of its own, so that it does not hold up the thread that delays packets.
 """

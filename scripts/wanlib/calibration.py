@@ -1,4 +1,4 @@
-"""Checks that the proxies delay data, new connections and closes as a network does. No script of its own."""
+"""Checks that the proxies delay data, new connections and closes as a network does."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""Clients with one connection and one request at a time, over HTTP and gRPC. No script of its own."""
+"""Clients with one connection and one request at a time, over HTTP and gRPC."""
 
 import base64
 import http.client

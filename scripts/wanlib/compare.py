@@ -1,4 +1,4 @@
-"""scripts/wan --compare: latency and failover of etcd and Quorate in one run, against the goals. No script of its own."""
+"""scripts/wan --compare: latency and failover of etcd and Quorate in one run, against the goals."""
 
 import contextlib
 import dataclasses

@@ -1,4 +1,4 @@
-"""Measures how long writes still fail after a network cut has healed. No script of its own."""
+"""Measures how long writes still fail after a network cut has healed."""
 
 import contextlib
 import dataclasses

@@ -1,4 +1,4 @@
-"""scripts/wan --elections: counts elections under full load on a network that loses packets. No script of its own."""
+"""scripts/wan --elections: counts elections under full load on a network that loses packets."""
 
 import contextlib
 import dataclasses
@@ -92,7 +92,7 @@ def under_load(cluster: Cluster, seconds: float, elections: Elections) -> dict[s
 
 
 def start(store: QuorateStore, plan: Plan, stack: contextlib.ExitStack) -> tuple[Cluster, LossyNetwork | None]:
-    """A cluster that elected its leader before the loss began. It has no network of its own if proxies stand in."""
+    """A cluster that elected its leader before the loss began. The network is None if proxies simulate the loss."""
     members, folder = members_of(plan.zones), plan.folder / ("read-leases" if store.read_leases else "default")
     try:
         network = stack.enter_context(lossy_network(members, plan.rtt_ms))

@@ -1,4 +1,4 @@
-"""Measures how long no write succeeds after the leader is killed or frozen. No script of its own.
+"""Measures how long no write succeeds after the leader is killed or frozen.
 
 One client serves for both stores. It starts a put at a fixed interval, at the surviving members in turn, without waiting for
 earlier ones. A put that is stuck at the old leader therefore delays nothing, and the timeout is not what is measured.

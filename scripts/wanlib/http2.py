@@ -1,6 +1,6 @@
 """An HTTP/2 client for asyncio that lets its caller decide how frames are sent and how fast they are read.
 
-No script of its own. gRPC libraries merge small messages into one frame and read ahead, which hides the loads that matter here.
+gRPC libraries merge small messages into one frame and read ahead, which hides the loads that matter here.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A network of namespaces that really loses packets, so that TCP retransmits and slows down. No script of its own.
+"""A network of namespaces that really loses packets, so that TCP retransmits and slows down.
 
 nftables drops the packets. Many kernels lack netem, so the delay comes from a thread that holds back IP packets between TUN
 devices. Clients reach the members without loss or delay.

@@ -1,4 +1,4 @@
-"""The options of scripts/wan --compare, --stress and --elections. No script of its own."""
+"""The options of scripts/wan --compare, --stress and --elections."""
 
 import argparse
 import sys
@@ -17,7 +17,7 @@ CUT_SECONDS_MAX = 600
 KINDS = compare.OPERATIONS + compare.FAULTS
 STRESS_KINDS = tuple(stress.MEASUREMENTS)
 READ_LEASES = {"off": [False], "on": [True], "both": [False, True]}
-# The options that only some modes take. None is the cluster for trying out, with or without --check.
+# The options that only some modes take. None is the default mode, a demo cluster, with or without --check.
 MODES_OF: dict[str, tuple[str | None, ...]] = {
     **dict.fromkeys(("only", "samples", "etcd", "require"), ("compare", "stress")),
     **dict.fromkeys(("check", "jitter", "namespaces"), (None,)),

@@ -1,4 +1,4 @@
-"""The Python packages of the gRPC client, installed from PyPI into target/ on first use. No script of its own."""
+"""The Python packages of the gRPC client, installed from PyPI into target/ on first use."""
 
 import fcntl
 import functools

@@ -1,4 +1,4 @@
-"""Calls of etcd's gRPC API for asyncio, with the message types that Quorate is built from. No script of its own."""
+"""Calls of etcd's gRPC API for asyncio, with the message types that Quorate is built from."""
 
 import contextlib
 import functools

@@ -1,4 +1,4 @@
-"""A cluster of etcd or Quorate whose zones are a round trip apart. No script of its own."""
+"""A cluster of etcd or Quorate whose zones are a round trip apart."""
 
 import contextlib
 import dataclasses
@@ -27,9 +27,9 @@ class Member:
     name: str
     zone: str
     host: str
-    # The port at which the other members call it.
+    # The port that the other members connect to.
     advertised_port: int = PROXY_PORT
-    # What its command is put behind, to run in a network namespace.
+    # The command prefix that runs the member in a network namespace.
     prefix: Sequence[str] = ()
 
     @property

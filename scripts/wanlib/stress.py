@@ -1,4 +1,4 @@
-"""scripts/wan --stress: many leases and watches, a large put and network cuts, for etcd and Quorate in one run. No script of its own."""
+"""scripts/wan --stress: many leases and watches, a large put and network cuts, for etcd and Quorate in one run."""
 
 import asyncio
 import contextlib

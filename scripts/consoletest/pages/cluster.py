@@ -256,7 +256,7 @@ def no_quorum(console: Console) -> None:
         page = console.open(node="n1")
         expect(page.locator(".alarm").filter(has_text="quorum_lost")).to_be_visible()
         expect(page.locator(".loading")).to_have_count(0)
-        # The picture stands still while the cluster recovers for the next view.
+        # Freezes the page for its screenshot, while the cluster recovers for the next view.
         page.evaluate("() => Object.defineProperty(document, 'hidden', { value: true })")
         page.route("**/v1/**", lambda _route: None)
     finally:

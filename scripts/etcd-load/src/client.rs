@@ -64,7 +64,7 @@ impl Client {
         Ok(())
     }
 
-    /// Runs until `end`. What ends before `begin` is not counted.
+    /// Runs until `end`. Requests that finish before `begin` are not counted.
     pub(crate) async fn run(mut self, begin: Instant, end: Instant, tally: Rc<RefCell<Tally>>) {
         let Options { kind, keys, batch, passes, clients, rate, .. } = self.options;
         let batches = (0..passes).flat_map(|_| (0..keys).step_by(batch as usize));

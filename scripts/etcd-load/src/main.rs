@@ -28,7 +28,7 @@ use watch::Watchers;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The longest latency that is told apart, in microseconds.
+/// The histogram's upper bound, in microseconds.
 const LATENCY_MICROS_MAX: u64 = 60_000_000;
 /// How long requests in flight at the end are waited for.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ const DRAIN: Duration = Duration::from_secs(10);
 /// Closed-loop load through etcd's gRPC API.
 #[derive(Parser, Clone)]
 struct Options {
-    /// What to do.
+    /// The kind of load.
     kind: Kind,
     /// Members, `host:port`; clients are spread over them.
     #[arg(long, value_delimiter = ',', required = true)]
@@ -50,13 +50,13 @@ struct Options {
     /// Threads of this program.
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// How long is measured.
+    /// How long the measurement lasts.
     #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// How long the load runs before.
+    /// How long the load runs before the measurement starts.
     #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
     warmup: Duration,
-    /// Keys, drawn evenly.
+    /// The number of keys, chosen uniformly at random.
     #[arg(long, default_value_t = 20_000)]
     keys: u32,
     /// Bytes in a value.
@@ -65,10 +65,10 @@ struct Options {
     /// How often `fill` writes every key.
     #[arg(long, default_value_t = 1)]
     passes: u32,
-    /// Keys that `fill` writes in one transaction; members take 128 as a rule.
+    /// Keys that `fill` writes in one transaction; etcd's default limit is 128.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     batch: u32,
-    /// Requests per second of all clients together; as fast as responses come without it.
+    /// Requests per second of all clients together; unlimited by default.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Watchers of the `watch` load.
@@ -84,13 +84,13 @@ struct Options {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Kind {
-    /// Every key, so that reads find something.
+    /// Writes every key, so that reads find something.
     Fill,
     /// Writes.
     Put,
     /// Linearizable reads.
     Get,
-    /// Reads of whatever the member has.
+    /// Serializable reads, which may be stale.
     Stale,
     /// One write to nine linearizable reads.
     Mixed,

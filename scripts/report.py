@@ -25,6 +25,8 @@ BESIDE = {"put": 3, "get": 3, "mixed": 2}
 APPEND_BYTES = 4096
 APPEND_SECONDS = 2
 APPEND_WRITERS = (1, 3)
+# Throughput varies by this share between runs, so a smaller change is not a result.
+NOISE = 0.2
 
 
 def filesystem_of(folder):
@@ -154,6 +156,19 @@ def figure(value):
             return f"{value:,.{digits}f}"
 
 
+def change(ratio):
+    """A ratio of two throughputs as a change in percent, unless it is within the noise."""
+    return "≈" if round(abs(ratio - 1), 2) < NOISE else f"{100 * (ratio - 1):+.0f} %"
+
+
+def rate_change(without, with_it):
+    """The change between two formatted rates. A median of per-round ratios, as in "9,651 (86 %)", takes precedence."""
+    if paired := re.search(r"\((\d+) %\)", str(with_it)):
+        return change(int(paired[1]) / 100)
+    before, after = (float(str(rate).split()[0].replace(",", "").replace("–", "0")) for rate in (without, with_it))
+    return change(after / before) if before and with_it != "–" else "–"
+
+
 def spread(values):
     """Least and greatest."""
     return f"{figure(min(values))}–{figure(max(values))}"
@@ -206,10 +221,10 @@ def beside(rows):
     """
     things = {}
     for thing, work, rate, p99, rate_with, p99_with, longest in rows:
-        things.setdefault(thing, {})[work] = [f"{rate} → {rate_with}", f"{p99} → {p99_with}", longest]
+        things.setdefault(thing, {})[work] = [rate_change(rate, rate_with), f"{p99} → {p99_with}", longest]
     head, lines = ["without → with"], [[thing] for thing in things]
     for work, count in BESIDE.items():
-        head += [f"{work}: /s", "p99 ms", "longest ms"][:count]
+        head += [f"{work}: throughput", "p99 ms", "longest ms"][:count]
         for line, found in zip(lines, things.values()):
             line += found.get(work, ["–"] * 3)[:count]
     return head, lines

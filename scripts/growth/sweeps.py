@@ -42,10 +42,10 @@ def clients(bench):
             row = [f"{count:,}"]
             for kind, results in by_kind.items():
                 results.append(bench.cell(quorate, kind, EMPTY_KEYS, clients=count))
-                row += [report.figure(results[-1][field]) for field in ("rate", "p99_ms")]
+                row += [f"{results[-1]['rate'] / results[0]['rate']:.1f}", report.figure(results[-1]["p99_ms"])]
             rows.append(row)
     figure = sweep_figure("growth-clients.svg", "By clients", counts, [f"{count:,}" for count in counts], "clients", by_kind)
-    head = ["clients", *(cell for kind in KINDS for cell in (f"{kind}: /s", "p99 ms"))]
+    head = ["clients", *(cell for kind in KINDS for cell in (f"{kind}: × first row", "p99 ms"))]
     about = f"{VALUE_BYTES}-byte values, {EMPTY_KEYS:,} keys"
     return Section(about, report.table(head, rows), [figure], {"counts": counts, "by_kind": by_kind})
 

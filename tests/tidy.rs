@@ -16,6 +16,7 @@ mod surface;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, mpsc};
 
 use proc_macro2::{Delimiter, LineColumn, TokenStream, TokenTree};
 use syn::visit::{self, Visit};
@@ -771,6 +772,26 @@ fn sources() -> Vec<Source> {
     sources
 }
 
+/// Runs `check` on the thread that holds the parsed sources. Parsing takes seconds, and syntax trees are not `Send`.
+fn with_sources<T: Send + 'static>(check: impl FnOnce(&[Source]) -> T + Send + 'static) -> T {
+    type Job = Box<dyn FnOnce(&[Source]) + Send>;
+    static JOBS: LazyLock<mpsc::Sender<Job>> = LazyLock::new(|| {
+        let (sender, jobs) = mpsc::channel::<Job>();
+        std::thread::spawn(move || {
+            let sources = sources();
+            jobs.into_iter().for_each(|job| job(&sources));
+        });
+        sender
+    });
+    let (sender, result) = mpsc::channel();
+    let _ = JOBS.send(Box::new(move |sources| drop(sender.send(check(sources)))));
+    result.recv().expect("parsing or a rule has panicked; see the first failure")
+}
+
+fn assert_holds(rule: fn(&Source) -> Vec<Finding>) {
+    assert_clean(with_sources(move |sources| sources.iter().flat_map(rule).collect::<Vec<_>>()));
+}
+
 fn assert_clean(findings: impl IntoIterator<Item = Finding>) {
     let findings: Vec<String> = findings.into_iter().map(|finding| finding.to_string()).collect();
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
@@ -778,47 +799,47 @@ fn assert_clean(findings: impl IntoIterator<Item = Finding>) {
 
 #[test]
 fn modules_use_only_the_modules_below_them() {
-    assert_clean(sources().iter().flat_map(layers));
+    assert_holds(layers);
 }
 
 #[test]
 fn a_crate_that_belongs_to_a_module_is_named_nowhere_else() {
-    assert_clean(sources().iter().flat_map(crates));
+    assert_holds(crates);
 }
 
 #[test]
 fn the_http_front_end_never_uses_the_node() {
-    assert_clean(sources().iter().flat_map(front_ends));
+    assert_holds(front_ends);
 }
 
 #[test]
 fn the_state_machine_mentions_nothing_that_differs_between_replicas() {
-    assert_clean(sources().iter().flat_map(determinism));
+    assert_holds(determinism);
 }
 
 #[test]
 fn the_state_machine_decides_on_every_operation() {
-    assert_clean(sources().iter().flat_map(exhaustiveness));
+    assert_holds(exhaustiveness);
 }
 
 #[test]
 fn files_and_functions_are_short_and_tests_are_named_for_a_behaviour() {
-    assert_clean(sources().iter().flat_map(sizes_and_names));
+    assert_holds(sizes_and_names);
 }
 
 #[test]
 fn every_file_opens_with_what_it_is() {
-    assert_clean(sources().iter().flat_map(headers));
+    assert_holds(headers);
 }
 
 #[test]
 fn every_process_test_is_registered_with_its_harness() {
-    assert_clean(sources().iter().flat_map(unregistered_tests));
+    assert_holds(unregistered_tests);
 }
 
 #[test]
 fn nothing_is_left_half_done() {
-    assert_clean(sources().iter().flat_map(leftovers));
+    assert_holds(leftovers);
     assert_clean(texts().iter().flat_map(|(path, contents)| text(path, contents)));
 }
 

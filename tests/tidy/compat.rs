@@ -59,8 +59,7 @@ fn not_deprecated(sources: &[Source]) -> Vec<Finding> {
 
 #[test]
 fn the_items_of_earlier_releases_are_deprecated_and_unused() {
-    let sources = crate::sources();
-    crate::assert_clean(uses(&sources).into_iter().chain(not_deprecated(&sources)));
+    crate::assert_clean([uses, not_deprecated].into_iter().flat_map(crate::with_sources));
 }
 
 #[test]

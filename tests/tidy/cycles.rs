@@ -76,7 +76,7 @@ fn cycles(sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn no_import_cycle_appears_or_grows() {
-    let found = cycles(&crate::sources());
+    let found = crate::with_sources(cycles);
     assert!(found == KNOWN_CYCLES, "cut a new cycle, or remove an old one from KNOWN_CYCLES. Found: {found:#?}");
 }
 

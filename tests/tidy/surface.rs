@@ -132,7 +132,7 @@ fn surface(sources: &[Source]) -> BTreeSet<String> {
 
 #[test]
 fn the_public_names_are_those_in_the_list() {
-    let (found, path) = (surface(&crate::sources()), crate::root().join(LIST));
+    let (found, path) = (crate::with_sources(surface), crate::root().join(LIST));
     let listed: BTreeSet<String> = fs::read_to_string(&path).unwrap().lines().map(str::to_owned).collect();
     let (removed, added): (Vec<_>, Vec<_>) = (listed.difference(&found).collect(), found.difference(&listed).collect());
     assert!(

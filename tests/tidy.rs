@@ -25,7 +25,7 @@ use syn::visit::{self, Visit};
 struct Module {
     name: &'static str,
     may_use: &'static [&'static str],
-    /// In path form (`tokio_util::codec`); together with the other modules that list the same.
+    /// As paths, such as `tokio_util::codec`. Several modules can share a crate.
     crates: &'static [&'static str],
 }
 
@@ -251,7 +251,7 @@ const MODULES: &[Module] = &[
     Module { name: "lib", may_use: &["*"], crates: &[] },
 ];
 
-/// What `state/` may not mention: all of it differs between replicas, or between two runs of one. In path form.
+/// The paths that `state/` may not use, because their results differ between replicas or runs.
 const BANNED_IN_STATE: &[&str] = &[
     "HashMap",
     "HashSet",
@@ -268,10 +268,10 @@ const BANNED_IN_STATE: &[&str] = &[
     "RandomState",
 ];
 
-/// Enums of which every variant must be decided on in `state/`: no `_ =>` in a match over them.
+/// The enums that `state/` must match without a catch-all arm.
 const DECIDED_EXHAUSTIVELY: &[&str] = &["Operation", "TxnOp"];
 
-/// What may stand at the top of the repository, besides dotfiles.
+/// The entries allowed at the top of the repository, besides dotfiles.
 const TOP_LEVEL: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
@@ -289,9 +289,9 @@ const TOP_LEVEL: &[&str] = &[
     "quorate-data",
 ];
 
-/// Lines of code in one file, tests apart.
+/// Lines of code in one file, without tests.
 const FILE_CODE_LINES_MAX: usize = 500;
-/// Lines of code in one function, signature and braces included, tests apart.
+/// Lines of code in one function, signature and braces included, without tests.
 const FUNCTION_CODE_LINES_MAX: usize = 70;
 /// Characters in the `//!` header of a file: fewer cannot say what the file is for.
 const HEADER_CHARS_MIN: usize = 40;
@@ -309,16 +309,16 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A path as it stands in the code (`crate::state::Txn` → three segments); a group of imports gives one for each.
+/// A path as written in the code (`crate::state::Txn` → three segments); a group of imports gives one for each.
 struct Mention {
     segments: Vec<String>,
     line: usize,
-    /// How many inline modules it stands in.
+    /// The number of inline modules around the path.
     nesting: usize,
     in_test: bool,
     after_use: bool,
     after_dot: bool,
-    /// What follows: a call without arguments, a macro's `!`.
+    /// Whether a call without arguments follows.
     empty_call: bool,
     bang: bool,
 }
@@ -380,7 +380,7 @@ impl Source {
         self.is_test_file() || self.test_lines.iter().any(|(first, last)| (*first..=*last).contains(&line))
     }
 
-    /// Lines of code, neither blank nor comment, from `first` to `last`, that count.
+    /// Counts the lines from `first` to `last`, without blank lines, comments and tests.
     fn code_lines(&self, first: usize, last: usize) -> usize {
         let lines = self.text.lines().zip(1..).skip(first - 1).take(last + 1 - first);
         let code = lines.filter(|(text, _)| !text.trim().is_empty() && !text.trim_start().starts_with("//"));
@@ -391,7 +391,7 @@ impl Source {
         Finding { file: self.path.clone(), line, what: what.into() }
     }
 
-    /// Collects paths, test spans and what else only tokens tell.
+    /// Collects paths, test spans, float literals and `#[ignore]` attributes.
     fn walk(&mut self, tokens: TokenStream, nesting: usize, in_test: bool) {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
         let (mut at, mut test_item, mut test_from) = (0, false, 0);
@@ -504,7 +504,7 @@ fn layers(source: &Source) -> Vec<Finding> {
         let Some(used) = from_root.first() else { continue };
         let below =
             |path: &&str| path.split("::").zip(0..).all(|(part, at)| from_root.get(at).is_some_and(|s| s == part));
-        // A test may build on whatever lies lower, to make what it needs.
+        // A test may use any lower layer for its setup.
         let lower =
             || MODULES.iter().map(|module| module.name).take_while(|name| *name != own).any(|name| name == used);
         let allowed = used == own
@@ -584,7 +584,7 @@ fn exhaustiveness(source: &Source) -> Vec<Finding> {
                 let line = arm.fat_arrow_token.spans[0].start().line;
                 let catches_all = match &arm.pat {
                     syn::Pat::Wild(_) => true,
-                    // A bare lower-case name binds whatever comes.
+                    // A bare lower-case name matches every value.
                     syn::Pat::Ident(name) => {
                         name.subpat.is_none() && name.ident.to_string().starts_with(char::is_lowercase)
                     }
@@ -605,7 +605,7 @@ fn exhaustiveness(source: &Source) -> Vec<Finding> {
     matches.1
 }
 
-/// Files and functions stay short enough to be read at a sitting; tests are named for a behaviour.
+/// Files and functions stay short; tests are named for a behaviour.
 fn sizes_and_names(source: &Source) -> Vec<Finding> {
     struct Functions<'a>(&'a Source, Vec<Finding>);
     impl Functions<'_> {
@@ -650,7 +650,7 @@ fn sizes_and_names(source: &Source) -> Vec<Finding> {
     functions.1
 }
 
-/// Each file says first what it is.
+/// Each file starts with a header that states its purpose.
 fn headers(source: &Source) -> Vec<Finding> {
     let header: String = source
         .text
@@ -672,7 +672,7 @@ fn unregistered_tests(source: &Source) -> Vec<Finding> {
     lines.filter(|(line, _)| is_test(line)).map(|(_, number)| source.finding(number, what)).collect()
 }
 
-/// Nothing half-done, and no panic that a caller could have been told about instead.
+/// Finds ignored tests, placeholder macros, and `unwrap` in product code.
 fn leftovers(source: &Source) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
         source.ignored.iter().map(|line| source.finding(*line, "ignored test: fix it or remove it")).collect();
@@ -690,7 +690,7 @@ fn leftovers(source: &Source) -> Vec<Finding> {
     findings
 }
 
-/// Words and paths that no file of the tree may hold, whatever its kind. Put together here, so that this file passes.
+/// Words and paths that no file of the tree may contain. They are concatenated here, so that this file passes.
 fn text(path: &str, text: &str) -> Vec<Finding> {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     let machine_paths = ["home", "root", "Users", "work", "farm"].map(|folder| format!("/{folder}/"));
@@ -728,7 +728,7 @@ fn links(root: &Path, path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// Every file below `folder` but what is built, as paths from `root`.
+/// Every file below `folder` except build output, as paths from `root`.
 fn files_below(root: &Path, folder: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut open = vec![root.join(folder)];
@@ -748,9 +748,9 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Path and contents of every text file of the tree; what is no UTF-8 is a fixture and passed over.
+/// Path and contents of every text file of the tree; binary fixtures are skipped.
 fn texts() -> Vec<(String, String)> {
-    // In a second work tree `.git` is a file, and tells where the first one is.
+    // In a second work tree `.git` is a file with the path of the first one.
     let of_the_tree = |path: &PathBuf| path.is_file() && !path.ends_with(".git");
     let top = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path()).filter(of_the_tree);
     let mut paths: Vec<PathBuf> = top.map(|path| path.strip_prefix(root()).unwrap().to_path_buf()).collect();
@@ -818,7 +818,7 @@ fn the_state_machine_mentions_nothing_that_differs_between_replicas() {
 }
 
 #[test]
-fn the_state_machine_decides_on_every_operation() {
+fn the_state_machine_matches_operations_exhaustively() {
     assert_holds(exhaustiveness);
 }
 
@@ -828,7 +828,7 @@ fn files_and_functions_are_short_and_tests_are_named_for_a_behaviour() {
 }
 
 #[test]
-fn every_file_opens_with_what_it_is() {
+fn every_file_starts_with_a_header() {
     assert_holds(headers);
 }
 
@@ -838,19 +838,19 @@ fn every_process_test_is_registered_with_its_harness() {
 }
 
 #[test]
-fn nothing_is_left_half_done() {
+fn there_are_no_placeholders_or_machine_paths() {
     assert_holds(leftovers);
     assert_clean(texts().iter().flat_map(|(path, contents)| text(path, contents)));
 }
 
 #[test]
-fn links_in_the_documents_lead_somewhere() {
+fn relative_links_point_to_existing_files() {
     let documents = texts().into_iter().filter(|(path, _)| path.ends_with(".md"));
     assert_clean(documents.flat_map(|(path, contents)| links(root(), &path, &contents)));
 }
 
 #[test]
-fn tests_that_the_page_on_security_names_are_there() {
+fn the_tests_named_on_the_security_page_exist() {
     let texts = texts();
     let (_, page) =
         texts.iter().find(|(path, _)| path == "docs/operate/security.md").expect("there is a page on security");
@@ -869,14 +869,14 @@ fn tests_that_the_page_on_security_names_are_there() {
 #[test]
 fn the_top_of_the_repository_stays_short() {
     let names = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let strangers: Vec<String> =
+    let unlisted: Vec<String> =
         names.filter(|name| !name.starts_with('.') && !TOP_LEVEL.contains(&name.as_str())).collect();
-    assert!(strangers.is_empty(), "not listed in tests/tidy.rs: {strangers:?}");
+    assert!(unlisted.is_empty(), "not listed in tests/tidy.rs: {unlisted:?}");
 }
 
 /// `cargo install --git` looks for programs in every package of a checkout, and wants to find one.
 #[test]
-fn one_package_alone_has_programs() {
+fn only_one_package_has_binaries() {
     let has_programs = |text: &str| !text.contains("\nautobins = false") || text.contains("\n[[bin]]");
     let manifests = texts().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
     let found: Vec<String> = manifests.filter(|(_, text)| has_programs(text)).map(|(path, _)| path).collect();
@@ -887,7 +887,7 @@ fn one_package_alone_has_programs() {
 mod violations {
     use super::*;
 
-    /// The lines a rule complains of.
+    /// Asserts the lines that a rule reports.
     fn check(rule: fn(&Source) -> Vec<Finding>, path: &str, code: &str, lines: &[usize]) {
         let found: Vec<usize> = rule(&Source::new(path, code)).iter().map(|finding| finding.line).collect();
         assert_eq!(found, lines, "in {path}:\n{code}");

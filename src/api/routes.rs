@@ -375,7 +375,7 @@ mod tests {
             "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"504\"} 0",
             "http_requests_total{route=\"/v1/kv/{key}\",method=\"GET\",status=\"200\"} 2",
             "http_requests_total{route=\"/v1/kv/{key}\",method=\"other\",status=\"405\"} 1",
-            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"0\"} 1",
+            "http_requests_total{route=\"/v1/kv/{key}\",method=\"PUT\",status=\"599\"} 1",
             "http_requests_total{route=\"unknown\",method=\"GET\",status=\"404\"} 1",
             "http_request_duration_seconds_count{route=\"/v1/kv/{key}\"} 4",
         ] {

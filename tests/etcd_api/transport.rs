@@ -241,9 +241,10 @@ async fn below_format_level_9_the_error_says_what_to_do() {
 #[tokio::test]
 async fn a_denied_lock_or_campaign_is_audited_as_a_denial() {
     let node = support::single_node().await;
-    let (http, admin) = (Http::new(&node.url), format!("Bearer {}", enable_auth(&node.url).await));
-    let send = async |method, path, token: &str, body: &'static str| {
-        http.send(method, path, &[("authorization", token)], body).await.text().await.unwrap()
+    let (http, admin) = (http2().build().unwrap(), format!("Bearer {}", enable_auth(&node.url).await));
+    let send = async |method: &str, path: &str, token: &str, body: &'static str| {
+        let request = http.request(method.parse().unwrap(), format!("{}{path}", node.url));
+        request.header("authorization", token).body(body).send().await.unwrap().text().await.unwrap()
     };
     let ada = r#"{"name": "ada", "password": "secret password"}"#;
     send("POST", "/v3/auth/user/add", &admin, ada).await;

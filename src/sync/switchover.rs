@@ -125,7 +125,9 @@ impl SyncRunner {
     async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let reverse = ReverseMirror::new(&self.node, &self.name, declaration).map_err(Interrupt::Failed)?;
         let (source, parts) = (self.connect(declaration).await?, &declaration.data);
-        let newest = self.verify_source(&source, parts, &mirror.progress).await?;
+        // After the commit point, the progress may be ahead of the source: see `complete_switch`.
+        let identity = MirrorProgress { revision: Revision::ZERO, ..mirror.progress.clone() };
+        self.verify_source(&source, parts, &identity).await?;
         let phase = reverse.phase(&source.current_syncs().await?);
         match phase {
             Phase::NameTaken => return Err(Interrupt::Failed(reverse.name_taken())),
@@ -134,6 +136,7 @@ impl SyncRunner {
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
         }
         let mut at = mirror.progress;
+        let newest = self.verify_source(&source, parts, &at).await?;
         // No round gets past a comparison before it is complete.
         self.attempt.has_compared |= at.comparing.is_some();
         self.finish_copy(&source, parts, &at, newest).await?;

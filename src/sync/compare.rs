@@ -132,18 +132,26 @@ impl SyncRunner {
         let remote =
             match source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS as usize), revision.get()).await {
                 // An earlier release can't confirm it.
-                Err(error) if error.code() == Some(Code::BadRequest) => {
-                    source.digest(&remote, part.from.len(), DIGEST_KEYS, read).await.map(|response| response.value)
-                }
-                confirmed => confirmed.map(|response| response.value.reply),
+                Err(error) if error.code() == Some(Code::BadRequest) => source
+                    .digest(&remote, part.from.len(), DIGEST_KEYS, read)
+                    .await
+                    .map(|response| (response.value, None)),
+                confirmed => confirmed.map(|response| (response.value.reply, response.value.confirmed)),
             };
-        let remote = match remote {
+        let (remote, confirmed) = match remote {
             Ok(remote) => remote,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
             // An earlier release has no digests.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),
             Err(error) => return Err(error.into()),
         };
+        if confirmed != Some(true) && comparing.behind.is_none() {
+            tracing::info!(
+                sync = self.name,
+                prefix = part.from,
+                "comparing with one unconfirmed replica of the source"
+            );
+        }
         let last = remote.last.map(|last| without_prefix(&last, &part.from));
         let mut own = range(&part.into, comparing.behind.as_ref())?;
         if let Some(last) = &last {

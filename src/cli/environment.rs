@@ -9,7 +9,8 @@ use std::ffi::OsString;
 use clap::builder::{PathBufValueParser, Resettable, TypedValueParser as _};
 use clap::{Arg, Command, ValueHint};
 
-use crate::config::{bare, paths};
+use crate::codec::secret::unquote;
+use crate::config::paths;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -34,7 +35,7 @@ fn with_normalized_value(mut argument: Arg, variables: &Variables) -> Arg {
         argument = argument.value_parser(PathBufValueParser::new().try_map(paths::expand_home));
     }
     let Some(given) = argument.get_env().and_then(|name| variables.get(name)?.to_str()) else { return argument };
-    let value = if is_path { paths::unquote_unless_exists(given) } else { bare(given) };
+    let value = if is_path { paths::unquote_unless_exists(given) } else { unquote(given) };
     if value == given && !value.is_empty() {
         return argument;
     }

@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) use crate::backup::credentials::read as credentials;
-pub use crate::codec::secret::unquote as bare;
 #[doc(hidden)]
 pub use crate::compat::names::config::*;
 pub use backup::{BackupSettings, Data, Direction, StoreOptions};

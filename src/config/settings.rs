@@ -52,6 +52,7 @@ settings! {
 /// The settings of a node as they were given; `None` was not given.
 #[derive(Debug, Clone, Default, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields)]
+#[group(id = "Settings")]
 pub(crate) struct NodeSettings {
     /// Name of this node, unique in the cluster; required
     ///

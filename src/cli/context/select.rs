@@ -14,7 +14,8 @@ use super::file::{self, Context, Contexts};
 use crate::cli::Failure;
 use crate::cli::connection::Connection;
 use crate::cli::environment::Variables;
-use crate::config::{bare, paths, wait};
+use crate::codec::secret::unquote;
+use crate::config::{paths, wait};
 use crate::types::{InvalidValue, Name, UserName};
 
 /// Where the value of an option came from, in ascending precedence.
@@ -41,7 +42,7 @@ impl Sources {
             let variable = option.get_env().and_then(|name| variables.get(name));
             if matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine) {
                 Source::Flag
-            } else if variable.is_some_and(|value| !bare(&value.to_string_lossy()).is_empty()) {
+            } else if variable.is_some_and(|value| !unquote(&value.to_string_lossy()).is_empty()) {
                 Source::Variable
             } else {
                 Source::Default
@@ -53,7 +54,7 @@ impl Sources {
             file: file::locate(variables),
             context_variable: variables
                 .get(OsStr::new("QUORATE_CONTEXT"))
-                .map(|value| bare(&value.to_string_lossy()).to_owned())
+                .map(|value| unquote(&value.to_string_lossy()).to_owned())
                 .filter(|name| !name.is_empty()),
         }
     }

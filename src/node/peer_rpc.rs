@@ -85,19 +85,11 @@ impl PeerHandler for PeerRouter {
     }
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        // The other message types check the caller themselves, or reveal no data. A removed member must still be able
+        // Raft's messages and these check the caller themselves, or reveal no data. A removed member must still be able
         // to request the member status, because that is how it learns of its removal.
-        let is_for_members = matches!(
+        let is_for_members = !matches!(
             MessageType::of(&request),
-            Some(
-                MessageType::Transfer
-                    | MessageType::Query
-                    | MessageType::Series
-                    | MessageType::Lease
-                    | MessageType::Archive
-                    | MessageType::Verify
-                    | MessageType::Compacted
-            )
+            None | Some(MessageType::Bootstrap | MessageType::View | MessageType::Membership | MessageType::Probe)
         );
         if is_for_members && self.raft.get().is_some_and(|running| running.membership.is_non_member(caller)) {
             tracing::debug!(caller, "refused a message: the caller is no member");

@@ -106,7 +106,10 @@ macro_rules! plain {
             fn try_from(raw: $fields) -> Result<Self, String> {
                 match TxnOp::try_from(raw)? {
                     TxnOp::$variant(plain) => Ok(plain),
-                    _ => Err(concat!("this is more than a plain ", stringify!($type), " has").to_owned()),
+                    _ => {
+                        Err(concat!("the operation has fields that ", stringify!($type), " lacks; parse it as a TxnOp")
+                            .to_owned())
+                    }
                 }
             }
         }

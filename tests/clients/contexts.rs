@@ -192,7 +192,7 @@ fn the_current_context_is_listed_and_ends_with_its_removal() {
 }
 
 #[test]
-fn a_mistake_is_explained_and_changes_nothing() {
+fn an_invalid_context_command_is_explained_and_changes_nothing() {
     let home = Home::new();
     let before = fs::read(home.file()).unwrap();
     for (line, expected) in [

@@ -5,7 +5,7 @@
 //! began.
 //!
 //! ```text
-//! 0xF1 | version (1) | postcard of Recipient, or of MemberReport
+//! 0xF1 | version (1 byte) | postcard of Recipient, or of MemberReport
 //! ```
 //!
 //! The leader's view ([`ViewSource::Leader`]) includes every membership and leadership change that was acknowledged

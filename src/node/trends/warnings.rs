@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_link_is_an_alarm_until_the_member_turns_out_to_have_moved() {
+    fn a_slow_link_is_an_alarm_until_the_member_has_a_new_address() {
         let mut warnings = warnings();
         run(&mut warnings, 15, |_| link("a:1", 1));
         let result = run(&mut warnings, 5, |_| link("a:1", 80));

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_suspension_grows_only_while_slow_commits_recur() {
+    async fn the_suspension_of_early_commit_grows_only_while_slow_commits_recur() {
         let offers = Offers::default();
         for (calm_seconds, suspended_seconds) in [(0, 1), (0, 4), (29, 16), (5, 30), (5, 30), (30, 1)] {
             tokio::time::sleep(Duration::from_secs(calm_seconds)).await;

@@ -14,8 +14,8 @@ fn compare(key: &str, target: Target, op: Comparison, value: Operand) -> Compare
     Compare { key: key.into(), target, op, value }
 }
 
-/// From a recording with paused nodes: an old, unobserved put belongs between two changes. Directly before the second
-/// change is a transaction that read the key, but whose response was lost.
+/// From a recording with paused nodes: an old, unobserved put must be linearized between two writes. Directly before
+/// the second is a transaction that read the key, but whose response was lost.
 #[test]
 fn an_unobserved_put_may_precede_a_transaction_whose_read_result_was_lost() {
     let base = || {

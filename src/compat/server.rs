@@ -155,3 +155,22 @@ impl Server {
         self.step_down().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_old_configuration_and_options_open_a_member() {
+        let dir = tempfile::tempdir().unwrap();
+        let MemberConfig { node, client_addr, peer_addr, .. } =
+            MemberConfig::new("n1", dir.path(), "127.0.0.1:0", "127.0.0.1:0");
+        let api = ApiConfig { value_bytes_max: 7, ..ApiConfig::default() };
+        let audit = Some(AuditConfig { rules: Vec::new(), bytes_max: 1 << 20 });
+        let options = ServerOptions { audit, ..ServerOptions::default() };
+        let server = Server::open_with(options, ServerConfig { node, client_addr, peer_addr, api }).await.unwrap();
+        assert!(server.node().audit_log().is_some());
+        assert_eq!(server.api.config().value_bytes_max, 7);
+        server.stop().await;
+    }
+}

@@ -1,6 +1,6 @@
 //! The configuration of a node: read from flags, the environment and a file, validated as a whole, and then immutable.
 //!
-//! A [`ResolvedConfig`] is always complete and consistent. Each error names the setting and what to do. Problems such as a
+//! A `ResolvedConfig` is always complete and consistent. Each error names the setting and what to do. Problems such as a
 //! port or directory in use are found later, at start-up.
 
 mod advertised;

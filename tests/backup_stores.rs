@@ -31,9 +31,8 @@ use quorate::backup::verify::{Level, Report, VerifyOptions, verify};
 use quorate::backup::{copy, marker};
 use quorate::clock;
 use quorate::state::snapshot::{self, SnapshotMeta};
-use quorate::state::{
-    Batch, Command, LogContent, LogEntry, Operation, Principal, StateConfig, StateMachine, Targets, Txn, TxnOp,
-};
+use quorate::state::command::{Command, Operation};
+use quorate::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Targets, Txn, TxnOp};
 use quorate::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -80,15 +79,11 @@ impl History {
             let value: Vec<u8> = (0..value_bytes).map(|_| rand::random()).collect();
             let key = Key::new(Bytes::from(format!("key-{index}"))).unwrap();
             let put = TxnOp::Put { key, value: value.into(), lease: LeaseId::new(0) };
-            let command = Command {
-                proposed_at: clock::wall(),
-                principal: Principal::Anonymous,
-                request: None,
-                operation: Operation::Txn(Txn { compares: vec![], success: vec![put], failure: vec![] }),
-            };
+            let txn = Txn { compares: vec![], success: vec![put], failure: vec![] };
+            let command = Command::new(clock::wall(), Operation::Txn(txn));
             let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
-            self.machine.apply(position, std::slice::from_ref(&command)).unwrap();
-            self.entries.push(LogEntry { position, content: LogContent::Commands(Batch::encode(&[command])) });
+            self.machine.apply_entry(position, std::slice::from_ref(&command)).unwrap();
+            self.entries.push(LogEntry { position, content: LogContent::Commands(Batch::new(&[command])) });
         }
         self.entries[begin..].to_vec()
     }

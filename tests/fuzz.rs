@@ -38,8 +38,8 @@ fn examples(formats: &[&str]) -> Vec<Vec<u8>> {
 fn fuzzed_batches_round_trip() {
     let formats = ["commands-v1", "commands-v2", "commands-v4", "commands-v5", "commands-v5-users", "mirrors-v1"];
     fuzz::run(examples(&formats), |bytes| {
-        let Ok(commands) = Batch::from(bytes::Bytes::copy_from_slice(bytes)).decode() else { return false };
-        assert_eq!(Batch::encode(&commands).decode(), Ok(commands));
+        let Ok(commands) = Batch::from(bytes::Bytes::copy_from_slice(bytes)).commands() else { return false };
+        assert_eq!(Batch::new(&commands).commands(), Ok(commands));
         true
     });
 }

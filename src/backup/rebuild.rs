@@ -14,9 +14,8 @@ use super::plan::RestorePoint;
 use super::segment::StateMark;
 use super::stage::StageError;
 use crate::state::snapshot::{Draft, SnapshotError, SnapshotReader};
-use crate::state::{
-    self, BatchError, Checkpointer, Command, LoadError, LogContent, LogEntry, StateConfig, StateMachine,
-};
+use crate::state::command::Command;
+use crate::state::{self, BatchError, Checkpointer, LoadError, LogContent, LogEntry, StateConfig, StateMachine};
 use crate::storage::{self, Engine, SledConfig};
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
@@ -313,7 +312,7 @@ fn decoded(step: Step) -> Result<DecodedStep, RebuildError> {
         LogContent::Blank | LogContent::Membership(_) => (Vec::new(), 0),
         LogContent::Commands(batch) => {
             let index = entry.position.index.get();
-            (batch.decode().map_err(|source| RebuildError::Commands { index, source })?, batch.len())
+            (batch.commands().map_err(|source| RebuildError::Commands { index, source })?, batch.len())
         }
     };
     Ok(DecodedStep::Entry(entry.position, commands, bytes))
@@ -423,7 +422,7 @@ impl Replay {
         }
         // One command can make or skip many revisions.
         let RestorePoint::Revision(wanted) = self.target else {
-            machine.apply(position, commands)?;
+            machine.apply_entry(position, commands)?;
             return Ok(commands.len());
         };
         for (done, command) in commands.iter().enumerate() {
@@ -434,14 +433,14 @@ impl Replay {
                 return Ok(done);
             }
             let Some(steps) = command.split_mirror_steps() else {
-                machine.apply(position, std::slice::from_ref(command))?;
+                machine.apply_entry(position, std::slice::from_ref(command))?;
                 continue;
             };
             for step in steps {
                 if self.is_over(machine, position) {
                     return Ok(done);
                 }
-                if machine.apply(position, &[step])?.iter().any(Result::is_err) {
+                if machine.apply_entry(position, &[step])?.iter().any(Result::is_err) {
                     break;
                 }
             }

@@ -288,7 +288,7 @@ mod tests {
         let contents = [
             LogContent::Blank,
             LogContent::Membership(Bytes::from_static(b"members")),
-            LogContent::Commands(Batch::encode(&[])),
+            LogContent::Commands(Batch::new(&[])),
         ];
         (10..).zip(contents).map(|(index, content)| LogEntry { position: position(index), content }).collect()
     }

@@ -10,6 +10,7 @@ mod api;
 mod audit;
 mod backup;
 mod client;
+mod command;
 mod config;
 pub(crate) mod names;
 mod node;

@@ -276,6 +276,7 @@ pub(crate) mod server {
 }
 
 pub(crate) mod state {
+    pub use crate::compat::command::{Command, Operation};
     pub use crate::state::CheckpointWork as Work;
     pub use crate::state::MirrorRejection as MirrorRefusal;
     pub use crate::state::Permission as Right;

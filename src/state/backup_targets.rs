@@ -225,7 +225,8 @@ impl Targets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Operation, Principal, Reply, StateConfig, StateMachine, Txn, TxnOp, load};
+    use crate::state::command::{Command, Operation};
+    use crate::state::{Principal, Reply, StateConfig, StateMachine, Txn, TxnOp, load};
     use crate::storage::MemoryEngine;
     use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -271,10 +272,10 @@ mod tests {
         let position = |index| LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
         let engine = Arc::new(MemoryEngine::new());
         let mut machine = StateMachine::open(engine.clone(), StateConfig::default()).unwrap();
-        machine.apply(position(1), &[command(txn)]).unwrap();
+        machine.apply_entry(position(1), &[command(txn)]).unwrap();
         let before = machine.applied().clone();
         let changes = [add("a", "1"), add("a", "2"), remove("b"), add("b", "3")];
-        let outcomes = machine.apply(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
+        let outcomes = machine.apply_entry(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
         let done = outcomes.iter().map(Result::is_ok).collect::<Vec<_>>();
         assert_eq!((done, &outcomes[0]), (vec![true, false, false, true], &Ok(Reply::Target)));
         let after = machine.applied().clone();

@@ -109,13 +109,13 @@ impl BatchError {
 impl Batch {
     /// Encodes commands.
     #[must_use]
-    pub fn encode(commands: &[Command]) -> Self {
-        Self::encode_sized(commands, 0)
+    pub fn new(commands: &[Command]) -> Self {
+        Self::with_capacity(commands, 0)
     }
 
-    /// Like [`Self::encode`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
+    /// Like [`Self::new`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
     #[must_use]
-    pub fn encode_sized(commands: &[Command], expected_bytes: usize) -> Self {
+    pub(crate) fn with_capacity(commands: &[Command], expected_bytes: usize) -> Self {
         let mut out = Vec::with_capacity(expected_bytes + 64);
         let formats = commands.iter().map(Command::oldest_format);
         let format = formats.max().unwrap_or(BATCH_OF_TXNS);
@@ -130,18 +130,18 @@ impl Batch {
     ///
     /// # Errors
     /// [`BatchError`] if the bytes are not a valid batch, or have a newer format.
-    pub fn decode(&self) -> Result<Vec<Command>, BatchError> {
-        shared::from(&self.0, || self.commands())
+    pub fn commands(&self) -> Result<Vec<Command>, BatchError> {
+        shared::from(&self.0, || self.parse())
     }
 
-    /// Like [`Self::decode`], and returns the locations of long values in the log if the batch's `origin` is known.
+    /// Like [`Self::commands`], and returns the locations of long values in the log if the batch's `origin` is known.
     pub(crate) fn decode_logged(&self, origin: Option<LogOrigin>) -> Result<(Vec<Command>, ValueOrigins), BatchError> {
-        let Some(origin) = origin else { return Ok((self.decode()?, ValueOrigins::default())) };
-        let (commands, found) = shared::with_offsets(&self.0, LINKED_BYTES_MIN, || self.commands());
+        let Some(origin) = origin else { return Ok((self.commands()?, ValueOrigins::default())) };
+        let (commands, found) = shared::with_offsets(&self.0, LINKED_BYTES_MIN, || self.parse());
         Ok((commands?, ValueOrigins::new(&origin, found)))
     }
 
-    fn commands(&self) -> Result<Vec<Command>, BatchError> {
+    fn parse(&self) -> Result<Vec<Command>, BatchError> {
         let commands: Vec<Command> = match self.0.split_first() {
             Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => postcard::from_bytes(body)?,
             Some((&BATCH_OF_KINDS, body)) => decode_kinds(body)?,
@@ -339,9 +339,9 @@ mod tests {
     #[test]
     fn the_bytes_of_batch_format_one_stay_readable() {
         let outcome_bytes = postcard::to_stdvec(&outcomes()).unwrap();
-        let examples = [("batch", Batch::encode(&commands()).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let examples = [("batch", Batch::new(&commands()).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v1", examples);
-        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands()));
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands()));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(outcomes()));
     }
 
@@ -376,9 +376,9 @@ mod tests {
     fn the_bytes_of_batch_format_two_stay_readable() {
         let commands: Vec<Command> = commands().into_iter().chain(target_commands()).collect();
         let outcome_bytes = postcard::to_stdvec(&target_outcomes()).unwrap();
-        let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v2", examples);
-        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(target_outcomes()));
     }
 
@@ -403,9 +403,9 @@ mod tests {
     fn the_bytes_of_batch_format_three_stay_readable() {
         let commands: Vec<Command> = target_commands().into_iter().chain(maintenance_commands()).collect();
         let outcome_bytes = postcard::to_stdvec(&maintenance_outcomes()).unwrap();
-        let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v3", examples);
-        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(maintenance_outcomes()));
     }
 
@@ -508,9 +508,9 @@ mod tests {
     fn the_bytes_of_batch_format_four_stay_readable() {
         let commands: Vec<Command> = maintenance_commands().into_iter().chain(quota_commands()).collect();
         let outcome_bytes = postcard::to_stdvec(&quota_outcomes()).unwrap();
-        let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v4", examples);
-        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
+        assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(quota_outcomes()));
     }
 
@@ -520,18 +520,18 @@ mod tests {
             commands().into_iter().chain(target_commands()).chain(maintenance_commands()).chain(quota_commands());
         let commands: Vec<Command> = older.chain(extended_commands()).chain([expiry()]).collect();
         let outcome_bytes = postcard::to_stdvec(&extended_outcomes()).unwrap();
-        let examples = [("batch", Batch::encode(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
+        let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v5", examples);
         let batch = Batch::from(Bytes::from(stored["batch"].clone()));
         assert_eq!(batch.proposed_at(), Some(commands[0].proposed_at));
-        assert_eq!(batch.decode(), Ok(commands));
+        assert_eq!(batch.commands(), Ok(commands));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(extended_outcomes()));
     }
 
     #[test]
     fn a_command_of_a_newer_program_is_distinguished_from_a_corrupt_one() {
-        let whole = Batch::encode(&extended_commands()).as_bytes().to_vec();
-        let decode = |bytes: Vec<u8>| Batch::from(Bytes::from(bytes)).decode();
+        let whole = Batch::new(&extended_commands()).as_bytes().to_vec();
+        let decode = |bytes: Vec<u8>| Batch::from(Bytes::from(bytes)).commands();
         // Version, number of commands, kind, length.
         assert_eq!(whole[..3], [5, 1, 5]);
         let with = |at: usize, byte: u8| {
@@ -554,24 +554,24 @@ mod tests {
         let mut commands = maintenance_commands();
         let level = Level::new(Level::NEWEST.get() + 1);
         commands[0].operation = Operation::Raise(level);
-        let refused = Batch::encode(&commands).decode().unwrap_err();
+        let refused = Batch::new(&commands).commands().unwrap_err();
         assert_eq!(refused, BatchError::NewerLevel(level));
         assert!(refused.to_string().contains("upgrade it"), "{refused}");
     }
 
     #[test]
     fn a_batch_uses_the_oldest_format_that_can_hold_it() {
-        assert_eq!(Batch::encode(&commands()).as_bytes()[0], 1);
-        assert_eq!(Batch::encode(&[]).as_bytes()[0], 1);
-        assert_eq!(Batch::encode(&target_commands()[..1]).as_bytes()[0], 2);
-        assert_eq!(Batch::encode(&maintenance_commands()[1..]).as_bytes()[0], 3);
-        assert_eq!(Batch::encode(&quota_commands()[..1]).as_bytes()[0], 4);
-        assert_eq!(Batch::encode(&extended_commands()).as_bytes()[0], 5);
+        assert_eq!(Batch::new(&commands()).as_bytes()[0], 1);
+        assert_eq!(Batch::new(&[]).as_bytes()[0], 1);
+        assert_eq!(Batch::new(&target_commands()[..1]).as_bytes()[0], 2);
+        assert_eq!(Batch::new(&maintenance_commands()[1..]).as_bytes()[0], 3);
+        assert_eq!(Batch::new(&quota_commands()[..1]).as_bytes()[0], 4);
+        assert_eq!(Batch::new(&extended_commands()).as_bytes()[0], 5);
     }
 
     #[test]
     fn a_newer_batch_format_is_distinguished_from_invalid_bytes() {
-        let decode = |bytes: &'static [u8]| Batch::from(Bytes::from_static(bytes)).decode();
+        let decode = |bytes: &'static [u8]| Batch::from(Bytes::from_static(bytes)).commands();
         assert_eq!(decode(b"\x06whatever"), Err(BatchError::Newer(6)));
         for bad in [&b""[..], b"\0", b"\x01", b"\x01\x05", b"\x02\x01", b"\x05\x01"] {
             assert!(matches!(decode(bad), Err(BatchError::Malformed(_))), "{bad:?}");

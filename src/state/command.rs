@@ -22,6 +22,7 @@ use crate::types::{InternalRevision, Key, LeaseId, Revision, Selector, Term, Wal
 
 /// One client command, as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Command {
     /// When the leader proposed it, on the leader's clock: the only time the state machine knows. Zero until stamped.
     pub proposed_at: WallTime,
@@ -31,6 +32,14 @@ pub struct Command {
     pub request: Option<RequestId>,
     /// What to do.
     pub operation: Operation,
+}
+
+impl Command {
+    /// An anonymous command without an idempotency key.
+    #[must_use]
+    pub fn new(proposed_at: WallTime, operation: Operation) -> Self {
+        Self { proposed_at, principal: Principal::Anonymous, request: None, operation }
+    }
 }
 
 /// The idempotency key of a request.
@@ -44,6 +53,7 @@ pub struct RequestId {
 
 /// What a command does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Operation {
     /// Atomic reads and writes of keys. A single put or delete is a transaction with one operation.
     Txn(Txn),

@@ -229,11 +229,11 @@ impl StateMachine {
     ///
     /// # Errors
     /// The local disk failed. Drop the machine then, and open the engine again.
-    pub fn apply(&mut self, position: LogPosition, commands: &[Command]) -> Result<Vec<Outcome>, Error> {
+    pub fn apply_entry(&mut self, position: LogPosition, commands: &[Command]) -> Result<Vec<Outcome>, Error> {
         self.apply_logged(position, commands, ValueOrigins::default())
     }
 
-    /// Like [`Self::apply`], with the locations of long values in the log, so that they need not be copied.
+    /// Like [`Self::apply_entry`], with the locations of long values in the log, so that they need not be copied.
     pub(crate) fn apply_logged(
         &mut self,
         position: LogPosition,

@@ -12,7 +12,7 @@ mod browse;
 mod cache;
 mod caller;
 mod checkpoint;
-mod command;
+pub mod command;
 mod compaction;
 mod compare;
 mod config;
@@ -78,7 +78,7 @@ pub(crate) use caller::CLAIM_MAPPINGS_MAX;
 pub use caller::{Credential, Identity, Principal};
 pub use checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use command::{
-    Command, Compare, CompareOperator, CompareTarget, OpReply, Operation, Outcome, Query, Reply, RequestId, SortBy,
+    Compare, CompareOperator, CompareTarget, OpReply, Outcome, Query, Reply, RequestId, SortBy,
     Span, Txn, TxnOp, TxnReply,
 };
 pub use compaction::CompactionReport;

@@ -5,8 +5,8 @@
 //! - That revision is kept, so that mirrors of this cluster find out even if the wrong member never returns.
 //! - Feeds report a gap, because their progress may count the wrong replica's revisions.
 //!
-//! [`Operation`] can't get a variant. So the command is a transaction of the cluster itself, with only a comparison of
-//! a reserved key. Below [`Level::REPLICA_FAULTS`] it changes nothing.
+//! The command is a transaction of the cluster itself, with only a comparison of a reserved key, so every version can
+//! decode it. Below [`Level::REPLICA_FAULTS`] it changes nothing.
 
 use super::caller::Principal;
 use super::command::{Command, Compare, CompareOperator, CompareTarget, Operation, Txn};

@@ -148,7 +148,7 @@ impl Archived {
                     LogContent::Blank => machine.apply_blank(entry.position),
                     LogContent::Membership(members) => machine.apply_membership(entry.position, members),
                     LogContent::Commands(batch) => {
-                        machine.apply(entry.position, &batch.decode().unwrap()).unwrap();
+                        machine.apply_entry(entry.position, &batch.commands().unwrap()).unwrap();
                     }
                 }
             }

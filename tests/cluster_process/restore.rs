@@ -17,9 +17,8 @@ use quorate::backup::transfer::{store_entries, store_snapshot};
 use quorate::backup::{marker, target};
 use quorate::clock;
 use quorate::state::snapshot::{SnapshotMeta, SnapshotReader, inspect};
-use quorate::state::{
-    Batch, Command, LogContent, LogEntry, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp, load,
-};
+use quorate::state::command::{Command, Operation};
+use quorate::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp, load};
 use quorate::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, WallTime};
 use serde_json::Value;
@@ -87,9 +86,9 @@ pub(crate) async fn archive(
         now += 1_000;
         let position = LogPosition { index: previous.index.next(), ..previous };
         let commands = ["first", "second"].map(|which| put(&format!("archived/{entry}/{which}"), WallTime::new(now)));
-        machine.apply(position, &commands).unwrap();
+        machine.apply_entry(position, &commands).unwrap();
         times.insert(position.index.get(), WallTime::new(now));
-        entries.push(LogEntry { position, content: LogContent::Commands(Batch::encode(&commands)) });
+        entries.push(LogEntry { position, content: LogContent::Commands(Batch::new(&commands)) });
         if entries.len() == ENTRIES_PER_SEGMENT {
             let begin = LogPosition { index: entries[0].position.index, ..previous };
             let before = LogPosition { index: LogIndex::new(begin.index.get() - 1), ..begin };
@@ -114,7 +113,7 @@ fn put(key: &str, proposed_at: WallTime) -> Command {
     let key = Key::new(key.to_owned()).unwrap();
     let put = TxnOp::Put { value: key.as_bytes().clone(), key, lease: LeaseId::ZERO };
     let operation = Operation::Txn(Txn { success: vec![put], ..Txn::default() });
-    Command { proposed_at, principal: Principal::Anonymous, request: None, operation }
+    Command::new(proposed_at, operation)
 }
 
 impl LostCluster {

@@ -502,7 +502,7 @@ fn replay_standby(is_leased: bool, target: RestorePoint) -> Result<ReplaySummary
     let entries = operations.into_iter().zip(1..).map(|(operation, index)| {
         let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
         let position = LogPosition { index: LogIndex::new(index), ..LogPosition::default() };
-        Ok(Step::Entry(LogEntry { position, content: LogContent::Commands(Batch::encode(&[command])) }))
+        Ok(Step::Entry(LogEntry { position, content: LogContent::Commands(Batch::new(&[command])) }))
     });
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     replay(&mut machine, entries, target, |_| ())

@@ -17,10 +17,8 @@ use crate::backup::seal::Recipients;
 use crate::backup::segment::StateMark;
 use crate::backup::transfer::{store_entries, store_snapshot};
 use crate::state::snapshot::{self, SnapshotMeta};
-use crate::state::{
-    Batch, Command, Compare, CompareOperator, CompareTarget, LogContent, LogEntry, Operation, Principal, StateConfig,
-    StateMachine, Txn, TxnOp,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, Compare, CompareOperator, CompareTarget, LogContent, LogEntry, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;
 use crate::types::{
     ClusterId, Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Selector, Term, WallTime,
@@ -131,10 +129,10 @@ impl History {
                         })
                         .collect();
                     for command in &stamped {
-                        machine.apply(position, std::slice::from_ref(command)).unwrap();
+                        machine.apply_entry(position, std::slice::from_ref(command)).unwrap();
                         history.commands.push((command.proposed_at, point(&machine, index)));
                     }
-                    LogContent::Commands(Batch::encode(&stamped))
+                    LogContent::Commands(Batch::new(&stamped))
                 }
             };
             match &content {

@@ -19,7 +19,8 @@ use crate::backup::seal::Recipients;
 use crate::backup::segment::StateMark;
 use crate::backup::transfer::{store_entries, store_snapshot};
 use crate::state::snapshot::{self, SnapshotMeta};
-use crate::state::{Batch, Command, LogContent, LogEntry, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, LogContent, LogEntry, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;
 use crate::types::{ClusterId, Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Selector, Term, WallTime};
 
@@ -65,7 +66,7 @@ impl Sample {
                 LogContent::Blank => self.machine.apply_blank(position),
                 LogContent::Membership(bytes) => self.machine.apply_membership(position, bytes.clone()),
                 LogContent::Commands(batch) => {
-                    self.machine.apply(position, &batch.decode().unwrap()).unwrap();
+                    self.machine.apply_entry(position, &batch.commands().unwrap()).unwrap();
                 }
             }
             self.entries.push(LogEntry { position, content });
@@ -80,7 +81,7 @@ impl Sample {
             1 => LogContent::Membership(Bytes::from(format!("members at {index}"))),
             _ => {
                 let commands: Vec<Command> = (0..self.random.random_range(1..4)).map(|_| self.command(index)).collect();
-                LogContent::Commands(Batch::encode(&commands))
+                LogContent::Commands(Batch::new(&commands))
             }
         }
     }

@@ -238,7 +238,7 @@ fn decode_segment(
     }
     while let Some(entry) = reader.next_entry()? {
         if let LogContent::Commands(batch) = &entry.content {
-            batch.decode().map_err(|error| {
+            batch.commands().map_err(|error| {
                 let why = format!("entry {}: {error}", entry.position);
                 if error.is_newer() { DecodeFailure::Newer(why) } else { DecodeFailure::Content(why) }
             })?;

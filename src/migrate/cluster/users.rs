@@ -10,7 +10,8 @@ use crate::migrate::etcd_snapshot::Database;
 use crate::migrate::formats::excerpt;
 use crate::node::ClusterBuilder;
 use crate::service::is_supported_bcrypt;
-use crate::state::{KeyScope, Operation, Permission, UserChange, UserEdit, swap_root_role};
+use crate::state::command::Operation;
+use crate::state::{KeyScope, Permission, UserChange, UserEdit, swap_root_role};
 use crate::types::UserName;
 
 /// The user that etcd requires before authentication can be enabled.

@@ -29,7 +29,8 @@ use crate::clock::{self, Instant};
 use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
 use crate::node::request::WriteError;
-use crate::state::{Operation, TargetChange, Targets};
+use crate::state::command::Operation;
+use crate::state::{TargetChange, Targets};
 
 /// The newest format of a declaration.
 const FORMAT: u32 = 1;

@@ -10,7 +10,8 @@ use crate::node::kv::read::barrier_error;
 use crate::node::kv::submit::Submitter;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::RaftNode;
-use crate::state::{Level, Operation, UserChange, Users};
+use crate::state::command::Operation;
+use crate::state::{Level, UserChange, Users};
 
 impl AuthState {
     /// The users and roles that this node has applied; none while it starts.

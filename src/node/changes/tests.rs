@@ -10,9 +10,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{
-    Change, Command, Level, Operation, Principal, Record, StateConfig, StateMachine, Txn, TxnOp, VersionedRecord,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{Change, Level, Principal, Record, StateConfig, StateMachine, Txn, TxnOp, VersionedRecord};
 use crate::storage::MemoryEngine;
 use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Selector, Term, WallTime};
 
@@ -70,7 +69,7 @@ impl Source {
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(self.index) };
         self.index += 1;
         let command = Command { proposed_at, principal, request: None, operation };
-        self.machine.apply(position, &[command]).unwrap()[0].clone().unwrap();
+        self.machine.apply_entry(position, &[command]).unwrap()[0].clone().unwrap();
         self.applied.send_replace((&*self.machine.publish()).into());
     }
 

@@ -20,7 +20,8 @@ use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::request::WriteError;
 use crate::node::tasks::Tasks;
 use crate::raft::RaftNode;
-use crate::state::{Level, Operation, Rejection};
+use crate::state::command::Operation;
+use crate::state::{Level, Rejection};
 use crate::types::NodeId;
 
 /// The leader raises the level automatically once all members have supported the new one for this long.

@@ -22,7 +22,8 @@ use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
-use crate::state::{Applied, Level, Mirror, Operation, Rejection};
+use crate::state::command::Operation;
+use crate::state::{Applied, Level, Mirror, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
@@ -243,7 +244,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::state::{Command, MirrorChange, Principal, StateConfig, StateMachine, Txn, TxnOp};
+    use crate::state::command::Command;
+    use crate::state::{MirrorChange, Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;
     use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term};
 
@@ -259,7 +261,7 @@ mod tests {
             let proposed_at = WallTime::new(minute * MINUTE);
             let command = Command { proposed_at, principal: Principal::System, request: None, operation };
             let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
-            machine.apply(position, &[command]).unwrap()[0].clone().unwrap();
+            machine.apply_entry(position, &[command]).unwrap()[0].clone().unwrap();
             index += 1;
         };
         apply(0, Operation::Raise(Level::NEWEST));

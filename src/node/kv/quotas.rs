@@ -25,7 +25,8 @@ use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
 use crate::raft::RaftNode;
-use crate::state::{Level, Operation, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
+use crate::state::command::Operation;
+use crate::state::{Level, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
 use crate::types::{KeyRange, Revision};
 
 /// The timeout for committing the counted size.
@@ -305,7 +306,8 @@ impl Collector for QuotaCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Principal, StateConfig, StateMachine, Txn, TxnOp};
+    use crate::state::command::Command;
+    use crate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;
     use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -317,7 +319,7 @@ mod tests {
             let (proposed_at, principal) = (WallTime::ZERO, Principal::System);
             let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
             let command = Command { proposed_at, principal, request: None, operation };
-            machine.apply(position, &[command]).unwrap()[0].clone().unwrap();
+            machine.apply_entry(position, &[command]).unwrap()[0].clone().unwrap();
             index += 1;
             machine.applied().quotas.clone()
         };

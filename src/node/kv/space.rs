@@ -19,7 +19,8 @@ use crate::host;
 use crate::node::cluster::probes::{INTERVAL, Prober};
 use crate::node::request::WriteError;
 use crate::raft::{DiskReport, RaftNode};
-use crate::state::{Command, CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, Operation, TxnOp};
+use crate::state::command::{Command, Operation};
+use crate::state::{CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, TxnOp};
 use crate::types::NodeId;
 
 /// Data takes this multiple of its size: in the log, in the state, and twice in the reserve.

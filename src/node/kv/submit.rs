@@ -18,9 +18,8 @@ use crate::host;
 use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::{ProposeError, RaftNode};
-use crate::state::{
-    Applied, Command, Denial, INLINE_COST_MAX, Level, Operation, Principal, Rejection, Reply, ResponseUsage, StateView,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{Applied, Denial, INLINE_COST_MAX, Level, Principal, Rejection, Reply, ResponseUsage, StateView};
 use crate::storage;
 use crate::types::{Revision, WallTime};
 
@@ -119,7 +118,7 @@ impl Submitter {
     /// Proposes a command without any check.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        let outcome = raft.propose(command, deadline).await.map_err(|error| match error {
+        let outcome = raft.submit(command, deadline).await.map_err(|error| match error {
             ProposeError::NoLeader | ProposeError::NotLeader(_) => WriteError::NoLeader,
             ProposeError::NoQuorum => WriteError::NoQuorum,
             ProposeError::Overloaded => WriteError::Overloaded { retry_after: RETRY_AFTER },

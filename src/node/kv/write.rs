@@ -12,7 +12,8 @@ use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::request::WriteError;
 use crate::raft::RaftNode;
-use crate::state::{Command, Level, Operation, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
+use crate::state::command::{Command, Operation};
+use crate::state::{Level, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
 use crate::types::WallTime;
 
 /// The write path of transactions.

@@ -20,7 +20,8 @@ use super::kv::submit::Submitter;
 use super::request::WriteError;
 use crate::clock::Instant;
 use crate::latest_value;
-use crate::state::{Level, Mirror, MirrorChange, MirrorRejection, Mirrors, Operation, Rejection};
+use crate::state::command::Operation;
+use crate::state::{Level, Mirror, MirrorChange, MirrorRejection, Mirrors, Rejection};
 use crate::types::{Revision, Sink, WallTime};
 
 /// The status of a sync's source, as known to the leader that runs the sync.

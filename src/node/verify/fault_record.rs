@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{DifferenceReport, Verifier};
 use crate::clock;
 use crate::raft::RaftNode;
-use crate::state::Command;
+use crate::state::command::Command;
 use crate::types::Revision;
 
 /// A differing member is asked every second. It counts as gone after this long without an answer.
@@ -35,7 +35,7 @@ impl Verifier {
         let is_reported = returned == self.state().reported_wrong;
         if !is_reported && command.fault_revision(&self.raft.reader().applied()).is_some() {
             let deadline = clock::now() + self.peers.timers.election_max;
-            match Box::pin(self.raft.propose(command, deadline)).await {
+            match Box::pin(self.raft.submit(command, deadline)).await {
                 Ok(_) => self.state().reported_wrong = returned,
                 Err(error) => tracing::debug!(%error, "can't record the fault of a replica yet"),
             }

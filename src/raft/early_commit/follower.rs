@@ -11,7 +11,7 @@ use crate::raft::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::replication::heartbeat::submit_append;
 use crate::raft::replication::messages::FlushNotice;
 use crate::raft::types::{LogId, StoredMembership, Vote};
-use crate::state::{Command, Operation};
+use crate::state::command::{Command, Operation};
 use crate::types::{Member, NodeId};
 
 /// Up to this many voters, the leader and one follower are a quorum.

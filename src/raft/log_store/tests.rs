@@ -89,12 +89,13 @@ async fn openrafts_suite_passes() {
 }
 
 fn enabling_entry() -> Entry {
-    use crate::state::{Batch, Command, Operation, Principal, Token, UserChange};
+    use crate::state::command::{Command, Operation};
+    use crate::state::{Batch, Principal, Token, UserChange};
     let token = Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };
     let operation = Operation::Users(UserChange::TurnOn { id: "0123456789abcdef".into(), token });
     let proposed_at = crate::types::WallTime::ZERO;
     let command = Command { proposed_at, principal: Principal::Anonymous, request: None, operation };
-    Entry { log_id: id(1, 2), payload: Payload::Normal(Batch::encode(&[command])) }
+    Entry { log_id: id(1, 2), payload: Payload::Normal(Batch::new(&[command])) }
 }
 
 #[tokio::test]

@@ -19,7 +19,8 @@ use crate::raft::replication::messages::{ForwardRefusal, LeaderTimes, Request, R
 use crate::raft::replication::network::{Peers, unexpected};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::TypeConfig;
-use crate::state::{Batch, Command, Outcome};
+use crate::state::command::Command;
+use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::{Member, NodeId};
 
@@ -59,7 +60,7 @@ impl RoundSender {
         self.metrics.commands_per_round.observe(commands.len() as f64);
         set_progress(&groups, RoundProgress::Proposed(started));
         // Without a quorum the response may never come. After the last deadline no caller waits for it.
-        let batch = Batch::encode_sized(&commands, bytes_of(&groups));
+        let batch = Batch::with_capacity(&commands, bytes_of(&groups));
         let append = (!forwarded.is_empty()).then(|| self.log.appends.watch(&batch));
         let offer = async { Some(self.early_commit.offer(append?, forwarded).await) };
         let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
@@ -104,7 +105,7 @@ impl RoundSender {
         let timeout = deadline.saturating_duration_since(clock::now());
         let leaders_time = timeout - (timeout / RETURN_TIME_DIVISOR).min(RETURN_TIME_MAX);
         let timeout_ms = u64::try_from(leaders_time.as_millis()).unwrap_or(u64::MAX);
-        let batch = Batch::encode_sized(&commands, bytes_of(&groups));
+        let batch = Batch::with_capacity(&commands, bytes_of(&groups));
         let (encoded, ticket) = (batch.as_bytes().clone(), self.early_commit.ticket(&commands));
         let request = match &ticket {
             Some(ticket) => Request::ForwardWithTicket { commands: encoded, timeout_ms, ticket: ticket.number },
@@ -226,7 +227,8 @@ mod tests {
 
     use super::*;
     use crate::raft::proposer::WaitingBytes;
-    use crate::state::{Operation, Principal, Rejection, Txn};
+    use crate::state::command::Operation;
+    use crate::state::{Principal, Rejection, Txn};
     use crate::types::WallTime;
 
     fn command(txn: Txn) -> Command {

@@ -3,10 +3,8 @@
 //! A command is never underestimated. Future results can only be guessed, so [`outcomes_that_fit`] bounds their actual
 //! size.
 
-use crate::state::{
-    Command, OpReply, Operation, Outcome, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply, TXN_REPLY_BYTES_MAX, Txn,
-    TxnOp,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{OpReply, Outcome, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
 use crate::types::Selector;
 
 /// An upper bound for the bytes of a command, operation or comparison other than its keys, values and names. These are
@@ -202,7 +200,7 @@ mod tests {
             },
         ];
         for command in txns.map(command) {
-            let (counted, taken) = (payload_bytes(&command), Batch::encode(std::slice::from_ref(&command)).len());
+            let (counted, taken) = (payload_bytes(&command), Batch::new(std::slice::from_ref(&command)).len());
             assert!(counted >= taken && counted < taken + 2_000, "{counted} for {taken}");
         }
     }

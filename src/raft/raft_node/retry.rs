@@ -3,7 +3,8 @@
 use super::RaftNode;
 use crate::clock::{self, Instant};
 use crate::raft::proposer::ProposeError;
-use crate::state::{Command, Outcome};
+use crate::state::command::Command;
+use crate::state::Outcome;
 
 impl RaftNode {
     /// Proposes one command, and waits for its outcome until `deadline`. A follower forwards it in one hop. If the
@@ -11,7 +12,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether it was or will be applied.
-    pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn submit(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
         if command.request.is_none() {
             return self.propose_once(command, deadline).await;
         }

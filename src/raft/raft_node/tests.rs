@@ -29,7 +29,8 @@ use crate::raft::proposer::ProposeError;
 use crate::raft::replication::address_book::AddressBook;
 use crate::raft::replication::compression::MessageCompressor;
 use crate::raft::replication::network::Peers;
-use crate::state::{Command, Operation, Outcome, Principal, Txn, TxnOp};
+use crate::state::command::{Command, Operation};
+use crate::state::{Outcome, Principal, Txn, TxnOp};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
 use crate::transport::{BoxFuture, Channel, Transport};
@@ -339,7 +340,7 @@ impl Cluster {
         let deadline = soon(20_000);
         loop {
             self.wait_for_leader(id).await;
-            match self.node(id).propose(put(key, "value"), deadline).await {
+            match self.node(id).submit(put(key, "value"), deadline).await {
                 // After a partition heals, the member may just have learned that it was deposed. The write was not
                 // proposed, so retry.
                 Err(ProposeError::NoQuorum | ProposeError::NoLeader) if clock::now() < deadline => {}

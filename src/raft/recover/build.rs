@@ -225,8 +225,8 @@ fn replay(machine: &mut StateMachine, entry: Entry) -> Result<(), RecoverError> 
             machine.apply_membership(position, encode_membership(&stored));
         }
         EntryPayload::Normal(batch) => {
-            let commands = batch.decode().map_err(|error| unreadable(entry.log_id.index, &error))?;
-            machine.apply(position, &commands)?;
+            let commands = batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))?;
+            machine.apply_entry(position, &commands)?;
         }
     }
     Ok(())

@@ -103,7 +103,7 @@ impl EntryCounter {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => self.membership = Some(membership.clone()),
             EntryPayload::Normal(batch) => {
-                let decoded = batch.decode().map_err(|error| unreadable(entry.log_id.index, &error))?;
+                let decoded = batch.commands().map_err(|error| unreadable(entry.log_id.index, &error))?;
                 commands = decoded.len() as u64;
                 self.last_command_at = decoded.last().map(|command| command.proposed_at).or(self.last_command_at);
             }

@@ -63,7 +63,7 @@ async fn assert_serves(dir: &Path, recovered: &Recovered, last: u64) {
         assert_eq!(found.is_some(), (1..=last).contains(&index), "key-{index}");
         assert!(found.is_none_or(|record| record.meta.mod_revision.get() == index));
     }
-    let outcome = node.propose(put(last + 1, WallTime::ZERO), deadline).await.unwrap();
+    let outcome = node.submit(put(last + 1, WallTime::ZERO), deadline).await.unwrap();
     assert!(outcome.is_ok());
     assert_eq!(node.reader().applied().revision, recovered.revision.next());
     let status = node.status();

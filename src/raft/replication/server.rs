@@ -221,7 +221,7 @@ impl PeerServer {
             return Err(ForwardRefusal::NotLeader(None));
         }
         let commands =
-            Batch::from(commands).decode().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
+            Batch::from(commands).commands().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
         let outcomes = self.proposer.submit_from(origin, commands, false, deadline).await;
         if outcomes.is_ok() && self.state.integrity.is_fenced() {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use super::super::authorize::CLAIM_VALUE_BYTES_MAX;
 use super::super::responses::{RESPONSES_MAX, RETENTION_MS};
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Harness, key, put_op};
 use crate::test_support::golden;
 use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
@@ -602,14 +603,14 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
     let command = |(principal, operation)| Command { proposed_at, principal, request: None, operation };
     let principals = callers.into_iter().chain([Principal::setup(), Principal::System]);
     let commands: Vec<Command> = principals.zip(operations).map(command).collect();
-    let stored = golden::check("commands-v5-callers", [("batch", Batch::encode(&commands).as_bytes().to_vec())]);
+    let stored = golden::check("commands-v5-callers", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
     // Format, number of commands, and a kind that programs before level 9 recognize as newer.
     assert_eq!(stored["batch"][..3], [5, 7, 9]);
     let batch = Batch::from(Bytes::from(stored["batch"].clone()));
-    assert_eq!((batch.proposed_at(), batch.decode()), (Some(proposed_at), Ok(commands.clone())));
+    assert_eq!((batch.proposed_at(), batch.commands()), (Some(proposed_at), Ok(commands.clone())));
     let at_level_eight =
         Command { principal: commands[0].principal.clone().for_level(Level::LINKED_VALUES), ..commands[0].clone() };
-    assert_eq!(Batch::encode(&[at_level_eight]).as_bytes()[0], 1);
+    assert_eq!(Batch::new(&[at_level_eight]).as_bytes()[0], 1);
 }
 
 #[test]

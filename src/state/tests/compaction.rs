@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, delete, hash_of, key, operation, put, records};
 use crate::types::{ClusterId, KeyRange, Revision, Selector, WallTime};
 

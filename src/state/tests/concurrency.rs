@@ -8,6 +8,7 @@ use std::sync::{Arc, Barrier};
 use bytes::Bytes;
 
 use super::super::*;
+use crate::state::command::{Operation};
 use super::harness::{command, hash_of, key, operation, position, put, put_op};
 use crate::storage::{Engine, Error, MemoryEngine, Order, Scan, SledConfig, SledEngine, Values};
 use crate::types::{KeyRange, Revision, Selector};
@@ -103,7 +104,7 @@ fn readers_stay_exact(engine: Arc<dyn Engine>, revisions: u64) {
         for revision in 1..=revisions {
             assert!(machine.wait_for_capacity());
             let success = written_by(revision).map(|of| put_op(name(of), revision.to_string())).to_vec();
-            machine.apply(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
+            machine.apply_entry(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
             machine.publish();
             if revision % 500 == 0 {
                 let pinned = machine.pin();
@@ -169,7 +170,7 @@ fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
             // A third record, so that the writer lets readers in before the revision is complete.
             let short_lived = TxnOp::Delete { selector: Selector::Key(key("a")) };
             let success = vec![put_op(of(revision), "v"), gone, put_op("a", "v"), short_lived];
-            machine.apply(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
+            machine.apply_entry(position(revision as usize), &[command(Txn { success, ..Txn::default() })]).unwrap();
             machine.publish();
         }
         done.store(true, Ordering::Relaxed);
@@ -229,7 +230,7 @@ fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
     let pausing = PausingEngine::new();
     let open = || StateMachine::open(Arc::clone(&pausing) as Arc<dyn Engine>, StateConfig::default()).unwrap();
     let write_and_checkpoint = |machine: &mut StateMachine, index: usize, op: TxnOp| {
-        machine.apply(position(index), &[command(Txn { success: vec![op], ..Txn::default() })]).unwrap();
+        machine.apply_entry(position(index), &[command(Txn { success: vec![op], ..Txn::default() })]).unwrap();
         machine.publish();
         machine.checkpointer().run().unwrap();
     };
@@ -263,7 +264,7 @@ fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
     let mut commands = vec![operation(Operation::Raise(Level::VALUE_FILES)), put("kept", value(0))];
     commands.extend((1..4).map(|round| put("other", value(round))));
     commands.push(operation(Operation::Compact(Revision::new(4))));
-    machine.apply(position(0), &commands).unwrap();
+    machine.apply_entry(position(0), &commands).unwrap();
     machine.publish();
     machine.checkpointer().run().unwrap();
     // Reopen, so that the cache is empty.
@@ -288,7 +289,7 @@ fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
 fn long_values_stay_intact(engine: Arc<dyn Engine>, rounds: u64) {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
     let mut machine = StateMachine::open(Arc::clone(&engine), config).unwrap();
-    machine.apply(position(0), &[operation(Operation::Raise(Level::VALUE_FILES))]).unwrap();
+    machine.apply_entry(position(0), &[operation(Operation::Raise(Level::VALUE_FILES))]).unwrap();
     let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));
     // Some keys change rarely, so their values are the last live ones in their files.
     let of = |revision: u64| name(if revision.is_multiple_of(7) { revision / 7 % KEYS } else { revision % 5 });
@@ -324,7 +325,7 @@ fn long_values_stay_intact(engine: Arc<dyn Engine>, rounds: u64) {
             if revision % 20 == 0 {
                 commands.push(operation(Operation::Compact(Revision::new(revision - 10))));
             }
-            machine.apply(position(revision as usize), &commands).unwrap();
+            machine.apply_entry(position(revision as usize), &commands).unwrap();
             machine.publish();
         }
         done.store(true, Ordering::Relaxed);
@@ -371,7 +372,7 @@ fn changes_are_invisible_until_they_are_published() {
     let reader = machine.reader();
     for index in 0..3 {
         let success = vec![put_op("k", index.to_string())];
-        machine.apply(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
+        machine.apply_entry(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
     }
     // Unpublished changes stay invisible even once they are in the engine.
     machine.checkpointer().run().unwrap();
@@ -403,7 +404,7 @@ fn a_full_overlay_blocks_the_writer_until_a_checkpoint_or_a_close() {
     let mut index = 0;
     while machine.has_capacity() {
         let success = vec![put_op("k", index.to_string())];
-        machine.apply(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
+        machine.apply_entry(position(index), &[command(Txn { success, ..Txn::default() })]).unwrap();
         index += 1;
     }
     assert_eq!(index, 4);
@@ -412,7 +413,7 @@ fn a_full_overlay_blocks_the_writer_until_a_checkpoint_or_a_close() {
     checkpointer.run().unwrap();
     assert!(machine.wait_for_capacity());
     machine
-        .apply(position(9), &[command(Txn { success: vec![put_op("k", vec![0; 2_000])], ..Txn::default() })])
+        .apply_entry(position(9), &[command(Txn { success: vec![put_op("k", vec![0; 2_000])], ..Txn::default() })])
         .unwrap();
     checkpointer.close();
     assert!(!machine.wait_for_capacity());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{
     Entry, Harness, command, declare, declared, delete, forget, key, operation, position, put, put_op, records,
 };
@@ -245,7 +246,7 @@ fn the_marker_reaches_the_engine_alone_and_last() {
     }
     let engine = Arc::new(RecordingEngine(MemoryEngine::new(), parking_lot::Mutex::default()));
     let mut machine = StateMachine::open(Arc::clone(&engine) as Arc<dyn Engine>, StateConfig::default()).unwrap();
-    machine.apply(position(0), &[put("a", "1"), put("b", "2")]).unwrap();
+    machine.apply_entry(position(0), &[put("a", "1"), put("b", "2")]).unwrap();
     machine.checkpointer().run().unwrap();
     // A checkpoint without changes writes nothing.
     machine.checkpointer().run().unwrap();
@@ -313,5 +314,5 @@ fn a_failed_disk_read_is_always_returned_as_an_error() {
     let pinned = harness.machine.pin();
     assert!(pinned.records().last().unwrap().is_err());
     harness.engine.fail(FaultPoint::Read, 1);
-    assert!(harness.machine.apply(position(99), &[put("counter", "x")]).is_err());
+    assert!(harness.machine.apply_entry(position(99), &[put("counter", "x")]).is_err());
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::super::*;
+use crate::state::command::{Operation};
 use super::harness::{Harness, command, key, operation, put, put_op};
 use crate::types::{LeaseId, Revision, Selector};
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use crate::storage::{Engine, Error, MemoryEngine};
 use crate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Selector, Term, WallTime};
 
@@ -106,7 +107,7 @@ impl Harness {
 
     fn apply(machine: &mut StateMachine, log: &[Entry], index: usize) -> Vec<Outcome> {
         match &log[index] {
-            Entry::Commands(commands) => machine.apply(position(index), commands).unwrap(),
+            Entry::Commands(commands) => machine.apply_entry(position(index), commands).unwrap(),
             Entry::Blank => {
                 machine.apply_blank(position(index));
                 Vec::new()

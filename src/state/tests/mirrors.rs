@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::super::internal;
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Harness, delete, key, operation, put, put_op};
 use crate::test_support::golden;
 use crate::types::{ClusterId, KeyRange, LeaseId, Revision, Selector, WallTime};
@@ -326,8 +327,8 @@ fn the_bytes_of_a_redeclared_mirror_stay_readable() {
     let operation = Operation::Mirror(change);
     let proposed_at = WallTime::new(1_700_000_000_000);
     let commands = [Command { proposed_at, principal: Principal::Anonymous, request: None, operation }];
-    let stored = golden::check("mirrors-v2", [("batch", Batch::encode(&commands).as_bytes().to_vec())]);
-    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands.to_vec()));
+    let stored = golden::check("mirrors-v2", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands.to_vec()));
 }
 
 #[test]
@@ -355,12 +356,12 @@ fn the_bytes_of_mirrors_stay_readable() {
         compared: Some(compared),
     };
     let examples = [
-        ("batch", Batch::encode(&commands()).as_bytes().to_vec()),
+        ("batch", Batch::new(&commands()).as_bytes().to_vec()),
         ("outcomes", postcard::to_stdvec(&outcomes).unwrap()),
         ("record", postcard::to_stdvec(&mirror).unwrap()),
     ];
     let stored = golden::check("mirrors-v1", examples);
-    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands()));
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands()));
     assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(outcomes));
     assert_eq!(internal::decode::<Mirror>(&stored["record"]).unwrap(), mirror);
 }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 
 use super::super::rows::PART_BYTES;
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, declared, hash_of, key, operation, records};
 use super::naive::{Leases, Map, Naive, select};
 use crate::storage::{FaultPoint, Order};

@@ -3,6 +3,7 @@
 use super::super::responses::RESPONSE_BYTES_MAX;
 use super::super::txn::KEYS_MAX;
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
 use crate::types::{KeyRange, Revision, Selector, WallTime};
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::super::*;
+use crate::state::command::{Operation};
 use super::harness::{Entry, Harness, command, operation};
 use super::model::{Model, extended_txns, keys, of_level, txns};
 use super::naive::Map;

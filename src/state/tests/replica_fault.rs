@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Harness, operation, put};
 use crate::storage::MemoryEngine;
 use crate::types::Revision;

@@ -13,6 +13,7 @@ use self::commands::Generator;
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
 use super::super::txn_limits::STORABLE_BYTES_MAX;
 use super::super::*;
+use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, operation, position, put, put_op, records};
 use crate::encryption::Keyring;
 use crate::storage::{EncryptedEngine, Engine, MemoryEngine, SledConfig, SledEngine};
@@ -62,7 +63,7 @@ fn run(level: u8, seed: u64, snapshot: &Path) -> (usize, usize) {
     let (mut harness, mut outcomes) = (at_level(level), Vec::new());
     for entry in 1..=ENTRIES {
         let commands = generator.commands(harness.machine.applied());
-        let decoded = Batch::encode(&commands).decode().unwrap();
+        let decoded = Batch::new(&commands).commands().unwrap();
         assert_eq!(decoded, commands);
         outcomes.extend(harness.enter(Entry::Commands(decoded)));
         if entry % CHECKPOINT_EVERY == 0 {
@@ -113,11 +114,11 @@ fn the_engines_on_disk_store_whatever_is_applied() {
         // The longest keys of both key spaces, whatever the seed.
         let request = Some(RequestId { key: "k".repeat(KEY_BYTES_MAX - 1), fingerprint: 1 });
         let longest = [put([0xFF; KEY_BYTES_MAX], "v"), Command { request, ..put("k", "v") }];
-        machine.apply(position(0), &[operation(Operation::Raise(Level::NEWEST))]).unwrap();
-        assert!(machine.apply(position(1), &longest).unwrap().iter().all(Result::is_ok));
+        machine.apply_entry(position(0), &[operation(Operation::Raise(Level::NEWEST))]).unwrap();
+        assert!(machine.apply_entry(position(1), &longest).unwrap().iter().all(Result::is_ok));
         for entry in 2..ENTRIES {
             let commands = generator.commands(machine.applied());
-            machine.apply(position(entry), &commands).unwrap();
+            machine.apply_entry(position(entry), &commands).unwrap();
         }
         machine.publish();
         machine.checkpointer().run().unwrap();

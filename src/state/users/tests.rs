@@ -4,10 +4,8 @@ mod edits;
 
 use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
-use crate::state::{
-    Batch, Command, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Operation, Outcome, Rejection,
-    Reply, StateConfig, StateMachine, Txn, TxnOp, load,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Outcome, Rejection, Reply, StateConfig, StateMachine, Txn, TxnOp, load};
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;
 use crate::types::{Key, LogIndex, LogPosition, NodeId, Selector, Term};
@@ -33,7 +31,7 @@ impl Machine {
         self.index += 1;
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(self.index) };
         let command = Command { proposed_at: self.now, principal, request: None, operation };
-        self.machine.apply(position, &[command]).unwrap().remove(0)
+        self.machine.apply_entry(position, &[command]).unwrap().remove(0)
     }
 
     fn change(&mut self, change: UserChange) -> Result<(), Denial> {
@@ -433,10 +431,10 @@ fn the_bytes_of_changes_of_users_and_of_refusals_stay_readable() {
     .map(Rejection::Denied)
     .into();
     let examples = [
-        ("batch", Batch::encode(&commands).as_bytes().to_vec()),
+        ("batch", Batch::new(&commands).as_bytes().to_vec()),
         ("refusals", postcard::to_stdvec(&refusals).unwrap()),
     ];
     let stored = golden::check("commands-v5-users", examples);
-    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
     assert_eq!(postcard::from_bytes(&stored["refusals"]), Ok(refusals));
 }

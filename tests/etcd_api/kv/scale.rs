@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use quorate::clock;
 use quorate::node::{Consistency, ReadOptions};
-use quorate::state::{Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use quorate::state::command::{Command, Operation};
+use quorate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
 use quorate::storage::MemoryEngine;
 use quorate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 
@@ -116,10 +117,10 @@ fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_
     let put = |number| {
         let put = TxnOp::Put { key: Key::new(name(number)).unwrap(), value: bytes("v"), lease: LeaseId::ZERO };
         let operation = Operation::Txn(Txn { success: vec![put], ..Txn::default() });
-        Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation }
+        Command::new(WallTime::ZERO, operation)
     };
     let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(0) };
-    machine.apply(position, &(0..=KEYS).map(put).collect::<Vec<_>>()).unwrap();
+    machine.apply_entry(position, &(0..=KEYS).map(put).collect::<Vec<_>>()).unwrap();
     machine.publish();
     machine.checkpointer().run().unwrap();
     let view = machine.reader().view_at(Revision::new(KEYS.cast_unsigned())).unwrap();

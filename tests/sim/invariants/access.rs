@@ -9,7 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate::state::{Level, MirrorChange, Operation, TxnOp, UserChange};
+use quorate::state::command::Operation;
+use quorate::state::{Level, MirrorChange, TxnOp, UserChange};
 use quorate::types::Selector;
 
 use super::Violation;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate::node::NodeStatus;
-use quorate::state::{Applied, Command, Operation, Outcome, Quota, QuotaChange, Quotas, Rejection};
+use quorate::state::command::{Command, Operation};
+use quorate::state::{Applied, Outcome, Quota, QuotaChange, Quotas, Rejection};
 use quorate::types::{KeyRange, LogPosition, Term};
 
 use super::Violation;

@@ -11,10 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate::raft::types::Payload;
-use quorate::state::{
-    Command, Level, Mirrors, Operation, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply,
-    VersionedRecord,
-};
+use quorate::state::command::{Command, Operation};
+use quorate::state::{Level, Mirrors, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply, VersionedRecord};
 use quorate::storage::MemoryEngine;
 use quorate::types::{LeaseId, LogPosition, Revision};
 
@@ -95,7 +93,7 @@ impl Reference {
                 Payload::Blank => self.machine.apply_blank(position),
                 Payload::Membership(_) => self.machine.apply_membership(position, Bytes::new()),
                 Payload::Normal(batch) => {
-                    let commands = batch.decode().map_err(|error| Violation::new("log", error.to_string()))?;
+                    let commands = batch.commands().map_err(|error| Violation::new("log", error.to_string()))?;
                     for command in &commands {
                         let reply = self.apply(position, command)?;
                         if let Some(request) = &command.request {
@@ -143,7 +141,7 @@ impl Reference {
             return Ok(None);
         }
         let before = self.machine.applied().revision;
-        let outcomes = self.machine.apply(position, slice::from_ref(command)).map_err(|error| {
+        let outcomes = self.machine.apply_entry(position, slice::from_ref(command)).map_err(|error| {
             // The engine is in memory and has no faults, so the command is the cause.
             let command: String = format!("{:?}", command.operation).chars().take(300).collect();
             Violation::new("no command makes apply fail", format!("entry {}: {error}: {command}", position.index))

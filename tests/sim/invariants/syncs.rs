@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate::state::{Change, MirrorChange, Operation, VersionedRecord};
+use quorate::state::command::Operation;
+use quorate::state::{Change, MirrorChange, VersionedRecord};
 use quorate::types::{KeyRange, Revision};
 use serde_json::Value;
 

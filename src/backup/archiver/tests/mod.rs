@@ -28,9 +28,8 @@ use crate::backup::seal::{Identities, OpenReader, Recipients};
 use crate::backup::segment::{SegmentReader, StateMark};
 use crate::backup::target;
 use crate::state::snapshot::{self, SnapshotMeta};
-use crate::state::{
-    Batch, Command, LogContent, LogEntry, Operation, PinnedState, Principal, StateConfig, StateMachine, Txn, TxnOp,
-};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, LogContent, LogEntry, PinnedState, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;
 use crate::types::{Key, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 
@@ -76,13 +75,13 @@ impl Node {
             let content = match index % 10 {
                 3 => LogContent::Blank,
                 7 => LogContent::Membership(Bytes::from(format!("members of {index}"))),
-                _ => LogContent::Commands(Batch::encode(&[put(index), put(index + 1)])),
+                _ => LogContent::Commands(Batch::new(&[put(index), put(index + 1)])),
             };
             match &content {
                 LogContent::Blank => inner.machine.apply_blank(position),
                 LogContent::Membership(members) => inner.machine.apply_membership(position, members.clone()),
                 LogContent::Commands(batch) => {
-                    inner.machine.apply(position, &batch.decode().unwrap()).unwrap();
+                    inner.machine.apply_entry(position, &batch.commands().unwrap()).unwrap();
                 }
             }
             let applied = inner.machine.publish();

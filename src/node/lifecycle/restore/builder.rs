@@ -16,7 +16,8 @@ use crate::node::datadir::swap::{self, Preparation};
 use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
 use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
 use crate::state::snapshot::Draft;
-use crate::state::{Change, Command, Level, Operation, Outcome, Principal, StateConfig, StateMachine};
+use crate::state::command::{Command, Operation};
+use crate::state::{Change, Level, Outcome, Principal, StateConfig, StateMachine};
 use crate::storage::{self, SledConfig};
 use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, Revision, Term};
 
@@ -81,7 +82,7 @@ impl ClusterBuilder {
         let index = self.machine.applied().position.map_or(LogIndex::new(1), |last| last.index.next());
         let position = LogPosition { term: Term::new(1), leader: FIRST_ID, index };
         let command = Command { proposed_at: clock::wall(), principal: Principal::System, request: None, operation };
-        Ok(self.machine.apply(position, &[command])?.remove(0))
+        Ok(self.machine.apply_entry(position, &[command])?.remove(0))
     }
 
     /// Makes the first write skip every revision that the other store can have reached since `last`.

@@ -80,7 +80,7 @@ async fn the_log_is_kept_until_it_is_archived() {
     let due = 64 * 1024;
     // More than the log normally retains, but less than it may retain for the archive.
     while node.log_bytes() < 3 * due {
-        node.propose(put("key", vec![1; 4_096]), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put("key", vec![1; 4_096]), soon(20_000)).await.unwrap().unwrap();
     }
     until("a snapshot is there", || node.status().snapshot().is_some()).await;
     tokio::time::sleep(Duration::from_millis(1_500)).await;

@@ -119,7 +119,7 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     held.held_peers.send_replace([2, 3].map(address).into());
     let late = tokio::spawn({
         let old = old.clone();
-        async move { old.propose(put("late", "v"), soon(20_000)).await }
+        async move { old.submit(put("late", "v"), soon(20_000)).await }
     });
     until("all members have the entry and have responded", || {
         let last = |id| cluster.node(id).status().last_log_index();

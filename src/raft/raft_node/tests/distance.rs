@@ -27,7 +27,7 @@ async fn start(zones: &[&str], timers: Timers) -> Cluster {
     cluster.node(1).initialize(members).await.unwrap();
     assert_eq!(cluster.leader().await, 1);
     let raise = Command { principal: Principal::System, operation: Operation::Raise(Level::NEWEST), ..put("k", "") };
-    cluster.node(1).propose(raise, soon(20_000)).await.unwrap().unwrap();
+    cluster.node(1).submit(raise, soon(20_000)).await.unwrap().unwrap();
     for id in cluster.members.keys() {
         cluster.barrier(*id).await;
     }
@@ -70,7 +70,7 @@ async fn check_early_commit(zones: &[&str], follower: u64) {
     for id in cluster.members.keys().filter(|id| **id != 1) {
         withhold(&cluster, *id, &[Channel::Append], &released);
     }
-    cluster.node(follower).propose(put("early", "v"), soon(20_000)).await.unwrap().unwrap();
+    cluster.node(follower).submit(put("early", "v"), soon(20_000)).await.unwrap().unwrap();
     assert!(cluster.value(follower, "early").is_some());
     assert_eq!(cluster.value(1, "early"), None);
     assert_eq!(cluster.node(1).read_barrier(soon(300)).await.ok(), None, "the read would miss the write");
@@ -181,7 +181,7 @@ async fn a_write_with_an_idempotency_key_is_applied_once_when_its_leader_dies() 
     withhold(&cluster, 1, &[Channel::Forward], &CancellationToken::new());
     let (follower, revision) = (cluster.node(2), cluster.node(2).applied().borrow().revision);
     let command = Command { request: Some(RequestId { key: "once".into(), fingerprint: 1 }), ..put("k", "v") };
-    let (outcome, ()) = tokio::join!(follower.propose(command, soon(30_000)), async {
+    let (outcome, ()) = tokio::join!(follower.submit(command, soon(30_000)), async {
         until("the write is applied", || cluster.value(2, "k").is_some()).await;
         cluster.stop(1).await;
     });

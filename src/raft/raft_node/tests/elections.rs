@@ -15,7 +15,7 @@ async fn a_member_that_was_cut_off_comes_back_without_an_election() {
     let mut round = 0;
     while asked.elapsed() < cluster.timers.election_max * 4 {
         round += 1;
-        others[0].propose(put(&format!("k{round}"), "v"), soon(20_000)).await.unwrap().unwrap();
+        others[0].submit(put(&format!("k{round}"), "v"), soon(20_000)).await.unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cluster.node(follower).status().term(), term, "a failed pre-vote does not raise the term");

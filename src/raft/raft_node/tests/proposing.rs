@@ -35,7 +35,7 @@ async fn fill_rounds(
         // The first round starts at once. A further round needs a minimum number of commands.
         for at in 0..if round == 1 { 1 } else { OWN_FURTHER_MIN } {
             let (node, name) = (node.clone(), format!("in-log-{round}-{at}"));
-            proposed.push(tokio::spawn(async move { node.propose(put(&name, "v"), deadline).await }));
+            proposed.push(tokio::spawn(async move { node.submit(put(&name, "v"), deadline).await }));
         }
         while proposed_entries(&node).await < before + round {
             assert!(clock::now() < give_up, "round {round} is not in the log");
@@ -58,7 +58,7 @@ async fn commands_that_wait_share_an_entry() {
         let before = cluster.node(leader).status().last_log_index().unwrap();
         let node = cluster.node(from);
         let names: Vec<String> = (0..500).map(|at| format!("{from}-{at}")).collect();
-        let proposals = names.iter().map(|name| node.propose(put(name, "v"), soon(20_000)));
+        let proposals = names.iter().map(|name| node.submit(put(name, "v"), soon(20_000)));
         // No round ends before all commands are queued, however slow this machine is.
         let outcomes = if from == leader {
             at_once(&others, Channel::Append, proposals).await
@@ -86,7 +86,7 @@ async fn entries_are_not_filled_beyond_their_limits_but_a_large_command_gets_its
     let sizes = std::iter::repeat_n(300 * 1024, 20).chain([3 * 1024 * 1024]);
     let commands = sizes.enumerate().map(|(at, size)| put(&format!("k{at}"), vec![7; size]));
     let many = (0..3_000).map(|at| put(&format!("small{at}"), "v"));
-    for outcome in join_all(commands.chain(many).map(|command| node.propose(command, soon(20_000)))).await {
+    for outcome in join_all(commands.chain(many).map(|command| node.submit(command, soon(20_000)))).await {
         outcome.unwrap().unwrap();
     }
     let last = node.status().last_log_index().unwrap();
@@ -94,7 +94,7 @@ async fn entries_are_not_filled_beyond_their_limits_but_a_large_command_gets_its
     let (mut largest, mut most) = (0, 0);
     for entry in entries {
         let openraft::EntryPayload::Normal(batch) = entry.payload else { continue };
-        let commands = batch.decode().unwrap().len();
+        let commands = batch.commands().unwrap().len();
         most = most.max(commands);
         if commands > 1 {
             largest = largest.max(batch.len());
@@ -115,7 +115,7 @@ async fn a_write_rejected_for_lack_of_a_quorum_is_never_applied() {
     let in_log = fill_rounds(&cluster, leader, soon(10_000)).await;
     cluster.isolate(leader);
     let waiting: Vec<_> = (0..20).map(|at| format!("waiting-{at}")).collect();
-    let refused = join_all(waiting.iter().map(|name| node.propose(put(name, "v"), soon(700)))).await;
+    let refused = join_all(waiting.iter().map(|name| node.submit(put(name, "v"), soon(700)))).await;
     assert!(in_log.iter().all(|proposal| !proposal.is_finished()), "queued commands fail before the appended ones do");
     for result in refused {
         assert!(matches!(result, Err(ProposeError::NoQuorum | ProposeError::NoLeader)), "{result:?}");
@@ -125,7 +125,7 @@ async fn a_write_rejected_for_lack_of_a_quorum_is_never_applied() {
     for result in join_all(in_log).await {
         assert!(is_unknown(&result.unwrap()));
     }
-    let late = node.propose(put("late", "v"), soon(500)).await;
+    let late = node.submit(put("late", "v"), soon(500)).await;
     assert!(matches!(late, Err(ProposeError::NoQuorum | ProposeError::NoLeader)), "{late:?}");
 
     cluster.network.heal_all();
@@ -147,7 +147,7 @@ async fn a_follower_reports_that_the_leader_did_not_propose_a_forwarded_write() 
     // Replication to both is stuck, so that the leader has no quorum, but the follower reaches it.
     let in_log = fill_rounds(&cluster, leader, soon(12_000)).await;
     // The leader gets seven eighths of this timeout. The rest is reserved for its response.
-    let forwarded = cluster.node(follower).propose(put("forwarded", "v"), soon(5_000)).await;
+    let forwarded = cluster.node(follower).submit(put("forwarded", "v"), soon(5_000)).await;
     assert!(matches!(forwarded, Err(ProposeError::NoLeader | ProposeError::NoQuorum)), "{forwarded:?}");
     for result in join_all(in_log).await {
         assert!(is_unknown(&result.unwrap()));
@@ -164,7 +164,7 @@ async fn a_write_is_compressed_between_zones_and_arrives_intact() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let value = vec![b'='; BYTES];
-    cluster.node(follower).propose(put("large", value.clone()), soon(20_000)).await.unwrap().unwrap();
+    cluster.node(follower).submit(put("large", value.clone()), soon(20_000)).await.unwrap().unwrap();
     for id in cluster.members.keys() {
         cluster.barrier(*id).await;
         assert_eq!(cluster.value(*id, "large").as_deref(), Some(value.as_slice()));
@@ -185,7 +185,7 @@ async fn a_forwarded_command_is_not_forwarded_again() {
     let peers = cluster.peers(ids[0]);
     let before = cluster.gate(leader).calls(Channel::Forward);
     let request =
-        Request::Forward { commands: Batch::encode(&[put("looped", "v")]).as_bytes().clone(), timeout_ms: 10_000 };
+        Request::Forward { commands: Batch::new(&[put("looped", "v")]).as_bytes().clone(), timeout_ms: 10_000 };
     let to = NodeId::new(ids[1]);
     let answer = peers.call(to, &member(ids[1]), Channel::Forward, &request, TIMEOUT).await.unwrap();
     assert!(
@@ -203,12 +203,12 @@ async fn a_round_stuck_at_an_old_leader_does_not_block_later_writes() {
     cluster.gate(old).hold(Channel::Forward);
     let stuck = tokio::spawn({
         let node = cluster.node(follower);
-        async move { node.propose(put("stuck", "v"), soon(40_000)).await }
+        async move { node.submit(put("stuck", "v"), soon(40_000)).await }
     });
     until("the round has arrived", || cluster.gate(old).calls(Channel::Forward) > 0).await;
     let queued = tokio::spawn({
         let node = cluster.node(follower);
-        async move { node.propose(put("behind", "v"), soon(25_000)).await }
+        async move { node.submit(put("behind", "v"), soon(25_000)).await }
     });
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
     cluster.isolate(old);
@@ -233,7 +233,7 @@ async fn commands_wait_for_the_next_leader() {
     cluster.isolate(old);
     let writes = others.iter().map(|id| {
         let node = cluster.node(*id);
-        async move { node.propose(put(&format!("from-{id}"), "v"), soon(20_000)).await }
+        async move { node.submit(put(&format!("from-{id}"), "v"), soon(20_000)).await }
     });
     for result in join_all(writes).await {
         result.unwrap().unwrap();
@@ -253,14 +253,14 @@ async fn the_queue_is_bounded_in_bytes() {
         cluster.gate(*other).hold(Channel::Append);
     }
     let value = Bytes::from(vec![7; 4 * 1024 * 1024]);
-    let results = join_all((0..40).map(|at| node.propose(put(&format!("k{at}"), value.clone()), soon(1_500)))).await;
+    let results = join_all((0..40).map(|at| node.submit(put(&format!("k{at}"), value.clone()), soon(1_500)))).await;
     let overloaded = results.iter().filter(|result| matches!(result, Err(ProposeError::Overloaded))).count();
     assert!((20..=30).contains(&overloaded), "{overloaded} of 40 were refused at once");
     cluster.release_all();
     // Abandoned commands release their share of the limit once the proposer has dropped them.
     cluster.write(leader, "past-it").await;
     let small = Bytes::from(vec![7; 1024 * 1024]);
-    for result in join_all((0..40).map(|at| node.propose(put(&format!("s{at}"), small.clone()), soon(60_000)))).await {
+    for result in join_all((0..40).map(|at| node.submit(put(&format!("s{at}"), small.clone()), soon(60_000)))).await {
         // Replicating 40 MiB may briefly cost a starved leader its quorum, but the queue has capacity for them.
         assert!(matches!(result, Ok(Ok(_)) | Err(ProposeError::NoQuorum | ProposeError::NoLeader)), "{result:?}");
     }
@@ -276,7 +276,7 @@ async fn cancelled_callers_do_not_break_the_proposer() {
             let tasks: Vec<_> = (0..10)
                 .map(|at| {
                     let (node, name) = (node.clone(), format!("{id}-{round}-{at}"));
-                    tokio::spawn(async move { node.propose(put(&name, "v"), soon(20_000)).await })
+                    tokio::spawn(async move { node.submit(put(&name, "v"), soon(20_000)).await })
                 })
                 .collect();
             tokio::task::yield_now().await;
@@ -294,7 +294,7 @@ async fn a_lost_response_is_an_unknown_outcome() {
     cluster.gate(leader).hold(Channel::Forward);
     let lost = tokio::spawn({
         let node = cluster.node(follower);
-        async move { node.propose(put("lost", "v"), soon(20_000)).await }
+        async move { node.submit(put("lost", "v"), soon(20_000)).await }
     });
     until("the command has arrived", || cluster.gate(leader).calls(Channel::Forward) > 0).await;
     cluster.network.drop_answers(&address(follower), &address(leader), 8);

@@ -55,7 +55,7 @@ async fn a_leader_that_loses_its_quorum_stops_serving_when_its_lease_ends() {
         // Unless the old leader hears from its successor, it rejects all requests at once.
         if !matches!(cut, Cut::Requests) {
             let asked = clock::now();
-            let write = node.propose(put("late", "v"), soon(LONG_MS)).await;
+            let write = node.submit(put("late", "v"), soon(LONG_MS)).await;
             assert!(matches!(write, Err(ProposeError::NoQuorum)), "{cut:?} {write:?}");
             assert_eq!(node.read_barrier(soon(LONG_MS)).await, Err(BarrierError::NoQuorum), "{cut:?}");
             assert!(asked.elapsed() < AT_ONCE, "{cut:?}: refused after {:?}", asked.elapsed());
@@ -86,7 +86,7 @@ async fn writes_queued_after_uncommitted_entries_are_rejected_when_the_quorum_is
     }
     let in_log = tokio::spawn({
         let node = node.clone();
-        async move { node.propose(put("in-log", "v"), soon(AT_ONCE.as_millis() as u64)).await }
+        async move { node.submit(put("in-log", "v"), soon(AT_ONCE.as_millis() as u64)).await }
     });
     until("the write is in the log", || {
         let status = node.status();
@@ -94,7 +94,7 @@ async fn writes_queued_after_uncommitted_entries_are_rejected_when_the_quorum_is
     })
     .await;
     cluster.isolate(leader);
-    assert!(matches!(node.propose(put("behind", "v"), soon(LONG_MS)).await, Err(ProposeError::NoQuorum)));
+    assert!(matches!(node.submit(put("behind", "v"), soon(LONG_MS)).await, Err(ProposeError::NoQuorum)));
     assert!(!in_log.is_finished(), "the queued write fails before the appended one does");
     assert!(matches!(in_log.await.unwrap(), Err(ProposeError::Unknown(_))));
     cluster.network.heal_all();

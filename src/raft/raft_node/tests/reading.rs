@@ -144,7 +144,7 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
     let committed = node.applied().borrow().position.map(|position| position.index.get());
     tokio::select! {
         biased;
-        written = node.propose(put("lost", "v"), soon(20_000)) => panic!("{written:?}"),
+        written = node.submit(put("lost", "v"), soon(20_000)) => panic!("{written:?}"),
         () = until("it is in one log only", || node.status().last_log_index() > committed) => {}
     }
     drop(node);

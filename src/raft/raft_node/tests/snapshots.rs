@@ -26,7 +26,7 @@ async fn fill_and_purge(cluster: &Cluster, mib: u64) -> SnapshotHandle {
                 (mixed ^ (mixed >> 31)).to_le_bytes()
             })
             .collect();
-        node.propose(put(&format!("fill-{at}"), value), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put(&format!("fill-{at}"), value), soon(20_000)).await.unwrap().unwrap();
     }
     let file = node.snapshot(soon(20_000)).await.unwrap();
     purge(&node, &file).await;
@@ -176,14 +176,14 @@ async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
     let node = cluster.node(1);
     // Values that stay, so that the snapshot does not count as small: 160 KiB that can't be compressed.
     let noise: Vec<u8> = (0..5_120_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
-    node.propose(put("stays", noise), soon(20_000)).await.unwrap().unwrap();
+    node.submit(put("stays", noise), soon(20_000)).await.unwrap().unwrap();
     let first = node.snapshot(soon(20_000)).await.unwrap().meta().position;
     // Until then the state looks much smaller than the snapshot, which causes another one.
     until("the value is in the engine", || node.reader().engine_bytes().unwrap() > 128 * 1024).await;
     tokio::time::sleep(LOG_CHECK_WAIT).await;
     // These values stay below the snapshot threshold, and compress to almost nothing in a snapshot.
     for at in 0..28 {
-        node.propose(put("overwritten", vec![at; 64 * 1024]), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put("overwritten", vec![at; 64 * 1024]), soon(20_000)).await.unwrap().unwrap();
     }
     tokio::time::sleep(LOG_CHECK_WAIT).await;
     assert_eq!((snapshot_at(&cluster, 1), node.status().purged()), (first, None));
@@ -260,7 +260,7 @@ async fn the_log_after_a_snapshot_in_transfer_is_retained_until_it_is_installed(
     let node = cluster.node(leader);
     for at in 0..13 {
         let value = vec![at; 1024 * 1024];
-        node.propose(put(&format!("plain-{at}"), value), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put(&format!("plain-{at}"), value), soon(20_000)).await.unwrap().unwrap();
     }
     until("there is a newer snapshot", || snapshot_at(&cluster, leader) > first).await;
     tokio::time::sleep(LOG_CHECK_WAIT).await;
@@ -405,7 +405,7 @@ async fn the_log_size_triggers_a_snapshot_and_then_a_purge() {
     let node = cluster.node(leader);
     for at in 0..40 {
         let value = vec![at; 64 * 1024];
-        node.propose(put(&format!("k{at}"), value), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put(&format!("k{at}"), value), soon(20_000)).await.unwrap().unwrap();
     }
     for id in cluster.members.keys() {
         let node = cluster.node(*id);
@@ -431,13 +431,13 @@ async fn the_log_and_snapshots_shrink_after_a_compaction() {
     let write = |operation| {
         let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
         let node = node.clone();
-        async move { node.propose(command, soon(20_000)).await.unwrap().unwrap() }
+        async move { node.submit(command, soon(20_000)).await.unwrap().unwrap() }
     };
     write(Operation::Raise(crate::state::Level::NEWEST)).await;
     // Enough incompressible data for several snapshots.
     for _ in 0..600 {
         let value: Vec<u8> = (0..8 << 10).map(|_| rand::random()).collect();
-        node.propose(put("k", value), soon(20_000)).await.unwrap().unwrap();
+        node.submit(put("k", value), soon(20_000)).await.unwrap().unwrap();
     }
     let large = 1 << 20;
     until("a snapshot of all versions", || node.snapshot_bytes() > large && node.log_bytes() > large).await;

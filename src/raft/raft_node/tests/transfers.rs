@@ -16,7 +16,7 @@ async fn the_leadership_moves_to_each_member_and_no_write_fails() {
                 let mut written = Vec::new();
                 while !*stopped.borrow() {
                     let key = format!("w{writer}-{}", written.len());
-                    node.propose(put(&key, "value"), soon(20_000)).await.unwrap().unwrap();
+                    node.submit(put(&key, "value"), soon(20_000)).await.unwrap().unwrap();
                     written.push(key);
                 }
                 written
@@ -112,7 +112,7 @@ async fn after_a_failed_transfer_the_leader_resends_the_entries_that_a_candidate
     cluster.gate(follower).lose(Channel::Append);
     let in_log = tokio::spawn({
         let node = node.clone();
-        async move { node.propose(put("in-log", "v"), soon(60_000)).await }
+        async move { node.submit(put("in-log", "v"), soon(60_000)).await }
     });
     until("only the leader has the entry", || {
         let status = node.status();

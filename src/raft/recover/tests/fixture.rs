@@ -13,7 +13,8 @@ use crate::raft::log_store::{LogConfig, LogStore};
 use crate::raft::store::membership::encode_membership;
 use crate::raft::store::snapshot_store::{SnapshotHandle, SnapshotStore};
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
-use crate::state::{Batch, Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, Principal, StateConfig, StateMachine, Txn, TxnOp};
 use crate::storage::MemoryEngine;
 use crate::types::{ClusterId, Key, LeaseId, LogPosition, Member, NodeId, Term, WallTime};
 
@@ -70,7 +71,7 @@ pub(crate) fn put(index: u64, proposed_at: WallTime) -> Command {
 pub(crate) fn entry(index: u64, voters: u64) -> Entry {
     let payload = match index {
         0 => Payload::Membership(membership(voters)),
-        _ => Payload::Normal(Batch::encode(&[put(index, WallTime::new(1_000 * index))])),
+        _ => Payload::Normal(Batch::new(&[put(index, WallTime::new(1_000 * index))])),
     };
     Entry { log_id: log_id(index), payload }
 }
@@ -117,7 +118,7 @@ pub(crate) fn snapshot(dir: &Path, cluster: ClusterId, last: u64, voters: u64) -
             let stored = StoredMembership::new(Some(log_id(0)), membership(voters));
             machine.apply_membership(position, encode_membership(&stored));
         } else {
-            let outcomes = machine.apply(position, &[put(index, WallTime::ZERO)]).unwrap();
+            let outcomes = machine.apply_entry(position, &[put(index, WallTime::ZERO)]).unwrap();
             assert!(outcomes[0].is_ok());
         }
     }

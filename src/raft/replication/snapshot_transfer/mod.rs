@@ -60,7 +60,8 @@ mod tests {
     use super::*;
     use crate::raft::store::membership::encode_membership;
     use crate::raft::store::snapshot_store::SnapshotStore;
-    use crate::state::{Command, Operation, Principal, StateConfig, StateMachine, Txn, TxnOp};
+    use crate::state::command::{Command, Operation};
+    use crate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;
     use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -88,7 +89,7 @@ mod tests {
         machine.apply_membership(position(1), encode_membership(&Default::default()));
         let commands: Vec<Command> = (0..20_000).map(put).collect();
         let plain: usize = commands.iter().map(|command| format!("{command:?}").len()).sum();
-        machine.apply(position(2), &commands).unwrap();
+        machine.apply_entry(position(2), &commands).unwrap();
         machine.publish();
         let file = SnapshotStore::open(dir.path(), ClusterId::new(7)).unwrap().write(&machine.pin()).unwrap();
         let bytes = std::fs::read(file.path()).unwrap();

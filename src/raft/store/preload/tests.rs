@@ -9,7 +9,8 @@ use crate::codec::sha256::Sha256;
 use crate::encryption::{self, Keyring};
 use crate::raft::store::membership::encode_membership;
 use crate::raft::store::snapshot_store::SnapshotStore;
-use crate::state::{Command, Level, Operation, Principal, Txn, TxnOp, VersionedRecord};
+use crate::state::command::{Command, Operation};
+use crate::state::{Level, Principal, Txn, TxnOp, VersionedRecord};
 use crate::storage::MemoryEngine;
 use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -45,8 +46,8 @@ fn source() -> StateMachine {
     };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
     machine.apply_membership(position(1), encode_membership(&Default::default()));
-    machine.apply(position(2), &[command(Operation::Raise(Level::NEWEST))]).unwrap();
-    machine.apply(position(3), &(0..12).map(put).collect::<Vec<_>>()).unwrap();
+    machine.apply_entry(position(2), &[command(Operation::Raise(Level::NEWEST))]).unwrap();
+    machine.apply_entry(position(3), &(0..12).map(put).collect::<Vec<_>>()).unwrap();
     machine.publish();
     machine
 }

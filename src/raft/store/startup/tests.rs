@@ -25,7 +25,8 @@ use crate::raft::metrics::StateMetrics;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{Entry, LeaderId, Payload, TypeConfig};
 use crate::raft::{Fatal, RaftConfig, RaftIdentity, RaftNode};
-use crate::state::{Batch, Command, Operation, Principal, Txn, TxnOp};
+use crate::state::command::{Command, Operation};
+use crate::state::{Batch, Principal, Txn, TxnOp};
 use crate::storage::{Order, Scan, Write};
 use crate::telemetry::Metrics;
 use crate::transport::memory::Network;
@@ -114,7 +115,7 @@ fn entry_to(term: u64, index: u64, key: &str) -> Entry {
         request: None,
         operation: Operation::Txn(txn),
     };
-    Entry { log_id: id(term, index), payload: Payload::Normal(Batch::encode(&[command])) }
+    Entry { log_id: id(term, index), payload: Payload::Normal(Batch::new(&[command])) }
 }
 
 fn entries(term: u64, range: std::ops::Range<u64>) -> impl Iterator<Item = Entry> {

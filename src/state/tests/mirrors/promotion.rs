@@ -153,6 +153,6 @@ fn the_bytes_of_level_nine_mirror_commands_stay_readable() {
         change(MirrorChange::CompleteSwitch { name: name() }),
         change(MirrorChange::RemovePaused { name: name() }),
     ];
-    let stored = golden::check("mirrors-v3", [("batch", Batch::encode(&commands).as_bytes().to_vec())]);
-    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands));
+    let stored = golden::check("mirrors-v3", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
 }

@@ -113,9 +113,9 @@ fn the_bytes_of_edits_stay_readable() {
         request: None,
         operation: Operation::Users(UserChange::Edit(edit)),
     });
-    let stored = golden::check("commands-v5-user-edits", [("batch", Batch::encode(&commands).as_bytes().to_vec())]);
+    let stored = golden::check("commands-v5-user-edits", [("batch", Batch::new(&commands).as_bytes().to_vec())]);
     // Format, number of commands, and a kind that programs before level 9 recognize as newer.
     assert_eq!(stored["batch"][..3], [5, 10, 9]);
-    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).decode(), Ok(commands.to_vec()));
-    assert!(Batch::encode(&commands[..1]).enables_auth() && !Batch::encode(&commands[1..]).enables_auth());
+    assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands.to_vec()));
+    assert!(Batch::new(&commands[..1]).enables_auth() && !Batch::new(&commands[1..]).enables_auth());
 }

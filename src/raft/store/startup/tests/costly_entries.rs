@@ -20,7 +20,7 @@ fn a_range_is_applied_off_the_serving_thread_and_a_put_on_it() {
         let operation = Operation::Txn(Txn { success, ..Txn::default() });
         let command =
             Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation };
-        let delete = Entry { log_id: id(1, 3), payload: Payload::Normal(Batch::encode(&[command])) };
+        let delete = Entry { log_id: id(1, 3), payload: Payload::Normal(Batch::new(&[command])) };
         let reader = stores.access.reader();
         let mut applying = Box::pin(stores.apply([delete].into_iter()));
         assert_eq!(applying.as_mut().now_or_never(), None);

@@ -13,7 +13,7 @@ fn entry_of(term: u64, index: u64, operations: impl IntoIterator<Item = Operatio
     let command =
         |operation| Command { proposed_at: WallTime::ZERO, principal: Principal::Anonymous, request: None, operation };
     let commands: Vec<_> = operations.into_iter().map(command).collect();
-    Entry { log_id: id(term, index), payload: Payload::Normal(Batch::encode(&commands)) }
+    Entry { log_id: id(term, index), payload: Payload::Normal(Batch::new(&commands)) }
 }
 
 fn txn(success: Vec<TxnOp>) -> Operation {

@@ -173,10 +173,12 @@ async fn a_member_catches_up_although_the_leader_restarts_during_the_transfer() 
     assert!(received >= once && received - had <= sent - again, "{received} bytes were kept of {had} and {sent}");
     assert!(again <= PART_BYTES, "{again} bytes were sent again by one process");
     let snapshots = cluster.nodes[behind].dir.join("snapshots");
-    let is_confirmed = async || (!snapshots.join("copy.unconfirmed").exists()).then_some(());
-    crate::verification::until("the confirmation of the copy", is_confirmed).await;
-    let left: Vec<_> = files(&snapshots);
-    assert!(left.iter().all(|path| path.extension().is_some_and(|extension| extension == "snapshot")), "{left:?}");
+    // The member may be building a snapshot of its own, and the marker of an unconfirmed copy is here too.
+    let deadline = Instant::now() + PATIENCE;
+    while let Some(left) = files(&snapshots).iter().find(|path| path.extension() != Some("snapshot".as_ref())) {
+        assert!(Instant::now() < deadline, "{} is left over", left.display());
+        sleep(POLL).await;
+    }
 }
 
 /// The transfer was abandoned because the member caught up from the log.

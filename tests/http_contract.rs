@@ -296,7 +296,7 @@ async fn metrics_come_in_the_format_that_is_asked_for() {
 async fn http_2_works_with_prior_knowledge() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let http = Http::new(&node.url);
-    let client = reqwest::Client::builder().http2_prior_knowledge().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().http2_prior_knowledge().no_proxy().tls_certs_only([]).build().unwrap();
     let http = Http { client, ..http };
     let value = "x".repeat(4 * 1024 * 1024);
     let response = http.send("PUT", "/v1/kv/k", &[], value.clone()).await;

@@ -245,10 +245,10 @@ pub(crate) fn http() -> reqwest::Client {
     client_builder().pool_max_idle_per_host(0).build().unwrap()
 }
 
-/// A builder for an HTTP client without a proxy.
+/// A builder for an HTTP client without a proxy. It skips the system's root certificates, which are slow to load.
 pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     quorate::tls::install();
-    reqwest::Client::builder().no_proxy()
+    reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
 
 /// A port that is free, and is not given to another test of this process.

@@ -83,7 +83,7 @@ fn put_frame() -> Vec<u8> {
 
 fn http2() -> reqwest::ClientBuilder {
     quorate::tls::install();
-    reqwest::Client::builder().no_proxy().http2_prior_knowledge()
+    reqwest::Client::builder().no_proxy().tls_certs_only([]).http2_prior_knowledge()
 }
 
 /// Sends any bytes as a put. Returns the code and message of an error, or empty texts if a response follows.

@@ -2,13 +2,14 @@
 //!
 //! They are parsed and resolved by the current code, and then converted. A later setting is accepted and dropped.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
 
 use crate::config::{
-    Addresses, AuditRules, BackupSettings, BaseUrl, ConfigError, ConsoleOrigins, HistoryRetention, HostPort,
+    Addresses, AuditRules, BackupBlock, Data, Direction, KeepSettings, StoreOptions, BaseUrl, ConfigError, ConsoleOrigins, HistoryRetention, HostPort,
     InitialCluster, Interval, KeyFrom, LogFormat, Name, NodeSettings, Rate, ResolvedConfig, ResourceLimits, Size, Span,
     SyncSettings,
 };
@@ -135,15 +136,46 @@ pub struct Tuning {
     pub runtime_threads: usize,
 }
 
-/// Implements `From` by moving the listed fields. In the other direction, later fields get their defaults.
+#[deprecated = "lacks the settings after 0.2.0; use `server::MemberConfig`"]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "BackupBlock")]
+pub struct BackupSettings {
+    pub name: Name,
+    pub url: String,
+    pub direction: Option<Direction>,
+    pub data: Option<Vec<Data>>,
+    pub full: Option<String>,
+    pub flush_interval: Option<Span>,
+    pub flush_bytes: Option<Size>,
+    pub merge_interval: Option<Span>,
+    pub recipients: Option<Vec<String>>,
+    pub options: Option<StoreOptions>,
+    pub credentials_file: Option<PathBuf>,
+    pub credentials_env: Option<BTreeMap<String, String>>,
+    pub bandwidth: Option<Rate>,
+    pub durable: Option<bool>,
+    pub verify: Option<String>,
+    pub verify_level: Option<u8>,
+    pub identity_file: Option<PathBuf>,
+    pub drill: Option<String>,
+    pub keep: Option<KeepSettings>,
+    pub prune: Option<String>,
+}
+
+/// Implements `From` by moving the listed fields, and converting the `blocks` one by one. In the other direction, later
+/// fields get their defaults.
 macro_rules! convert {
-    ($current:ident <=> $old:ident: $($field:ident)+) => {
-        convert!($current => $old: $($field)+;);
+    ($current:ident <=> $old:ident: $($field:ident)+ $(; blocks: $blocks:ident)?) => {
+        impl From<$current> for $old {
+            fn from(current: $current) -> Self {
+                Self { $($field: current.$field,)+ $($blocks: convert_blocks(current.$blocks),)? }
+            }
+        }
 
         impl From<$old> for $current {
             #[allow(clippy::needless_update, reason = "for the fields that are added later")]
             fn from(old: $old) -> Self {
-                Self { $($field: old.$field,)+ ..Self::default() }
+                Self { $($field: old.$field,)+ $($blocks: convert_blocks(old.$blocks),)? ..Self::default() }
             }
         }
     };
@@ -156,6 +188,22 @@ macro_rules! convert {
     };
 }
 
+fn convert_blocks<A, B: From<A>>(blocks: Option<Vec<A>>) -> Option<Vec<B>> {
+    blocks.map(|blocks| blocks.into_iter().map(B::from).collect())
+}
+
+convert! {
+    BackupBlock => BackupSettings:
+    name url direction data full flush_interval flush_bytes merge_interval recipients options credentials_file
+    credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
+}
+
+convert! {
+    BackupSettings => BackupBlock:
+    name url direction data full flush_interval flush_bytes merge_interval recipients options credentials_file
+    credentials_env bandwidth durable verify verify_level identity_file drill keep prune;
+}
+
 convert! {
     NodeSettings <=> Settings:
     name data_dir client_addr peer_addr probe_listen advertise_client_url advertise_peer_addr zone initial_cluster join
@@ -164,7 +212,8 @@ convert! {
     encryption_key_from audit audit_bytes log_format slow_request_threshold verify_interval scrub_interval scrub_limit
     verify_repair value_bytes_max connections_max connections_per_ip_max client_rate_max in_flight_bytes_max
     write_time_target snapshot_log_bytes catchup_limit log_cache_bytes state_cache_bytes value_cache_bytes
-    write_buffer_bytes runtime_threads sync_files sync backup backup_declare_allow offsite_min_copies offsite_prefixes
+    write_buffer_bytes runtime_threads sync_files sync backup_declare_allow offsite_min_copies offsite_prefixes;
+    blocks: backup
 }
 
 convert! {

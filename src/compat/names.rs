@@ -166,7 +166,7 @@ pub(crate) mod codec_text {
 
 pub(crate) mod config {
     pub use crate::codec::secret::unquote as bare;
-    pub use crate::compat::config::{ServeConfig, Settings, Tuning};
+    pub use crate::compat::config::{BackupSettings, ServeConfig, Settings, Tuning};
     pub use crate::config::HistoryRetention as Kept;
 }
 

@@ -94,7 +94,7 @@ impl fmt::Debug for StoreOptions {
 /// One `[[backup]]` block, before validation.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct BackupSettings {
+pub(crate) struct BackupBlock {
     /// Its name, the same on every node.
     pub name: Name,
     /// The URL of the store.
@@ -140,11 +140,11 @@ pub struct BackupSettings {
 }
 
 /// Reads the `[[backup]]` blocks. Also accepts a single `[backup]` table, which is unambiguous.
-pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<BackupSettings>>, D::Error> {
+pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<BackupBlock>>, D::Error> {
     struct Blocks;
 
     impl<'de> Visitor<'de> for Blocks {
-        type Value = Vec<BackupSettings>;
+        type Value = Vec<BackupBlock>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a [[backup]] block for each target")
@@ -155,7 +155,7 @@ pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<Ba
         }
 
         fn visit_map<A: MapAccess<'de>>(self, block: A) -> Result<Self::Value, A::Error> {
-            BackupSettings::deserialize(MapAccessDeserializer::new(block)).map(|block| vec![block])
+            BackupBlock::deserialize(MapAccessDeserializer::new(block)).map(|block| vec![block])
         }
     }
 
@@ -195,7 +195,7 @@ impl KeepSettings {
 }
 
 /// The maintenance of an archive: verification and pruning.
-fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<MaintenanceSettings, String> {
+fn maintenance(block: &BackupBlock, encrypted: bool) -> Result<MaintenanceSettings, String> {
     let schedule = |key: &str, given: Option<&String>, default: &str| -> Result<Schedule, String> {
         let text = given.map_or(default, String::as_str);
         text.parse().map_err(|error| format!("{key}: {error}"))
@@ -226,7 +226,7 @@ fn maintenance(block: &BackupSettings, encrypted: bool) -> Result<MaintenanceSet
 }
 
 /// The schedule for restore drills; `None` if this node runs none.
-fn drill(block: &BackupSettings, encrypted: bool) -> Result<Option<Schedule>, String> {
+fn drill(block: &BackupBlock, encrypted: bool) -> Result<Option<Schedule>, String> {
     let readable = !encrypted || block.identity_file.is_some();
     match block.drill.as_deref() {
         Some(DRILL_NEVER) => Ok(None),
@@ -253,7 +253,7 @@ pub(super) enum Lookup {
 
 /// A block's store options and credential references. With [`Lookup::Now`], the options include the resolved
 /// credentials.
-fn resolve_credentials(block: &BackupSettings, lookup: Lookup) -> Result<(Options, Credentials), String> {
+fn resolve_credentials(block: &BackupBlock, lookup: Lookup) -> Result<(Options, Credentials), String> {
     let variables = block.credentials_env.clone().unwrap_or_default();
     for (option, variable) in &variables {
         Credentials::check_pair(option, variable).map_err(|error| format!("credentials_env: {error}"))?;
@@ -267,7 +267,7 @@ fn resolve_credentials(block: &BackupSettings, lookup: Lookup) -> Result<(Option
     Ok((options, credentials))
 }
 
-pub(super) fn target_settings(block: &BackupSettings, lookup: Lookup) -> Result<TargetSettings, ConfigError> {
+pub(super) fn target_settings(block: &BackupBlock, lookup: Lookup) -> Result<TargetSettings, ConfigError> {
     let name = &block.name;
     let wrong = |what: String| ConfigError::Invalid(format!("[[backup]] {name}: {what}"));
     let data = block.data.as_deref().unwrap_or(&[Data::Log, Data::Full]);

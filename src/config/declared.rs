@@ -4,7 +4,7 @@
 //! options that could hold a secret are rejected. It comes from a client, so it can make a node read a file or
 //! variable, or send credentials to another host, only if the node's `backup_declare_allow` has exactly that setting.
 
-use super::backup::{BackupSettings, Lookup, target_settings};
+use super::backup::{BackupBlock, Lookup, target_settings};
 use super::paths;
 use super::settings::without_values;
 use crate::backup::credentials::Credentials;
@@ -69,7 +69,7 @@ pub const DECLARE: DeclarationParser = DeclarationParser { read: parse_declarati
 /// # Errors
 /// A message with the invalid setting and the allowed values.
 fn parse_declaration(json: &str, allow: &[String]) -> Result<TargetSettings, String> {
-    let block: BackupSettings = serde_json::from_str(json)
+    let block: BackupBlock = serde_json::from_str(json)
         .map_err(|error| format!("the declaration: {}", without_values(&error.to_string())))?;
     check_bucket(&block.url)?;
     let options = block.options.as_ref().map(|options| options.entries()).into_iter().flatten();
@@ -303,7 +303,7 @@ mod tests {
         };
         let unknown = r#"{"no such setting": 1}"#;
         let api_error = serde_json::from_str::<BackupDeclaration>(unknown).unwrap_err();
-        assert_eq!(fields(api_error), fields(serde_json::from_str::<BackupSettings>(unknown).unwrap_err()));
+        assert_eq!(fields(api_error), fields(serde_json::from_str::<BackupBlock>(unknown).unwrap_err()));
         let declaration = BackupDeclaration {
             name: "main".into(),
             url: "s3://b/x".into(),

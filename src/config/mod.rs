@@ -23,7 +23,8 @@ use std::time::Duration;
 pub(crate) use crate::backup::credentials::read as credentials;
 #[doc(hidden)]
 pub use crate::compat::names::config::*;
-pub use backup::{BackupSettings, Data, Direction, StoreOptions};
+pub(crate) use backup::{BackupBlock, KeepSettings};
+pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
 pub(crate) use example::example;

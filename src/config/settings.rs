@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::backup::BackupSettings;
+use super::backup::BackupBlock;
 use super::error::ConfigError;
 use super::paths;
 use super::sync::SyncSettings;
@@ -403,7 +403,7 @@ pub(crate) struct NodeSettings {
     /// Backup targets, one `[[backup]]` block each
     #[arg(skip)]
     #[serde(default, deserialize_with = "super::backup::blocks")]
-    pub backup: Option<Vec<BackupSettings>>,
+    pub backup: Option<Vec<BackupBlock>>,
     /// Files, variables and hosts that backup targets added at runtime may refer to, as `SETTING=VALUE`
     #[arg(skip)]
     pub backup_declare_allow: Option<Vec<String>>,

@@ -187,7 +187,7 @@ async fn an_encrypted_snapshot_is_verified_and_restored_with_the_key_of_the_conf
     for line in ["put kept value", "snapshot save n1/plain"] {
         quorate(node, "", line).unwrap();
     }
-    let own = files(&node.dir.join("snapshots")).pop().unwrap();
+    let own = crate::rebuilding::snapshot_files(&node.dir).pop().unwrap();
     for command in ["verify", "inspect"] {
         let line = format!("snapshot {command} {}", own.display());
         assert_fails(quorate(node, "", &line), 2, "is encrypted; give the key");

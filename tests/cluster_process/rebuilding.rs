@@ -121,7 +121,7 @@ async fn a_deleted_or_corrupt_state_is_rebuilt() {
 }
 
 /// The snapshot files of a node, oldest first.
-fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn snapshot_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = files(&dir.join("snapshots"));
     // Skip corrupt snapshots, which were quarantined under another extension.
     files.retain(|file| file.extension().is_some_and(|extension| extension == "snapshot"));

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn waiters_keep_to_the_limit_and_pay_for_counted_bytes() {
+    async fn the_byte_rate_limit_delays_callers_also_for_bytes_that_were_counted_without_waiting() {
         let limit = ByteRateLimiter::new(Some(1_000));
         let begin = clock::now();
         for _ in 0..5 {

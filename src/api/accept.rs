@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_range_sets_the_weight() {
+    fn the_most_specific_media_range_in_accept_sets_the_quality_value() {
         let cases: [(&[&str], (u16, bool)); 12] = [
             (&[], (1_000, false)),
             (&[""], (1_000, false)),
@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_header_makes_it_panic(line in "[ -~]*") {
+        fn parsing_an_arbitrary_accept_header_never_panics(line in "[ -~]*") {
             let (weight, _) = preference_in(&[&line], "text/plain");
             prop_assert!(weight <= WEIGHT_MAX);
         }

@@ -304,14 +304,14 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_search_finds_what_a_naive_one_finds(text in "[abA]{1,6}", key in "[abB]{0,24}") {
+        fn key_search_agrees_with_a_naive_substring_search(text in "[abA]{1,6}", key in "[abB]{0,24}") {
             let expected = key.to_lowercase().contains(&text.to_lowercase());
             proptest::prop_assert_eq!(TextSearch::new(text.as_bytes()).is_in(key.as_bytes()), expected);
         }
     }
 
     #[test]
-    fn after_skips_the_whole_entry_in_both_orders() {
+    fn the_after_parameter_skips_a_key_or_its_whole_subtree_in_both_sort_orders() {
         let rest = |raw: &str| parse(&format!("prefix=a/&delimiter=/&{raw}")).unwrap().unwrap().rest;
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, Some(end.into())).ok();
         assert_eq!(rest("after=a/k"), range("a/k\0", "a0"));

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn preferences_are_found_in_lists() {
+    fn a_preference_is_found_in_a_comma_separated_prefer_header() {
         let call = call(&[("prefer", "wait=1, Local")]);
         assert!(call.prefers("local") && !call.prefers("redirect"));
     }

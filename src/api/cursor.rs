@@ -171,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_it_panic(text in "\\PC*", body in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_any_cursor_never_panics(text in "\\PC*", body in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Cursor::decode(&text);
             let _ = Cursor::decode(&URL_SAFE_NO_PAD.encode(framed::seal(MAGIC, VERSION, &body)));
         }

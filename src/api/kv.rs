@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_the_record_only_if_they_ask_for_it() {
+    fn a_get_returns_the_raw_value_unless_the_accept_header_asks_for_the_json_record() {
         for (client, accept, form) in [
             ("Go, .NET, OkHttp and Java's HttpClient", None, Form::Value),
             ("curl, wget, fetch and Python's requests", Some("*/*"), Form::Value),

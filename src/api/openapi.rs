@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_lists_what_is_routed_and_nothing_else() {
+    fn the_openapi_document_lists_exactly_the_routed_paths_and_methods() {
         let document = document();
         let mut documented: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (path, operations) in document["paths"].as_object().unwrap() {

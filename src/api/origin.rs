@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_origin_is_allowed_by_address_or_as_localhost() {
+    fn a_same_origin_request_to_an_ip_address_or_localhost_is_allowed() {
         for host in ["127.0.0.1:7480", "10.0.0.5", "[::1]:7480", "localhost:9000"] {
             assert!(allows(&AllowedOrigins::default(), &format!("http://{host}"), host, false), "{host}");
         }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_could_be_rebound_needs_tls() {
+    fn a_host_name_open_to_dns_rebinding_is_allowed_as_origin_only_with_tls() {
         let allowed = AllowedOrigins::default();
         for host in ["db.example:7480", "db:7480", "localhost.evil.example:7480", "127.0.0.1.evil.example:7480"] {
             assert!(!allows(&allowed, &format!("http://{host}"), host, false), "{host}");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_origin_is_allowed_through_a_proxy_however_it_was_spelled() {
+    fn a_configured_origin_is_normalized_and_allowed_through_a_proxy() {
         let allowed = AllowedOrigins::default();
         for url in ["HTTPS://Console.Example:443/", "", "file:///x"] {
             allowed.add(url);

@@ -111,7 +111,7 @@ mod tests {
         }
 
         #[test]
-        fn no_path_makes_it_panic(path in "\\PC*") {
+        fn decoding_an_arbitrary_path_never_panics(path in "\\PC*") {
             let _ = key(&path);
         }
     }

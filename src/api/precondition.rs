@@ -250,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_header_makes_it_panic(line in "[ -~]*") {
+        fn parsing_an_arbitrary_precondition_header_never_panics(line in "[ -~]*") {
             let _ = parse(IF_MATCH, &[&line]);
         }
     }

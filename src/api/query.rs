@@ -202,7 +202,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_query_makes_it_panic(raw in "\\PC*") {
+        fn parsing_an_arbitrary_query_string_never_panics(raw in "\\PC*") {
             if let Ok(query) = parse(&raw) {
                 let _ = (query.number("limit", 1..=9), query.flag("keys_only"));
                 let _ = query.duration("max_staleness", Duration::MAX);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bare_responses_are_replaced() {
+    fn only_empty_error_responses_of_the_http_library_are_replaced_with_problem_documents() {
         let bare = "HTTP/1.1 414 URI Too Long\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
         let document = String::from_utf8(replace_bare_response(bare.as_bytes()).unwrap()).unwrap();
         assert!(document.starts_with("HTTP/1.1 414 URI Too Long\r\n"), "{document}");

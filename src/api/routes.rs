@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_slot_serves_health_checks_and_admin_requests_but_no_data() {
+    fn a_spare_connection_slot_serves_health_checks_and_admin_requests_but_no_data_requests() {
         for path in ["/healthz", "/v1/cluster/members/2", "/v1/backups/main/run"] {
             assert!(Route::is_served_on_spare_slot(path), "{path}");
         }

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_access_contains_exactly_its_key_or_range() {
+    fn an_audited_key_access_matches_exactly_its_key_or_range() {
         let range = KeyAccess::range("read", b"a", Some(b"c\xff"));
         assert!(range.contains(b"a") && range.contains(b"c\xfe") && !range.contains(b"c\xff") && !range.contains(b"A"));
         assert!(

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_examines_few_records_and_a_search_ends_soon_after_its_earliest_time() {
+    fn an_audit_search_runs_in_bounded_steps_and_stops_soon_after_passing_its_since_time() {
         let nobody = AuditFilter { user: Some("eve".into()), ..AuditFilter::default() };
         let (found, steps) = search_all(&nobody, 100);
         assert!(found.is_empty() && steps > 10, "{steps} steps");

@@ -261,12 +261,14 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Reads the stored manifests, oldest first, and calls `seen` with each one and the catalogue before it. Starts at
-    /// the first manifest, or at the oldest base manifest in range if the first is gone or there are more than
-    /// [`WALK_MAX`].
+    /// Reads and verifies the manifest chain, oldest first. For each manifest, `seen` receives the catalogue built from
+    /// the earlier manifests, and the manifest itself.
+    ///
+    /// Only the newest consecutive manifests are read, at most [`WALK_MAX`]. If they include manifest 1, reading starts
+    /// there. Otherwise it starts at the oldest base manifest among them. A base manifest lists all archived objects.
     ///
     /// Unlike [`Self::read`], this checks every link, compares each base manifest with the earlier manifests, and looks
-    /// for a `hole` before the start.
+    /// for a gap in the manifest numbers before the first manifest read.
     ///
     /// # Errors
     /// [`CatalogueError`]. [`StoreError::Missing`] means that a manifest vanished after the listing, possibly because
@@ -847,7 +849,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_walk_finds_a_hole_before_the_base_manifest_and_ignores_late_writes() {
+    async fn a_chain_check_finds_a_gap_before_the_base_manifest_and_ignores_reused_trimmed_numbers() {
         let (repository, layout) = (repository(), Layout::new(CLUSTER));
         let mut catalogue = Catalogue::empty(CLUSTER);
         for _ in 0..2 * BASE_EVERY + 7 {
@@ -908,7 +910,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_followed_over_overlaps_and_not_over_gaps_or_other_histories() {
+    fn the_archived_log_continues_across_overlapping_segments_but_not_gaps_or_diverged_histories() {
         let mut catalogue = Catalogue::empty(CLUSTER);
         let other =
             Object { previous: Some(ManifestPosition { term: 9, ..position(20) }), ..object(Kind::Log, Some(20), 40) };

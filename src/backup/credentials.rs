@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_come_from_file_and_environment_and_what_is_missing_is_named() {
+    fn credentials_are_read_from_a_file_and_errors_name_the_missing_variable_or_invalid_line() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("keys");
         std::fs::write(&file, "# of the store\nexport AWS_ACCESS_KEY_ID='me'\n").unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn only_variables_that_are_for_stores_can_be_named() {
+    fn credentials_may_reference_only_environment_variables_meant_for_object_stores() {
         for good in ["AWS_SECRET_ACCESS_KEY", "QUORATE_BACKUP_B2"] {
             Credentials::check_variable(good).unwrap();
         }

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_report_of_a_kind_is_found_and_the_newest_good_one() {
+    async fn the_newest_report_and_the_newest_passed_report_are_found_by_kind() {
         let (repository, _) = Faults::repository();
         let newest = async |kind, passed| newest(&repository, CLUSTER, kind, passed).await.unwrap();
         assert_eq!(newest(ReportKind::Verify, false).await, None);

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_keeps_the_snapshot_before_it_and_everything_later() {
+    fn retention_keeps_the_last_snapshot_before_the_window_and_all_later_objects() {
         let catalogue = catalogue(history(10, 1));
         let now = WallTime::new(MONDAY + 10 * HOUR_MS);
         let plan =
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn periods_count_only_where_there_is_a_snapshot() {
+    fn hourly_to_monthly_retention_counts_only_periods_that_have_a_snapshot() {
         let catalogue = catalogue(history(24 * 60, 1));
         // A year later: nothing was written since.
         let now = WallTime::new(MONDAY + (24 * 60 + 8760) * HOUR_MS);

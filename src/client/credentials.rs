@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_credentials_that_worked_before_wait_for_their_renewal() {
+    async fn the_client_waits_for_a_renewed_token_only_if_its_credentials_were_accepted_before() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "old").unwrap();
         let credentials = Credentials::open(CredentialSource::TokenFile(file.path().to_owned())).unwrap();

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_stay_with_the_endpoint_that_answered() {
+    fn endpoints_are_tried_in_rotation_starting_at_the_preferred_endpoint() {
         let endpoints = Endpoints::new(vec!["http://a".into(), "http://b".into(), "http://c".into()]).unwrap();
         assert_eq!(endpoints.at(endpoints.preferred()), "http://a");
         endpoints.prefer(4);

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_names_both_its_bounds() {
+    fn a_range_query_sends_start_and_end_even_if_the_end_is_unbounded() {
         let range = KeyRange::new("a/&", None).unwrap();
         assert_eq!(range_query(&range), ["start=a%2F%26", "end="]);
     }

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declaration_is_read_as_a_block_of_the_file_and_credentials_stay_references() {
+    fn a_json_backup_target_parses_like_a_config_block_and_its_credentials_stay_unresolved() {
         let json = r#"{"name": "main", "url": "s3://bucket/prefix", "full": "0 2 * * *", "flush_interval": "2s",
             "flush_bytes": "1MiB", "bandwidth": "50MiB/s", "keep": {"window": "7d"}, "credentials_file": "/no/such/file",
             "credentials_env": {"aws_secret_access_key": "QUORATE_BACKUP_SECRET"},

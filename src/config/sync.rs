@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_an_api_declaration_with_a_name() {
+    fn a_sync_block_parses_into_a_name_and_an_api_declaration() {
         let file = "[[sync]]\nname = \"orders\"\nsink = \"kafka://a/orders\"\ndata = [{ from = \"orders/\" }]\n\
                     [[sync]]\nname = \"shop\"\nsource = [\"http://a:1\"]\ndata = [{ from = \"a/\", into = \"b/\" }]\nperiod_ms = 5000\n";
         let syncs = read(file).unwrap().sync.unwrap();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_can_be_written_as_on_the_command_line() {
+    fn a_sync_block_accepts_the_value_syntax_of_the_command_line() {
         let declaration = |lines: &str| read(&format!("[[sync]]\nname = 's'\n{lines}")).unwrap().sync.unwrap();
         assert_eq!(
             declaration("source = 'http://a:1, http://b:1'\ndata = ['a/', 'b/=c/']\nperiod = '1h'\nverify = '1D'"),

@@ -41,7 +41,7 @@ fn console_origins_are_a_list_of_urls_without_paths_or_wildcards() {
 }
 
 #[test]
-fn a_name_and_a_directory_are_enough() {
+fn a_config_with_only_a_name_and_a_data_directory_gets_the_defaults() {
     let config = resolve("").unwrap();
     assert_eq!(config.client_addr.to_string(), "127.0.0.1:7480");
     assert_eq!(config.peer_addr.to_string(), "127.0.0.1:7481");
@@ -466,7 +466,7 @@ fn an_option_that_the_store_does_not_have_is_refused_at_the_start() {
 }
 
 #[test]
-fn an_offsite_prefix_with_a_wildcard_or_leading_slash_covers_each_reading() {
+fn an_offsite_prefix_is_cut_at_a_wildcard_and_matches_with_and_without_a_leading_slash() {
     let block = "[[backup]]\nname = 'main'\nurl = 's3://b/p'";
     for (text, expected) in [
         ("money/", &["money/"][..]),

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn every_response_of_the_gateway_has_the_json_of_the_library_in_parts_of_any_size() {
+    fn streamed_gateway_json_equals_the_protobuf_librarys_json_for_any_chunk_size() {
         for method in table::all().iter().filter(|method| !method.gateway.is_empty()) {
             let output = descriptor(method.path).unwrap().output();
             for (variant, depth) in [(0, 0), (0, 5), (1, 5), (2, 5), (3, 5)] {

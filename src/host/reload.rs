@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_ends_one_wait_whether_it_comes_before_or_during_it() {
+    async fn a_reload_request_wakes_the_timer_once_whether_sent_before_or_during_the_wait() {
         let interval = Duration::from_secs(10);
         request();
         let (mut timer, interval_passed) = (ReloadTimer::new(interval), tokio::time::sleep(interval));

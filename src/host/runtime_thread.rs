@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn its_timers_fire_while_the_callers_runtime_is_blocked() {
+    async fn timers_on_the_runtime_thread_fire_while_the_callers_runtime_is_blocked() {
         let (thread, (fired, timers)) = (RuntimeThread::start("test").unwrap(), mpsc::sync_channel(1));
         thread.handle().spawn(async move {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropping_it_ends_its_tasks() {
+    async fn dropping_the_runtime_thread_cancels_its_tasks() {
         let (thread, (held, released)) = (RuntimeThread::start("test").unwrap(), mpsc::sync_channel::<()>(0));
         let handle = thread.handle().clone();
         handle.spawn(async move {

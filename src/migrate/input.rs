@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_files_are_named_with_the_command_that_takes_them() {
+    fn an_unsupported_binary_file_is_rejected_with_advice_for_its_file_type() {
         let tar = |name: &[u8]| [name, &vec![0; 257 - name.len()], b"ustar\0"].concat();
         for (bytes, advice) in [
             (b"\x89QSN\r\n\x1a\n".to_vec(), "quorate restore"),

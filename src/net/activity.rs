@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_has_its_own_limit() {
+    fn header_and_idle_timeouts_apply_separately_and_not_while_a_handler_runs() {
         let sweeper = Sweeper::new(TICK * 2, TICK * 5);
         let silent = sweeper.track();
         assert!(!overdue_after(&sweeper, &silent.activity, 2) && overdue_after(&sweeper, &silent.activity, 1));

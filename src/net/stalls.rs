@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_response_without_progress_is_dropped_and_then_its_connection() {
+    fn only_a_stalled_response_is_cancelled_and_its_connection_is_closed_later() {
         let ticks = Arc::new(AtomicU64::new(0));
         let stalls = Stalls::new(Arc::clone(&ticks), 2);
         let [slow, dribbling, connection] = [(); 3].map(|()| CancellationToken::new());

@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_single_client_never_waits_and_yields_under_load_are_bounded() {
+    async fn batching_never_delays_a_single_client_and_yields_a_bounded_number_of_times_under_load() {
         assert_eq!(yields(1, Duration::ZERO).await, 0);
         assert_eq!(yields(6, Duration::ZERO).await, 3);
         assert_eq!(yields(1_000, Duration::ZERO).await, YIELDS_MAX);

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn only_recent_marks_of_the_present_state_are_kept() {
+    fn only_recent_state_hashes_are_kept_and_replacing_the_state_discards_them() {
         let integrity = Integrity::default();
         let hash_at = |index| integrity.mark_at(LogIndex::new(index)).map(|mark| mark.hash);
         let last = MARKS_KEPT as u64;

@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_position_is_the_same_as_a_log_id_and_sorts_alike(
+        fn a_log_position_round_trips_through_a_log_id_and_sorts_the_same(
             a in any::<(u64, u64, u64)>().prop_map(position),
             b in (0..3u64, 0..3u64, 0..3u64).prop_map(position),
             c in (0..3u64, 0..3u64, 0..3u64).prop_map(position),

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_is_polled_ahead_takes_no_permit() {
+    async fn a_speculative_poll_of_a_stream_takes_no_memory_or_scan_permit() {
         let admission = admission();
         let (mut part, mut scan) = (pin!(admission.reserve_stream_part(40_000)), pin!(admission.scan()));
         assert!(polling_ahead(|| (&mut part).now_or_never().is_none() && (&mut scan).now_or_never().is_none()));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn scans_of_the_past_leave_half_of_the_permits_to_other_requests() {
+    async fn history_scans_leave_half_of_the_scan_permits_to_other_requests() {
         let (admission, mut running) = (admission_with_scans(4), Vec::new());
         let deadline = || clock::now() + Duration::from_secs(1);
         while let Some(permit) = admission.history_scan(deadline()).await {

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_quotas_lose_their_series_and_share_one_alarm() {
+    fn redacted_metrics_omit_hidden_quotas_and_merge_their_alarms() {
         let text = concat!(
             "quorate_quota_used_bytes{prefix=\"own/\"} 1.0\n",
             "quorate_quota_used_bytes{prefix=\"own/\\\"} secret\"} 2.0\n",

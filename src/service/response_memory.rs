@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_response_moves_between_shares_and_only_one_is_oversized() {
+    fn a_memory_reservation_grows_with_its_response_and_only_one_response_may_be_oversized() {
         let (memory, sizes) = (memory(), [100_000, MIB, 7 * MIB, 100 * MIB, 101 * MIB]);
         let growing = budget(&memory);
         for bytes in sizes {

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn number_and_size_are_bounded() {
+    fn the_number_and_size_of_backup_targets_are_bounded() {
         let mut targets = Targets::default();
         for number in 0..TARGETS_MAX {
             targets.apply(&add(&format!("t{number}"), "x")).unwrap();

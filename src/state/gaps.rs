@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_that_touch_or_overlap_become_one() {
+    fn adjacent_or_overlapping_ranges_of_deleted_keys_are_merged() {
         let mut gaps = Gaps::default();
         for (start, end) in [("a", "b"), ("c", "e"), ("g", "h"), ("x", "y")] {
             add(&mut gaps, start, end, 2);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_that_fills_with_live_keys_keeps_its_empty_ends() {
+    fn a_range_of_deleted_keys_is_split_around_new_live_keys() {
         let mut gaps = Gaps::default();
         add(&mut gaps, "a", "z", 8);
         for key in [b"k", b"l", b"m"] {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_the_largest_gap_stays() {
+    fn the_index_of_deleted_ranges_has_bounded_memory_and_keeps_the_largest_range() {
         let mut gaps = Gaps::default();
         add(&mut gaps, "a", "b", 1_000_000);
         for number in 0..100 {

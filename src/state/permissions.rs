@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_meets_every_access_that_may_touch_one_of_its_keys() {
+    fn a_grant_overlaps_every_access_that_may_touch_one_of_its_keys() {
         let write = grant(Permission::Write, "b/");
         let meets = |start: &'static str, end| write.meets(Permission::Lock, KeySpan::between(start.as_bytes(), end));
         assert!(
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_to_a_lock_is_known_by_its_lease() {
+    fn the_lease_id_is_parsed_from_the_hex_suffix_of_a_lock_key() {
         assert_eq!(LeaseId::of_claim(b"locks/a/1f"), Some(LeaseId::new(31)));
         for (key, id) in [("a/-1f", -31), ("a/ffffffffffffffe1", -31), ("a/-8000000000000000", i64::MIN)] {
             assert_eq!(LeaseId::of_claim(key.as_bytes()), Some(LeaseId::from_signed(id)));

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_completed_never_ends() {
+    fn the_reader_gets_an_error_instead_of_eof_if_the_writer_is_dropped_early() {
         let dir = tempfile::tempdir().unwrap();
         let (growing, mut reader) = GrowingFile::pair();
         growing.extend_to(&file_in(&dir, b"announced, and more"), 9);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_aborts_the_reader_of_a_complete_file() {
+    fn dropping_the_abort_guard_fails_the_reader_even_if_the_file_is_complete() {
         let dir = tempfile::tempdir().unwrap();
         let (growing, mut reader) = GrowingFile::pair();
         let guard = growing.abort_guard();

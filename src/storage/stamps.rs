@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn at_rest_every_file_must_match_its_stamp_exactly() {
+    fn every_file_of_a_synced_store_must_match_its_recorded_size_and_mtime() {
         let later = NOON + Duration::from_nanos(1);
         for (name, bytes, time) in [
             ("slabs/64", 128, later),

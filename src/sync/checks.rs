@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_switch_back_is_refused_while_the_first_switch_is_not_complete() {
+    fn a_switchover_back_is_refused_until_the_first_switchover_completes() {
         let sync = |name: &str, state: &str| -> SyncInfo {
             let json = serde_json::json!({ "name": name, "source": [], "data": [], "state": state, "revision": 1 });
             serde_json::from_value(json).unwrap()

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redelivered_change_keeps_its_id_and_a_listing_has_its_own() {
+    fn a_redelivered_change_keeps_its_event_id_and_each_listing_gets_new_event_ids() {
         let (builders, server) = ([(); 2].map(|()| builder("", "")), server(DatarefForm::Value));
         let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), &server));
         assert_eq!(one, other);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_concurrent_failures_the_longest_delay_counts() {
+    async fn concurrent_delivery_failures_return_the_longest_retry_delay() {
         let send = |event: Event| async move {
             tokio::task::yield_now().await;
             Err::<(), _>(DeliveryError::RetryAfter {

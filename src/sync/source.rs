@@ -165,7 +165,7 @@ mod tests {
     use crate::tls::tests::MtlsServer;
 
     #[tokio::test]
-    async fn a_member_that_rejects_the_certificate_is_not_taken_for_working() {
+    async fn a_source_member_that_requires_a_missing_client_certificate_is_reported_unreachable() {
         let server = MtlsServer::start().await;
         let files = SyncFiles(server.folder.path().to_owned());
         let cacert_file = Some("ca.crt".to_owned());

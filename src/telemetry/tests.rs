@@ -59,7 +59,7 @@ fn every_line_is_a_sample_or_a_description_and_the_end_is_marked() {
 }
 
 #[test]
-fn the_plain_text_has_the_same_series_under_types_that_older_scrapers_know() {
+fn the_prometheus_text_format_has_the_openmetrics_series_with_types_for_older_scrapers() {
     let metrics = example();
     metrics.register(|registry| {
         registry.register("example_fsync_microseconds", "An example", Counter::<u64>::default());

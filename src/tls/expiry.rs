@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_earliest_expiry_of_node_intermediate_and_root_counts() {
+    fn a_chain_expires_with_the_earliest_of_its_node_intermediate_and_root_certificates() {
         for (years, expected) in [
             ([2100, 2200, 2300], expiry(2100, ChainLink::Node)),
             ([2200, 2100, 2300], expiry(2100, ChainLink::Intermediate)),

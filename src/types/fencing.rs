@@ -42,7 +42,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000;
 
     #[test]
-    fn a_successor_of_any_earlier_state_starts_above_every_revision_so_far() {
+    fn a_cluster_restored_from_any_earlier_state_starts_above_every_revision_used_so_far() {
         let mut random = SmallRng::seed_from_u64(1);
         let (mut now, mut states) = (NOW, vec![3, UNSEEN_REVISIONS + 3]);
         for _ in 0..1_000 {

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_mapping_names_a_claim_and_a_value_and_no_caller() {
+    fn a_claim_mapping_name_needs_a_claim_and_a_value_and_is_not_a_valid_caller_name() {
         for name in ["claim:groups=Domain Admins", "claim:https://example.com/roles=a", "claim:groups=CN=a,OU=b"] {
             assert!(name.parse::<UserName>().is_ok() && UserName::of_caller(name).is_err(), "{name}");
         }

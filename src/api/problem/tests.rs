@@ -176,7 +176,7 @@ fn every_failure() -> Vec<(&'static str, Failure)> {
 }
 
 #[test]
-fn every_failure_has_a_message_in_house_style() {
+fn every_failure_has_an_error_status_and_an_uncapitalized_message_without_a_final_period() {
     for (when, failure) in every_failure() {
         let class = failure.class();
         let message = failure.to_string();
@@ -191,7 +191,7 @@ fn every_failure_has_a_message_in_house_style() {
 }
 
 #[test]
-fn every_code_has_a_failure_and_texts_in_house_style() {
+fn every_error_code_is_used_and_its_texts_are_uncapitalized_without_a_final_period() {
     for code in Code::ALL {
         assert!(every_failure().iter().any(|(_, failure)| failure.class().code == code), "{code}");
         for text in [code.title(), code.cause(), code.advice()] {

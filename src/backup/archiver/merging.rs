@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minute_of_objects_is_merged_only_once() {
+    fn log_segments_are_merged_once_per_completed_minute() {
         let mut objects = seconds(130);
         assert_eq!(names(&objects, 0, 0).len(), 60);
         let merged = object(0, 60, (0, 59_900), 600);

@@ -86,7 +86,7 @@ fn read(plan: &Plan) -> (u64, Vec<u64>) {
 }
 
 #[tokio::test]
-async fn the_newest_snapshot_before_the_point_and_the_log_up_to_it_are_read() {
+async fn a_restore_plan_has_the_newest_snapshot_before_the_restore_point_and_the_log_up_to_that_point() {
     let catalogue = with_gap().await;
     for (target, expected, index, revisions) in [
         (RestorePoint::Latest, (90, vec![99]), 99..=99, (900, None)),
@@ -193,7 +193,7 @@ async fn a_merged_object_that_may_hide_earlier_timestamps_is_read() {
 }
 
 #[tokio::test]
-async fn revisions_continue_above_any_that_clients_may_have_seen() {
+async fn revisions_after_a_restore_start_above_any_that_clients_may_have_seen() {
     let catalogue = with_gap().await;
     let plan = plan(&catalogue, to_index(20)).unwrap();
     // The last segment records no revision. Its 800 bytes can't hold more than 100 commands.

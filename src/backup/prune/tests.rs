@@ -127,7 +127,7 @@ async fn objects_of_a_lost_archive_are_deleted_only_on_request() {
 }
 
 #[tokio::test]
-async fn the_only_snapshot_of_a_lost_archive_is_kept_as_long_as_the_first_of_the_new_one() {
+async fn the_only_snapshot_of_a_lost_archive_is_kept_until_the_new_archives_first_snapshot_is_deleted() {
     let (repository, _) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository.clone(), Recipients::default()).await, Sample::new(1, 30));
     let (path, meta) = sample.snapshot();
@@ -229,7 +229,7 @@ async fn a_failed_delete_is_reported_and_the_next_run_completes_it() {
 }
 
 #[tokio::test]
-async fn pruning_keeps_a_hundred_failed_reports_and_the_older_passed_one() {
+async fn pruning_keeps_the_newest_hundred_reports_and_the_last_passed_report() {
     let (archive, _, _) = archive().await;
     let repository = &archive.repository;
     let proof = |passed, at| StoredReport::new(ReportKind::Drill, "n1", passed, WallTime::new(at), WallTime::new(at));

@@ -146,7 +146,7 @@ async fn archived(folder: &std::path::Path, recipients: &Recipients) -> (Reposit
 }
 
 #[tokio::test]
-async fn a_revision_in_the_middle_of_an_entry_takes_the_commands_up_to_it() {
+async fn a_restore_to_a_revision_inside_a_log_entry_applies_only_the_commands_up_to_that_revision() {
     let folder = tempfile::tempdir().unwrap();
     let (repository, history, catalogue) = archived(folder.path(), &Recipients::default()).await;
     // Entry 7 makes revisions 19 to 21.
@@ -509,7 +509,7 @@ fn replay_standby(is_leased: bool, target: RestorePoint) -> Result<ReplaySummary
 }
 
 #[test]
-fn a_standby_is_restored_to_each_revision_of_a_mirrors_command() {
+fn a_standby_can_be_restored_to_each_revision_within_one_mirror_command() {
     for is_leased in [false, true] {
         for revision in (1..=3).map(Revision::new) {
             assert_eq!(replay_standby(is_leased, RestorePoint::Revision(revision)).unwrap().revision, revision);
@@ -520,7 +520,7 @@ fn a_standby_is_restored_to_each_revision_of_a_mirrors_command() {
 }
 
 #[test]
-fn a_revision_that_a_promotion_skipped_gives_the_earlier_keys_or_names_the_points_around_it() {
+fn a_restore_to_a_revision_skipped_by_promotion_gives_the_prior_state_or_suggests_other_restore_points() {
     let skipped = RestorePoint::Revision(Revision::new(1_000));
     assert_eq!(replay_standby(false, skipped).unwrap().revision.get(), 3);
     let error = replay_standby(true, skipped).unwrap_err().to_string();

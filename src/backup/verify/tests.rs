@@ -118,7 +118,7 @@ async fn a_flipped_byte_is_found_at_level_3() {
 }
 
 #[tokio::test]
-async fn a_chain_that_was_changed_is_found_though_its_end_can_be_read() {
+async fn a_modified_corrupt_or_missing_manifest_in_mid_chain_fails_verification() {
     let setup = setup(false).await;
     let name = Layout::new(CLUSTER).manifest(3);
     let intact = setup.archive.repository.get(&name, 1 << 20).await.unwrap();
@@ -245,7 +245,7 @@ async fn a_wrong_state_hash_is_found_at_level_4() {
 }
 
 #[tokio::test]
-async fn gaps_split_what_can_be_restored_and_each_part_is_replayed() {
+async fn log_gaps_split_the_archive_into_restorable_ranges_and_each_range_is_replayed() {
     let (repository, faults) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(3, 30));
     sample.archive_full(&mut archive).await;
@@ -314,7 +314,7 @@ async fn a_newer_format_is_an_error_and_not_corruption() {
 }
 
 #[tokio::test]
-async fn one_object_encrypted_to_another_key_is_a_finding() {
+async fn an_object_encrypted_to_another_key_fails_verification_and_is_named() {
     let mut setup = setup(true).await;
     setup.sample.grow(10);
     setup.archive.recipients = Recipients::parse(&[Identities::generate().1]).unwrap();
@@ -386,7 +386,7 @@ async fn progress_reaches_the_total_size() {
 }
 
 #[tokio::test]
-async fn an_abandoned_first_snapshot_is_an_orphan_and_an_older_one_is_lost() {
+async fn an_unlisted_snapshot_just_before_the_archive_began_is_an_orphan_and_an_older_one_is_reported_lost() {
     for (minutes_earlier, lost_and_orphans) in [(1, (0, 1)), (61, (1, 0))] {
         let (repository, faults) = Faults::repository();
         let mut archive = Archive::new(repository.clone(), Recipients::default()).await;

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_of_single_requests_takes_one_round_trip_a_second() {
+    async fn a_burst_of_sequential_watch_requests_waits_for_one_round_trip_per_second() {
         let (mut queue, mut waited) = (queue(), Duration::ZERO);
         for _ in 0..1_000 {
             waited += start_one(&mut queue).await;
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_that_could_hold_a_write_ends_a_burst() {
+    async fn a_watch_request_waits_for_a_new_round_trip_after_a_pause_long_enough_for_a_write() {
         let mut queue = queue();
         assert_eq!(start_one(&mut queue).await, ROUND_TRIP);
         for _ in 0..5 {

@@ -227,7 +227,7 @@ async fn a_slowly_sent_body_times_out() {
 }
 
 #[tokio::test]
-async fn an_answer_arrives_though_the_body_is_not_read() {
+async fn the_client_gets_the_response_even_if_the_handler_ignores_the_request_body() {
     let handler = |request: Request| async move {
         // The handler drops the body without reading it.
         drop(request);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_alarms_also_follow_the_reserve() {
+    fn disk_alarm_thresholds_account_for_the_reserved_disk_space() {
         let mut disk = Disk::new(Path::new("/data"));
         let alarm = |free| {
             let space = DiskSpace { free, size: 1_000 };

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_keeps_the_time_at_which_it_began_and_ends_with_its_cause() {
+    fn an_alarm_keeps_its_start_time_and_clears_when_its_cause_ends() {
         let (board, began) = (Board::default(), WallTime::new(7));
         let active = || board.all().into_iter().map(|alarm| (alarm.name, alarm.since)).collect::<Vec<_>>();
         board.update(AlarmSource::Node, vec![cause("a", Some(began))]);

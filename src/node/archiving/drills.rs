@@ -253,7 +253,7 @@ mod tests {
     const MINUTE: u64 = 60_000;
 
     #[test]
-    fn the_pause_ends_when_a_drill_is_due() {
+    fn the_scheduler_sleeps_no_longer_than_until_the_next_restore_drill_is_due() {
         let schedule: Schedule = "*/10 * * * *".parse().unwrap();
         let at = |minutes: u64| WallTime::new(minutes * MINUTE);
         assert_eq!(pause(&schedule, at(1), at(2)), POLL_INTERVAL, "clocks may be set");

@@ -219,7 +219,7 @@ mod tests {
     use crate::types::{NodeId, Term};
 
     #[test]
-    fn a_log_continues_the_archive_if_it_reaches_back_to_what_is_needed() {
+    fn a_node_can_continue_the_archive_only_if_it_has_not_purged_unarchived_entries() {
         let target = BackupTarget::new(TargetSettings::sample(), Histogram::new(EXPOSURE_BUCKETS));
         let purged = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
         let continues = |needed: Option<u64>| target.peer_status(needed.map(LogIndex::new), Some(purged), 10).continues;

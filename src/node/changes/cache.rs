@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_entries_do_not_evict_each_other() {
+    fn the_cache_keeps_a_minimum_of_newest_entries_even_over_its_size_limit() {
         let mut cache = Cache::new(10).keeping(2);
         cache.clear();
         (1..=3).for_each(|key| cache.insert(key, (), 20));

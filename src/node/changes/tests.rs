@@ -268,7 +268,7 @@ async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() 
 
 /// If a watcher is added or removed while a segment is read, only some previous values of a key are read ahead.
 #[test]
-fn a_previous_value_does_not_depend_on_what_was_read_ahead() {
+fn previous_values_are_the_same_whether_or_not_they_were_prefetched() {
     let mut source = Source::new();
     (1..=4).for_each(|bytes| source.write(vec![put(0, bytes)]));
     let history = source.machine.reader().hold_history();
@@ -321,7 +321,7 @@ impl SetLog {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(50))]
     #[test]
-    fn a_set_reports_exact_progress_although_writes_never_pause(
+    fn a_watch_set_reports_exact_progress_under_continuous_writes(
         rounds in prop::collection::vec((selectors(), 0..5_u64, any::<bool>(), 0..9_u8), 1..8),
         puts_back: bool,
     ) {

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reported_level_expires_but_a_disk_report_does_not() {
+    async fn a_peers_reported_format_level_expires_but_its_disk_report_does_not() {
         let (replies, silence, id) = (ProbeReplies::default(), Duration::from_secs(5), NodeId::new(2));
         let reported = |level, is_short| ProbeReply {
             wall: None,

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn another_name_a_lost_log_and_a_lost_identity_are_refused() {
+    fn a_data_directory_with_another_node_name_or_a_missing_log_or_identity_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.write_identity(&Identity { has_log: true, ..identity() }).unwrap();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_parts_on_other_disks_are_not_data() {
+    fn empty_subdirectories_on_other_disks_do_not_count_as_existing_data() {
         let dir = tempfile::tempdir().unwrap();
         let disk = parts::link_to_new_disk(dir.path(), "log");
         fs::create_dir_all(dir.path().join("snapshots/lost+found")).unwrap();

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_folder_stays_without_its_state() {
+    fn cleanup_keeps_only_the_newest_quarantine_folder_and_removes_its_state_store() {
         let dir = tempfile::tempdir().unwrap();
         for life in ["first", "second", "third"] {
             fill(dir.path(), life);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_on_the_disk_of_a_part_are_neither_copied_nor_removed() {
+    fn quarantine_neither_copies_nor_removes_unrelated_files_on_a_symlinked_disk() {
         let dir = tempfile::tempdir().unwrap();
         let disk = parts::link_to_new_disk(dir.path(), "snapshots");
         for part in ["state", "log"] {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_on_other_disks_are_emptied_and_stay_in_place() {
+    fn quarantine_empties_subdirectories_on_other_disks_and_keeps_their_symlinks() {
         for is_resumed in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let disks = ["log", "state"].map(|part| parts::link_to_new_disk(dir.path(), part));

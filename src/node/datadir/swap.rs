@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_on_another_disk_stays_there_wherever_the_swap_is_interrupted() {
+    fn a_symlinked_state_directory_stays_on_its_disk_wherever_the_swap_is_interrupted() {
         for (had_data, stop) in [false, true].into_iter().flat_map(|had_data| (0..7).map(move |stop| (had_data, stop)))
         {
             let dir = tempfile::tempdir().unwrap();

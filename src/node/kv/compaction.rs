@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_notice_keeps_its_bytes_and_is_echoed_only_in_its_cluster() {
+    fn the_manual_compaction_notice_has_a_stable_encoding_and_is_acknowledged_only_in_its_cluster() {
         let notice = ManualCompaction::notice(ClusterId::new(7), 300);
         assert_eq!(&notice[..], b"\xF6\x01\x07\0\0\0\0\0\0\0\x2C\x01\0\0\0\0\0\0");
         let echo = |cluster| ManualCompaction::default().handle(ClusterId::new(cluster), notice.clone());

@@ -189,7 +189,7 @@ mod tests {
     const DEMAND: Demand = Demand { own: 100, in_flight: 0, added: 500 };
 
     #[test]
-    fn what_was_written_since_a_report_counts_against_it() {
+    fn bytes_written_since_a_disk_report_are_subtracted_from_its_free_space() {
         assert_eq!(Demand { in_flight: 50, added: 600, ..DEMAND }.fit(FREE), Fit::Yes);
         assert_eq!(Demand { in_flight: 51, added: 600, ..DEMAND }.fit(FREE), Fit::Unknown);
         assert_eq!(Demand { own: 251, ..DEMAND }.fit(FREE), Fit::No);

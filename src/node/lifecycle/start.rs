@@ -251,7 +251,7 @@ mod tests {
     use crate::types::{ClusterId, Member, NodeId};
 
     #[tokio::test]
-    async fn a_crash_right_after_the_log_is_recorded_does_not_count_as_a_lost_log() {
+    async fn a_crash_right_after_log_creation_is_not_mistaken_for_a_lost_log() {
         let dir = tempfile::tempdir().unwrap();
         let member = Member { name: "n1".into(), ..Member::default() };
         let config = NodeConfig {

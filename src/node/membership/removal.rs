@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_leaving_once_its_log_says_so_and_it_has_no_vote() {
+    fn a_member_is_leaving_only_once_it_is_marked_for_removal_and_is_no_longer_a_voter() {
         let me = NodeId::new(4);
         assert!(is_leaving(&roster(5, DesiredRole::Leave, false, true), me));
         assert!(!is_leaving(&roster(5, DesiredRole::Leave, true, true), me), "it votes still");

@@ -68,7 +68,7 @@ fn decoding_distinguishes_another_type_another_version_and_a_malformed_body() {
 }
 
 #[test]
-fn an_address_matches_only_its_cluster_and_recipient() {
+fn a_peer_message_address_matches_only_its_cluster_id_and_recipient_id() {
     let Route { cluster, from, to } = ROUTE;
     assert_eq!((Recipient::new(cluster, from, to), Route::new(cluster, from, to)), (RECIPIENT, ROUTE));
     for (cluster, member, expected) in [(cluster, to, true), (cluster, from, false), (ClusterId::new(8), to, false)] {

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_is_no_steady_growth_wherever_it_begins() {
+    fn a_bulk_import_raises_no_growth_warning_whenever_it_starts() {
         for minute in 0..10 {
             let import = |hour: f64| ((hour * 60.0 - 240.0 - f64::from(minute)) / 15.0).clamp(0.0, 1.0) * 20.0;
             assert_eq!(warnings(&run(9, |hour| 60.0 + 0.01 * hour + import(hour))), 0, "{minute}");
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sawtooth_is_no_growth_once_its_first_top_is_known() {
+    fn sawtooth_usage_raises_no_growth_warning_after_its_first_cycle() {
         for minutes in [3.0, 7.0, 13.0, 22.0, 29.0, 47.0, 60.0, 171.0, 360.0] {
             let results = run(30, |hour| 60.0 + 20.0 * sawtooth(hour, minutes));
             let first_tooth = if minutes < 30.0 { 0 } else { steps(minutes as usize + 60) };

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_in_flight_are_no_lag_however_they_grow() {
+    fn a_growing_number_of_entries_in_flight_is_not_reported_as_lag() {
         let mut detector = LagDetector::default();
         for step in 1..1_000 {
             let target = step * 100_000;

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_latency_is_kept_to_within_an_eighth() {
+    fn latency_buckets_have_a_relative_error_of_at_most_one_eighth() {
         for micros in (0..2_000).chain((1..1_000).map(|step| step * 99_991)) {
             let kept = middle(bucket(Duration::from_micros(micros)));
             assert!(kept.abs_diff(micros) <= micros / 8, "{kept} for {micros}");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_covers_both_protocols_since_the_last_one() {
+    fn a_summary_counts_the_http_and_grpc_requests_since_the_previous_summary() {
         let stats = RequestStats::default();
         (0..98).for_each(|_| stats.count_served(Protocol::Http, RequestClass::Write, Duration::from_millis(2)));
         (0..2).for_each(|_| stats.count_served(Protocol::Grpc, RequestClass::Write, Duration::from_millis(300)));

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_is_kept_and_missed_steps_stay_empty() {
+    fn a_time_series_keeps_one_hour_and_leaves_missed_samples_empty() {
         let (mut series, start) = (Series::default(), clock::now());
         for step in (1..=1_000).chain([1_003]) {
             series.push(start + STEP * step, sample(step.into()));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_placed_by_their_age() {
+    fn samples_are_aligned_to_the_time_grid_by_their_age() {
         let samples = [Some(sample(1)), Some(sample(2))];
         let placed = |age_ms| {
             let grid = align(&samples, age_ms, 1_000_004_000);

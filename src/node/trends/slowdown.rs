@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_around_the_threshold_is_one_slowdown() {
+    fn a_slowdown_stays_reported_while_latency_fluctuates_around_the_threshold() {
         let mut detector = usually(2.0);
         feed(&mut detector, 5, |_| 55.0);
         let wavering = feed(&mut detector, 120, |step| if (step / steps(10)).is_multiple_of(2) { 40.0 } else { 55.0 });
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slowdown_outlasts_a_pause_of_the_measurements_but_not_their_end() {
+    fn a_slowdown_stays_reported_during_a_short_gap_in_samples_and_clears_after_a_long_gap() {
         let mut detector = usually(2.0);
         feed(&mut detector, 5, |_| 100.0);
         assert!((0..RULE.idle_steps_max).all(|_| detector.observe(&RULE, None).is_some()));

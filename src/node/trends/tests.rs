@@ -197,7 +197,7 @@ async fn the_leader_warns_of_a_slow_link_and_of_a_member_that_falls_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_series_name_silent_and_older_members_and_need_no_leader() {
+async fn cluster_time_series_need_no_leader_and_mark_members_that_are_unreachable_or_run_an_older_release() {
     let cluster = Cluster::start(&["n1", "n2", "n3"]).await;
     cluster.put("key".into(), 1).await;
     sleep(STEP * 2).await;

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_lag_is_an_alarm_while_the_member_is_observed() {
+    fn growing_lag_raises_an_alarm_that_clears_when_the_members_progress_is_no_longer_sampled() {
         let mut warnings = warnings();
         let stuck = |step| vec![("n3".to_owned(), LogProgress { reached: 0, target: step * 100 })];
         let result = run(&mut warnings, 7, |step| Observation { progress: stuck(step), ..Observation::default() });

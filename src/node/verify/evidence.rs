@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_holds_for_its_member_until_the_repair_is_finished() {
+    fn a_quarantine_marker_applies_to_one_member_id_until_the_repair_finishes() {
         let dir = tempfile::tempdir().unwrap();
         let files = evidence(dir.path(), 1);
         assert_eq!(files.read_marker(), None);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_marker_is_a_quarantine() {
+    fn an_unreadable_marker_file_keeps_the_replica_quarantined() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(MARKER), "{").unwrap();
         assert!(evidence(dir.path(), 1).read_marker().unwrap().reason.contains("can't be read"));

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_keys_are_listed_and_many_are_grouped_by_prefix() {
+    fn a_few_differing_keys_are_listed_individually_and_many_are_grouped_by_prefix() {
         assert_eq!(ranges_of(&BTreeSet::new()), []);
         let few = ranges_of(&[Bytes::from("a"), Bytes::from(&b"b\xff"[..])].into());
         assert_eq!(few.iter().map(|range| (&*range.first, range.keys)).collect::<Vec<_>>(), [("a", 1), ("b\\xff", 1)]);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_missing_and_surplus_entries_differ() {
+    fn comparing_replicas_reports_changed_missing_and_extra_keys() {
         let entries = |list: &[(&'static str, u128)]| -> Vec<SliceEntry> {
             list.iter().map(|(key, hash)| SliceEntry { key: Bytes::from(*key), hash: *hash }).collect()
         };

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_the_hash_does_not_show_needs_healthy_witnesses_too() {
+    fn a_replica_fault_without_a_hash_mismatch_also_needs_a_healthy_majority_to_confirm_it() {
         let three = roster(&[1, 2, 3]);
         assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0), (3, 0)]), Some(ids(&[2, 3])));
         assert_eq!(verdict(&three, &FindingKind::Corrupt, &[(2, 0)]), None);

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_notifies_its_own_zone_or_all_zones_if_it_shares_the_leaders() {
+    fn a_follower_sends_flush_notices_to_other_zones_only_if_it_is_in_the_leaders_zone() {
         let recipients = |voters: &[u64], me, leader| -> Vec<u64> {
             let recipients = relay_recipients(&membership(&[voters]), NodeId::new(me), NodeId::new(leader));
             recipients.keys().map(|id| id.get()).collect()

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_batch_gets_all_its_own_outcomes_or_none() {
+    fn a_forwarded_batch_gets_outcomes_only_from_its_log_entry_and_only_if_all_are_present() {
         assert_eq!(delivered(1, entry(1)), Some(vec![outcome(1), outcome(2)]));
         assert_eq!(delivered(1, entry(2)), None, "another leader's entry at the same index");
         assert_eq!(delivered(3, entry(1)), None);

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn any_contact_ends_a_suspicion() {
+    fn any_contact_with_the_leader_clears_its_suspected_failure() {
         let detector = FailureDetector::default();
         detector.suspect(vote(), detector.contacts());
         assert_eq!(detector.suspected(), Some(vote()));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_suspected_leader_is_abandoned_and_only_for_requests_already_sent() {
+    fn a_leader_change_aborts_only_requests_in_flight_to_a_leader_suspected_of_failure() {
         let detector = FailureDetector::default();
         let mut waiting = Box::pin(detector.abandoned(LEADER));
         assert_eq!(waiting.as_mut().now_or_never(), None);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncation_uncovers_an_earlier_entry_and_a_purge_keeps_the_newest() {
+    fn the_index_of_auth_entries_drops_truncated_entries_and_keeps_the_newest_purged_entry() {
         let entries = AuthEntries(Arc::new(Mutex::new(BTreeSet::from([3, 5, 9]))));
         let left = || entries.0.lock().iter().copied().collect::<Vec<_>>();
         entries.truncate(9);

@@ -257,7 +257,7 @@ async fn a_committed_mark_neither_goes_back_nor_beyond_the_log() {
 }
 
 #[tokio::test]
-async fn a_reset_log_continues_after_the_position() {
+async fn a_log_reset_to_a_later_position_accepts_appends_after_that_position() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, (0..3).map(|index| entry(1, index))).await.unwrap();

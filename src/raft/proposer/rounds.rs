@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_further_round_waits_until_it_is_as_full_as_the_last() {
+    fn a_pipelined_proposal_batch_waits_until_it_is_as_large_as_the_previous_batch() {
         let mut rounds = near();
         rounds.set_destination(Destination::Own);
         begin(&mut rounds, 20);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn few_commands_wait_for_the_end_of_the_round_before() {
+    fn a_proposal_batch_below_the_minimum_size_waits_for_the_batch_in_flight() {
         let mut rounds = near();
         rounds.set_destination(Destination::Own);
         begin(&mut rounds, 1);

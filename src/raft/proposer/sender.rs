@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_outcome_affects_only_its_own_group() {
+    fn a_missing_outcome_fails_only_the_proposal_that_contains_the_command() {
         let all = Arc::default();
         let (groups, mut answers): (Vec<ProposalGroup>, Vec<_>) = (0..3)
             .map(|_| {

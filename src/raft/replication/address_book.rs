@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_found_at_an_address_is_expected_there() {
+    fn finding_a_member_at_a_new_address_updates_the_peer_name_expected_at_that_address() {
         let (book, id) = (AddressBook::default(), NodeId::new);
         let location = |name: &str, address: &str| MemberLocation {
             name: name.into(),

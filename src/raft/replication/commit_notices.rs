@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn entries_replace_a_delayed_notice() {
+    async fn an_append_with_entries_replaces_a_delayed_commit_notice() {
         let mut link = Link::busy();
         assert_eq!(link.make(101, 0), None);
         assert_eq!(link.make(101, 2), Some((101, 2)));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_call_that_has_waited_through_a_silence_is_stranded() {
+    async fn a_call_is_presumed_lost_only_if_it_was_pending_throughout_an_outage_that_has_ended() {
         assert_eq!(stranded_at(50, &[0, 1_450, 1_500]).await, Some(1_550));
         assert_eq!(stranded_at(50, &[0, 600, 1_200, 1_800]).await, None, "it is only slow");
         assert_eq!(stranded_at(1_400, &[0, 1_450]).await, None, "it was sent at the end of the cut");

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_entries_that_both_logs_share_are_acknowledged() {
+    fn a_granted_vote_acknowledges_only_entries_that_voter_and_leader_share() {
         for (last, request, expected) in [
             ((2, 20), append(3, 6), Some(6)),
             ((2, 20), append(15, 21), Some(20)),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_or_a_vote_of_another_term_is_no_evidence() {
+    fn a_denied_vote_or_a_vote_of_another_term_acknowledges_no_entries() {
         for logs in [after_vote(50, 3, false, (2, 20)), after_vote(50, 2, true, (2, 20))] {
             assert_eq!(logs.acknowledge(VOTER, &append(15, 21)), None);
         }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_vote_serves_for_one_search_and_only_for_a_short_time() {
+    async fn the_log_position_from_a_vote_is_used_for_one_match_index_search_and_expires() {
         let (request, [used, old]) = (append(15, 21), [(); 2].map(|()| after_vote(50, 3, true, (2, 20))));
         assert_eq!([(); 2].map(|()| used.acknowledge(VOTER, &request)), [Some(id((2, 20))), None]);
         assert!(old.has(VOTER));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_unconfirmed_across_restarts_until_its_own_state_is_confirmed() {
+    fn an_installed_snapshot_stays_unconfirmed_across_restarts_until_the_state_at_its_index_is_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let open = || CopyMarker::open(dir.path()).unwrap();
         let marker = open();

@@ -197,7 +197,7 @@ mod tests {
     };
 
     #[test]
-    fn with_little_disk_space_only_the_log_that_is_needed_is_kept_and_not_for_long() {
+    fn low_disk_space_purges_unneeded_log_entries_first_and_needed_entries_if_it_persists() {
         let tight = LogView { bytes: MIB, pressure: Pressure::Tight, ..VIEW };
         assert_eq!(tight.removable(), Some(2_000_000));
         let needed = LogView { needed: Some(1_200_000), ..tight };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_outgrown_once_most_of_it_is_gone() {
+    fn a_large_snapshot_counts_as_oversized_once_the_state_is_much_smaller() {
         assert!(is_outgrown(700 * MIB, 80 * MIB));
         assert!(!is_outgrown(100 * MIB, 80 * MIB), "another would hardly be smaller");
         assert!(!is_outgrown(OUTGROWN_BYTES_MIN, 0) && is_outgrown(OUTGROWN_BYTES_MIN + 1, 0));

@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_adopted_only_if_every_byte_is_that_of_the_verified_file() {
+    fn a_received_snapshot_is_accepted_only_if_its_sha256_matches_the_senders_file() {
         let dir = tempfile::tempdir().unwrap();
         let sent = snapshot_of(7, &dir.path().join("leader"));
         let (whole, digest) = (std::fs::read(sent.path()).unwrap(), sent.sha256().unwrap());

@@ -309,7 +309,7 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     #[test]
-    fn the_reserve_covers_a_checkpoint_and_the_rest_of_the_next_snapshot_or_deletes() {
+    fn reserved_disk_space_covers_a_checkpoint_and_the_rest_of_the_next_snapshot_or_deletes() {
         let dir = tempfile::tempdir().unwrap();
         for part in [LOG, STATE, SNAPSHOTS] {
             fs::create_dir(dir.path().join(part)).unwrap();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_short_below_its_reserve_and_until_half_a_margin_more_is_free() {
+    fn a_disk_is_reported_low_below_its_reserve_and_recovers_with_hysteresis() {
         let gauge = DiskGauge::default();
         let measure = |free: u64| {
             let space = DiskSpace { free: free * MIB, size: 320 * MIB };

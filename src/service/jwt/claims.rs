@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_of_common_providers_name_their_mappings() {
+    fn jwt_claims_of_common_identity_providers_convert_to_claim_mapping_names() {
         let claims = json!({
             "realm_access": { "roles": ["billing", 7, ["inner"], { "a": "b" }] },
             "https://example.com/roles": ["Editor"],

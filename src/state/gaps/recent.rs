@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_deletes_are_collected_in_steps() {
+    fn recent_deletes_are_collected_in_bounded_batches() {
         let (mut recent, deleted) = (RecentDeletes::default(), Revision::new(2));
         for key in 0..=DELETES_PER_STEP as u8 {
             recent.push(deleted, &[key]);

@@ -251,7 +251,7 @@ fn names(folder: &str, count: u64) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn a_level_of_the_tree_costs_a_few_rows_per_entry_whatever_is_below_or_deleted() {
+fn listing_by_delimiter_reads_few_rows_per_entry_despite_nested_or_deleted_keys() {
     for is_checkpointed in [false, true] {
         let mut harness = at_level(Level::NEWEST);
         let all = ["a/", "b", "c/", "d/", "e/x/"].into_iter().flat_map(|folder| names(folder, 400));
@@ -306,7 +306,7 @@ fn a_page_of_a_long_history_costs_few_rows_wherever_it_starts() {
 }
 
 #[test]
-fn a_view_that_a_compaction_has_passed_lists_the_version_in_effect() {
+fn key_history_in_a_view_older_than_the_compaction_lists_the_version_at_the_views_revision() {
     let mut harness = at_level(Level::NEWEST);
     (0..3).for_each(|_| harness.done(put("k", "v")));
     let view = harness.machine.reader().view();

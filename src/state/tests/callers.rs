@@ -274,7 +274,7 @@ fn provider_names_and_claim_mappings_are_accepted_from_level_9() {
 }
 
 #[test]
-fn a_claim_mapping_grants_its_roles_at_the_position_of_the_command() {
+fn a_jwt_claim_mapping_grants_the_roles_it_has_when_the_command_is_applied() {
     let mut cluster = Cluster::new(Level::CHECKED_APPLY);
     cluster.enable();
     cluster.user("ada", &["write:ada/"]);
@@ -307,7 +307,7 @@ fn a_claim_mapping_grants_its_roles_at_the_position_of_the_command() {
 }
 
 #[test]
-fn nobody_authenticates_as_a_claim_mapping_or_uses_a_user_as_one() {
+fn a_claim_mapping_cannot_authenticate_and_a_user_cannot_serve_as_a_claim_mapping() {
     let (mut cluster, name) = (Cluster::new(Level::CHECKED_APPLY), "claim:groups=ops");
     cluster.change(set_user(name, &[ADMIN_ROLE]));
     for change in [
@@ -326,7 +326,7 @@ fn nobody_authenticates_as_a_claim_mapping_or_uses_a_user_as_one() {
 }
 
 #[test]
-fn callers_without_a_user_have_their_own_shares_of_stored_responses() {
+fn each_jwt_caller_without_a_user_record_has_a_separate_limit_of_stored_responses() {
     let mut cluster = Cluster::new(Level::CHECKED_APPLY);
     cluster.enable();
     cluster.change(set_user("claim:groups=ops", &[ADMIN_ROLE]));
@@ -337,7 +337,7 @@ fn callers_without_a_user_have_their_own_shares_of_stored_responses() {
 }
 
 #[test]
-fn a_caller_with_claim_mappings_keeps_its_encoding_and_is_counted_in_full() {
+fn a_caller_with_claim_mappings_has_a_stable_encoding_within_its_size_estimate() {
     let bytes = postcard::to_stdvec(&by_claims("a", &["claim:g=o"])).unwrap();
     assert_eq!(bytes, b"\x03\x01\x01a\x06\x88\x27\x01\x09claim:g=o");
     let long = "n".repeat(255);
@@ -386,7 +386,7 @@ fn after_the_raise_to_level_9_only_the_clusters_own_commands_need_no_credential(
 }
 
 #[test]
-fn the_lock_permission_writes_one_short_guarded_claim() {
+fn the_lock_permission_allows_only_a_create_if_absent_of_one_lock_key_with_a_short_value() {
     at_each_level(|mut cluster| {
         cluster.enable();
         let ada = cluster.user("ada", &["lock:orders/"]);
@@ -473,7 +473,7 @@ fn an_entry_that_reads_the_claim_of_another_user_keeps_its_outcome_below_level_1
 }
 
 #[test]
-fn a_lease_gives_no_power_over_keys_that_its_owner_may_not_write() {
+fn a_lease_owner_cannot_revoke_or_renew_it_without_write_permission_on_its_keys() {
     at_each_level(|mut cluster| {
         cluster.enable();
         let (ada, bob) = (cluster.user("ada", &["write:"]), cluster.user("bob", &["write:secret"]));

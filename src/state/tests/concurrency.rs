@@ -132,10 +132,10 @@ fn readers_stay_exact_over_sled_while_a_writer_and_a_checkpointer_run() {
     readers_stay_exact(Arc::new(engine), 1_500);
 }
 
-/// Revision `r` puts a key and deletes the one of three revisions before, so that gaps change while they are read and
-/// found.
+/// Revision `r` puts a key and deletes the key put at `r - 3`. The ranges of deleted keys therefore change while
+/// readers use them and the sweep indexes them.
 #[test]
-fn ranges_stay_exact_while_keys_come_and_go_and_the_sweep_runs() {
+fn range_reads_stay_correct_during_concurrent_puts_deletes_and_tombstone_sweeps() {
     let config = StateConfig { overlay_bytes_soft: 8_000, overlay_bytes_hard: 40_000, cache_bytes: 2_000 };
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), config).unwrap();
     let (reader, checkpointer, done) = (machine.reader(), machine.checkpointer(), AtomicBool::new(false));

@@ -222,7 +222,7 @@ fn recent(machine: &StateMachine, from: Revision) -> (Applied, Vec<Page>, [Optio
 }
 
 #[test]
-fn the_marker_reaches_the_engine_alone_and_last() {
+fn a_checkpoint_commits_the_applied_marker_last_in_a_separate_batch() {
     /// Records the size of each batch, and whether it has the marker.
     struct RecordingEngine(MemoryEngine, parking_lot::Mutex<Vec<(usize, bool)>>);
     impl Engine for RecordingEngine {

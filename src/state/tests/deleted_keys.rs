@@ -88,7 +88,7 @@ fn deleted_keys_are_read_once_wherever_they_are_and_at_every_level() {
 }
 
 #[test]
-fn the_sweep_finds_deleted_keys_before_a_range_does_also_after_a_restart() {
+fn the_background_sweep_lets_the_first_range_read_skip_deleted_keys_even_after_a_restart() {
     let mut harness = emptied(Level::FIRST);
     harness.sweep();
     assert_cheap(scan_newest(&harness), 1);
@@ -113,7 +113,7 @@ fn a_few_deletes_among_many_live_keys_cause_a_short_sweep() {
 }
 
 #[test]
-fn a_lock_and_a_queue_cost_the_same_however_often_they_were_used() {
+fn range_reads_of_a_lock_or_queue_prefix_stay_cheap_as_deleted_keys_accumulate() {
     let in_order = |number: u64| format!("q/{number:04}");
     for name in [&name as &dyn Fn(u64) -> String, &in_order] {
         let mut harness = at_level(Level::NEWEST);
@@ -133,7 +133,7 @@ fn a_lock_and_a_queue_cost_the_same_however_often_they_were_used() {
 }
 
 #[test]
-fn a_view_from_before_recent_deletes_and_a_checkpoint_still_skips_the_older_ones() {
+fn an_old_view_still_skips_earlier_tombstones_after_newer_deletes_and_a_checkpoint() {
     let mut harness = emptied(Level::NEWEST);
     put_all(&mut harness, 1_000..1_003);
     let view = harness.machine.reader().view();
@@ -149,7 +149,7 @@ fn a_view_from_before_recent_deletes_and_a_checkpoint_still_skips_the_older_ones
 }
 
 #[test]
-fn a_gap_that_an_older_view_finds_lists_the_keys_that_were_put_since() {
+fn a_deleted_range_indexed_by_an_old_view_does_not_hide_keys_put_later() {
     for is_checkpointed in [false, true] {
         let mut harness = emptied(Level::NEWEST);
         let view = harness.machine.reader().view();
@@ -164,7 +164,7 @@ fn a_gap_that_an_older_view_finds_lists_the_keys_that_were_put_since() {
 }
 
 #[test]
-fn deletes_from_above_the_marker_hide_no_key_during_a_replay() {
+fn deletes_from_an_interrupted_checkpoint_hide_no_live_key_during_replay() {
     for batches in 1.. {
         let mut harness = at_level(Level::NEWEST);
         put_all(&mut harness, 0..12);
@@ -191,7 +191,7 @@ fn deletes_from_above_the_marker_hide_no_key_during_a_replay() {
 }
 
 #[test]
-fn the_most_range_comparisons_read_deleted_keys_once() {
+fn a_transaction_with_1024_range_comparisons_scans_deleted_keys_once() {
     let mut harness = emptied(Level::EXTENDED_TXNS);
     harness.done(delete(name(0)));
     let target = CompareTarget::Every { end: prefix().end().cloned(), target: Box::new(CompareTarget::Version(0)) };

@@ -79,7 +79,7 @@ fn a_nested_transaction_compares_the_initial_state_and_reads_earlier_writes() {
 }
 
 #[test]
-fn values_that_are_kept_or_compared_over_ranges_are_bounded() {
+fn bytes_read_for_ignore_value_puts_and_range_comparisons_are_limited() {
     const LARGE: usize = 5 * 1024 * 1024;
     let mut harness = at_extended_level();
     for name in ["a", "b"] {

@@ -101,7 +101,7 @@ fn unsorted_or_duplicate_versions_of_a_key_are_rejected() {
 }
 
 #[test]
-fn records_by_key_make_the_same_engine_as_records_by_revision() {
+fn loading_records_in_key_order_or_revision_order_gives_the_same_engine_contents() {
     let pinned = source().machine.pin();
     let by_revision = records(&pinned);
     let mut by_key = by_revision.clone();

@@ -146,7 +146,7 @@ fn an_invalid_key_is_rejected_at_every_level_and_its_step_changes_nothing() {
 }
 
 #[test]
-fn a_pause_or_a_new_comparison_rejects_steps_in_flight() {
+fn pausing_a_mirror_or_starting_a_comparison_rejects_its_writes_in_flight() {
     let mut harness = mirrored();
     let pause = |is_paused| change(MirrorChange::Pause { name: "m".to_owned(), is_paused });
     harness.done(pause(true));

@@ -618,7 +618,7 @@ proptest! {
     }
 
     #[test]
-    fn a_read_only_transaction_on_a_view_has_the_responses_of_the_log(
+    fn a_read_only_transaction_gives_the_same_responses_on_a_view_as_through_the_raft_log(
         script in prop::collection::vec((txns(), prop::collection::vec(queries(), 1..4), extended_txns()), 1..12),
     ) {
         let mut harness = Harness::new();

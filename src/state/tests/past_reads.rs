@@ -59,12 +59,12 @@ fn request(name: impl ToString) -> Option<RequestId> {
 }
 
 #[test]
-fn apply_passes_no_deleted_key_for_past_ranges_and_the_outcome_is_the_same() {
+fn historical_ranges_read_before_apply_give_the_same_outcome_without_a_tombstone_scan_in_apply() {
     past_ranges_are_read_before_apply(|_| None);
 }
 
 #[test]
-fn apply_passes_no_deleted_key_with_an_idempotency_key_and_stores_the_same_response() {
+fn historical_ranges_read_before_apply_store_the_same_response_for_an_idempotency_key() {
     past_ranges_are_read_before_apply(request);
 }
 
@@ -117,7 +117,7 @@ fn a_past_range_that_is_too_large_to_store_rejects_the_write_only_if_its_branch_
 }
 
 #[test]
-fn large_results_in_unused_branches_do_not_make_apply_count_a_past_range() {
+fn large_results_in_untaken_branches_do_not_make_apply_scan_a_historical_range() {
     let (mut harness, past) = churned();
     harness.done(put("q/large", vec![0; RESPONSE_BYTES_MAX * 3 / 4]));
     let large = read(query(harness.machine.reader().applied().revision, 9));
@@ -128,7 +128,7 @@ fn large_results_in_unused_branches_do_not_make_apply_count_a_past_range() {
 }
 
 #[test]
-fn kept_values_and_stored_records_count_as_copies_before_and_after_apply() {
+fn ignore_value_puts_and_stored_responses_count_as_copied_bytes_before_and_after_apply() {
     let (mut harness, _) = churned();
     harness.done(put("k", vec![0; 200]));
     let keep = TxnOp::Update { key: key("k"), value: None, lease: None, previous: false };
@@ -148,7 +148,7 @@ fn kept_values_and_stored_records_count_as_copies_before_and_after_apply() {
 }
 
 #[test]
-fn a_checkpoint_counts_each_copy_of_a_kept_value_and_can_be_put_off() {
+fn the_disk_space_check_of_a_checkpoint_counts_each_ignore_value_put_and_can_defer_the_checkpoint() {
     let (mut harness, _) = churned();
     harness.done(put("k", "v"));
     let single = |operation| command(Txn { success: vec![operation], ..Txn::default() });
@@ -198,7 +198,7 @@ fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
 }
 
 #[test]
-fn carried_results_stay_readable_and_are_ignored_below_their_level() {
+fn read_results_attached_to_a_command_stay_decodable_and_are_ignored_below_their_format_level() {
     // An applied operation, a count of 5, and a nested transaction with one applied operation in its second branch.
     let carrying = request("\0past reads\0AwABBAAFAAACAAEAAA==\0name").unwrap();
     let (sent, reads) = PastReads::detach(&carrying, Level::CARRIED_READS).unwrap();

@@ -21,7 +21,7 @@ fn after_skip(level: Level, principal: Principal, to: u64) -> Harness {
 }
 
 #[test]
-fn only_the_cluster_skips_revisions_and_only_forward_by_a_plausible_distance() {
+fn only_the_system_principal_can_skip_revisions_and_only_forward_by_a_bounded_amount() {
     let revision = |level, principal, to| after_skip(level, principal, to).machine.applied().revision.get();
     assert_eq!([1, 7, 1 << 40].map(|to| revision(Level::NEWEST, Principal::System, to)), [3, 8, 2]);
     assert_eq!(revision(Level::NEWEST, Principal::Anonymous, 7), 2);
@@ -29,7 +29,7 @@ fn only_the_cluster_skips_revisions_and_only_forward_by_a_plausible_distance() {
 }
 
 #[test]
-fn a_skip_survives_a_copy_a_compaction_into_the_gap_and_a_restart() {
+fn a_revision_skip_survives_a_state_copy_a_compaction_at_a_skipped_revision_and_a_restart() {
     let mut harness = after_skip(Level::NEWEST, Principal::System, 6);
     let (pinned, engine) = (harness.machine.pin(), Arc::new(MemoryEngine::new()));
     load(&*engine, pinned.applied(), pinned.records()).unwrap();
@@ -44,7 +44,7 @@ fn a_skip_survives_a_copy_a_compaction_into_the_gap_and_a_restart() {
 }
 
 #[test]
-fn only_the_revision_of_a_fault_may_lack_a_record() {
+fn a_load_rejects_a_current_revision_without_a_record_unless_a_replica_fault_skipped_to_it() {
     let harness = after_skip(Level::NEWEST, Principal::System, 6);
     let pinned = harness.machine.pin();
     let applied = Applied { revision: Revision::new(8), ..pinned.applied().clone() };

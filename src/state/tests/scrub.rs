@@ -133,7 +133,7 @@ fn a_missing_or_outdated_pointer_fails_a_scrub_that_checks_the_index() {
 }
 
 #[test]
-fn slices_are_equal_however_far_a_replica_has_compacted() {
+fn key_hashes_compared_between_replicas_do_not_depend_on_compaction_progress() {
     let (fresh, mut compacted) = (replica(), replica());
     compact(&mut compacted, 20);
     for slice in [keys_at(20), keys_at(30), changes_after(20)] {

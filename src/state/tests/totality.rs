@@ -98,7 +98,7 @@ fn any_decodable_command_is_applied_or_rejected_at_every_level() {
 }
 
 #[test]
-fn the_engines_on_disk_store_whatever_is_applied() {
+fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
     let (first, config) = (setting("QUORATE_TEST_APPLY_FIRST_SEED", 0), SledConfig::default());
     for seed in first..first + setting("QUORATE_TEST_APPLY_SEEDS", 2).min(DISK_SEEDS_MAX) {
         let (directory, keyring) = (tempfile::tempdir().unwrap(), Arc::new(Keyring::ephemeral()));
@@ -153,7 +153,7 @@ fn the_longest_value_that_is_applied_fits_into_a_snapshot() {
 }
 
 #[test]
-fn the_largest_stamps_and_quota_counts_do_not_overflow() {
+fn the_largest_timestamps_and_quota_counts_do_not_overflow() {
     let mut harness = at_level(Level::QUOTAS.get());
     let quota = |change| operation(Operation::Quota(change));
     harness.done(quota(QuotaChange::Set { prefix: "".into(), limit_bytes: u64::MAX, force: true }));

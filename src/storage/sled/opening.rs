@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_opening_thread_cannot_run_programs() {
+    fn spawning_processes_is_blocked_only_on_the_thread_that_opens_sled() {
         let runs = || std::process::Command::new("true").status().is_ok_and(|status| status.success());
         let outcome = run(Duration::MAX, move |_| without_programs(|| (runs(), rayon_core::join(runs, runs))));
         assert_eq!((outcome.unwrap(), runs()), ((false, (true, true)), true));

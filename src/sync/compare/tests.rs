@@ -24,7 +24,7 @@ fn keys() -> impl Strategy<Value = Keys> {
 
 proptest! {
     #[test]
-    fn a_comparison_makes_both_sides_equal_and_counts_each_key_once(
+    fn a_comparison_repairs_the_mirror_to_match_its_source_and_counts_each_key_once(
         remote in keys(), local in keys(), remote_page_keys in 1..7_usize, local_page_keys in 1..7_usize,
         is_first_copy in any::<bool>(),
     ) {

@@ -184,7 +184,7 @@ async fn connections_per_peer_and_channel_are_limited() {
 }
 
 #[tokio::test]
-async fn the_calls_of_other_threads_cannot_take_the_connections_of_the_reserved_one() {
+async fn calls_from_other_threads_cannot_use_up_the_connections_reserved_for_the_raft_thread() {
     let raft = crate::host::runtime_thread::RuntimeThread::start("raft").unwrap();
     let mut rig = TcpRig::new().await;
     rig.transport = Arc::new(TcpTransport::new(rig.metrics.clone()).with_reserved_thread(raft.id()));
@@ -520,9 +520,9 @@ async fn calls_with_short_deadlines_continue_one_connection_attempt() {
     assert!(rtt < BRIEF, "{rtt:?} is the time of opening the connection");
 }
 
-/// At the configured round trip, connecting and one exchange together take a little longer than a heartbeat may.
+/// At the configured round-trip time, connecting plus one request takes slightly longer than the heartbeat timeout.
 #[tokio::test]
-async fn a_call_that_ends_just_before_its_first_response_leaves_its_connection_to_the_next() {
+async fn a_new_connection_is_reused_after_its_first_call_is_cancelled_just_before_the_response() {
     let (accepted, arrived, release) = (AtomicUsize::new(0), Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let signals = (arrived.clone(), release.clone());
     let address = fake_member(move |mut stream| {
@@ -724,7 +724,7 @@ async fn slow_calls_close_no_connection_of_other_calls() {
 }
 
 #[test]
-fn there_is_time_to_connect_at_the_longest_round_trip() {
+fn the_connect_timeout_grows_with_the_configured_round_trip_time() {
     let transport = |rtt| TcpTransport::new(TransportMetrics::default()).with_rtt(Duration::from_millis(rtt));
     assert_eq!([10, 2_000].map(|rtt| transport(rtt).connect_timeout().as_secs()), [3, 12]);
 }

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_watch_must_receive_its_part_of_the_history_with_the_previous_values() {
+    fn a_short_lived_watch_must_receive_exactly_the_events_of_its_revisions_with_previous_values() {
         assert_eq!(check(vec![put(3, Some(2)), put(4, Some(3))]), Ok(2));
         for (what, events) in [
             ("an older previous value", vec![put(3, Some(1)), put(4, Some(3))]),

@@ -27,7 +27,7 @@ async fn a_gap_is_bridged_by_a_full_snapshot_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_begins_within_the_archive_needs_no_bridge() {
+async fn purging_already_archived_entries_causes_no_gap_and_no_extra_snapshot() {
     let (node, repository) = (Node::new(), memory());
     node.write(30);
     let running = Running::start(&node, &repository, settings(), "n1");

@@ -263,7 +263,7 @@ async fn start_reading_late(config: ApiConfig) -> Server {
 }
 
 #[tokio::test]
-async fn a_burst_of_small_unread_frames_is_kept_and_a_large_request_beside_it_takes_one_round_trip() {
+async fn many_small_unread_frames_are_buffered_without_stalling_a_large_request_on_another_stream() {
     let server = start_reading_late(ApiConfig::default()).await;
     let mut client = RawClient::connect(&server).await;
     // Frames of the size of lease keepalives, and more of them than `h2` would buffer.
@@ -277,7 +277,7 @@ async fn a_burst_of_small_unread_frames_is_kept_and_a_large_request_beside_it_ta
 }
 
 #[tokio::test]
-async fn unread_bodies_are_limited_and_the_oldest_fails_so_that_another_passes() {
+async fn unread_request_bodies_over_the_memory_limit_fail_oldest_first() {
     const MIB: usize = 1024 * 1024;
     let refused = crate::api::OverloadReason::BodyBytes.to_string();
     // Streams 1 and 3 together exceed the 2 MiB of shared memory. Stream 5 needs no credentials, so it may use only its

@@ -222,7 +222,7 @@ fn a_table_without_a_header_says_that_its_first_row_is_data() {
 }
 
 #[test]
-fn an_ambiguous_table_names_the_option_that_decides() {
+fn the_error_for_an_ambiguous_csv_file_suggests_the_separator_or_header_flag() {
     let read = |text: &str, separator, header| {
         let options = ReadOptions { format: None, table: TableOptions { separator, header } };
         parse_with("-", text, options).map(|parsed| listed(&parsed).join(" "))

@@ -111,7 +111,7 @@ async fn a_watch_from_the_current_revision_survives_a_compaction_during_its_crea
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_that_stays_one_segment_behind_keeps_its_hold() {
+async fn a_watcher_that_steadily_lags_by_one_segment_does_not_exceed_the_lag_limit() {
     let (cursor, step) = (Cursor::new(Revision::ZERO, Revision::new(1), None), LAG_MAX / 10);
     for revision in (1..100).map(Revision::new) {
         sleep(step).await;

@@ -42,7 +42,7 @@ fn prefix(prefix: &str) -> WatchSpec {
 }
 
 #[tokio::test]
-async fn watchers_of_one_range_share_a_selection_that_is_encoded_once_on_another_thread() {
+async fn watchers_of_the_same_range_share_an_event_batch_that_is_encoded_once_on_another_thread() {
     static CALLS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
     let mut source = Source::new();
     write_many_keys(&mut source);
@@ -65,7 +65,7 @@ async fn watchers_of_one_range_share_a_selection_that_is_encoded_once_on_another
 }
 
 #[tokio::test]
-async fn a_watcher_that_puts_changes_back_keeps_none_in_memory_and_gets_the_same_again() {
+async fn an_event_batch_returned_to_its_watcher_is_freed_and_delivered_again() {
     let mut source = Source::new();
     write_many_keys(&mut source);
     let changes = source.changes();
@@ -88,7 +88,7 @@ async fn a_watcher_that_puts_changes_back_keeps_none_in_memory_and_gets_the_same
 }
 
 #[tokio::test]
-async fn the_tickets_of_removed_watchers_are_skipped_even_if_their_id_is_used_again() {
+async fn queue_entries_of_a_removed_watcher_are_skipped_even_if_its_id_is_reused() {
     let mut source = Source::new();
     source.write(vec![put(0, 1)]);
     let mut set = WatchSet::new(source.changes());

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_round_is_one_call_unless_the_leader_is_of_an_earlier_release() {
+    async fn a_batch_of_lease_queries_takes_one_rpc_unless_the_leader_runs_an_earlier_release() {
         let cases = [(usize::MAX, Mode::Merged, 100, 1), (1, Mode::Merged, 1, 1), (1, Mode::Single, 8, 8)];
         for (answers_max, mode, answered, calls) in cases {
             let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_limited_and_skips_callers_that_have_left() {
+    fn a_batch_of_lease_queries_is_bounded_and_skips_cancelled_callers() {
         let (sender, mut queue) = mpsc::channel(16);
         let mut waiting = Vec::new();
         for (count, has_left) in [(1, true), (2, false), (3, true), (ROUND_QUERIES, false), (5, false), (6, false)] {

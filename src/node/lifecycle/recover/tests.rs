@@ -72,7 +72,7 @@ async fn serves(dir: &Path, name: &str, cluster: ClusterId, revision: u64) {
 }
 
 #[tokio::test]
-async fn a_survivor_becomes_a_cluster_of_its_own_and_keeps_its_name() {
+async fn a_recovered_member_forms_a_new_single_node_cluster_and_keeps_its_name() {
     let dir = stopped(3, StoppedMember::default()).await;
     let survivor = survivor(dir.path()).await;
     assert_eq!(survivor.cut_off().map(|(id, ..)| id.get()).collect::<Vec<_>>(), [1, 2]);

@@ -273,7 +273,7 @@ async fn only_the_same_restore_can_finish_an_interrupted_swap() {
 }
 
 #[tokio::test]
-async fn the_root_of_a_new_file_system_is_empty() {
+async fn a_restore_directory_with_only_lost_and_found_counts_as_empty() {
     let fixture = Fixture::new().await;
     fs::create_dir_all(fixture.data_dir().join("lost+found")).unwrap();
     drop(fixture.directory());

@@ -64,7 +64,7 @@ fn never() -> MemberPolicy {
 const VOTE: DesiredRole = DesiredRole::Vote { replaces: None };
 
 #[test]
-fn there_is_no_step_without_a_pending_role_or_during_a_change() {
+fn no_membership_change_is_proposed_without_a_pending_role_or_while_another_is_uncommitted() {
     assert_eq!(next_step(&roster(), &view(), &never()), None);
     let open = Roster { committed: false, ..with_role(4, VOTE) };
     assert_eq!(next_step(&open, &view(), &never()), None);
@@ -112,7 +112,7 @@ fn a_leader_that_is_replaced_transfers_the_leadership_first() {
 }
 
 #[test]
-fn a_leaving_member_is_removed_once_it_knows_or_is_down_or_stuck() {
+fn a_leaving_member_is_removed_once_it_has_caught_up_or_is_unreachable_or_times_out() {
     let roster = with_role(4, DesiredRole::Leave);
     let lagging = MemberProgress { matched: Some(at(49)), ..view().others[&id(4)] };
     assert_eq!(next_step(&roster, &with(4, lagging), &never()), None);

@@ -420,9 +420,9 @@ async fn a_completely_lost_log_is_rejected_at_every_start() {
     }
 }
 
-/// The mark of an intact log is written on opening, not with the next append.
+/// The end mark of an intact log is written when the log is opened, not with the next append.
 #[tokio::test]
-async fn a_log_without_a_mark_has_one_once_it_was_opened() {
+async fn opening_a_log_recreates_a_missing_end_mark() {
     let dir = written(5).await;
     remove_mark(&dir);
     drop(open(dir.path()));

@@ -86,12 +86,12 @@ async fn a_follower_of_three_acknowledges_a_write_before_the_leader_commits_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_follower_of_five_completes_the_quorum_with_the_leaders_neighbour() {
+async fn a_follower_alone_in_its_zone_commits_early_with_the_two_of_five_voters_in_the_leaders_zone() {
     check_early_commit(&["a", "a", "b", "b", "c"], 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_of_five_completes_the_quorum_with_its_own_neighbour() {
+async fn a_follower_among_five_voters_commits_early_with_the_leader_and_a_follower_in_its_zone() {
     check_early_commit(&["c", "a", "a", "b", "b"], 4).await;
 }
 
@@ -118,7 +118,7 @@ async fn a_lease_ends_before_another_leader_is_elected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leadership_transfer_ends_the_lease_and_needs_no_promise_to_end() {
+async fn a_leadership_transfer_ends_the_read_lease_without_waiting_for_its_expiry() {
     let cluster = start(&["a", "b", "c"], far()).await;
     read_under_lease(&cluster).await;
     // The old leader does not hear of the election.
@@ -133,7 +133,7 @@ async fn a_leadership_transfer_ends_the_lease_and_needs_no_promise_to_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_voter_grants_no_vote_for_a_whole_promise() {
+async fn a_restarted_voter_grants_no_vote_until_any_read_lease_has_expired() {
     let mut cluster = start(&["a", "b", "c"], far()).await;
     cluster.stop(2).await;
     cluster.stop(1).await;

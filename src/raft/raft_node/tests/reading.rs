@@ -4,7 +4,7 @@ use super::*;
 use crate::raft::replication::messages::{Request, Response};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_readers_share_few_rounds() {
+async fn concurrent_reads_are_batched_into_few_read_index_requests() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.network.delay(&address(follower), &address(leader), Duration::from_millis(20));
@@ -65,7 +65,7 @@ async fn every_member_reads_under_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_barrier_reports_its_cause() {
+async fn a_failed_read_barrier_distinguishes_lag_no_quorum_and_no_leader() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
 

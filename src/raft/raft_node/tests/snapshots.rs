@@ -92,7 +92,7 @@ async fn a_member_far_behind_catches_up_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quarantined_replica_sends_no_snapshot_and_a_disputed_one_sends_an_unconfirmed_copy() {
+async fn a_quarantined_replica_sends_no_snapshot_and_a_snapshot_of_a_suspect_replica_is_marked_unconfirmed() {
     let (mut cluster, lagging, _file) = one_behind(1).await;
     let running: Vec<RaftNode> = cluster.members.keys().map(|id| cluster.node(*id)).collect();
     running.iter().for_each(|node| node.integrity().set_disputed(true));

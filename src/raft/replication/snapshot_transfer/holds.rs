@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_has_one_hold_and_a_new_one_outlives_the_old() {
+    async fn releasing_a_members_old_log_retention_hold_does_not_release_its_new_hold() {
         let holds = LogHolds::default();
         let old = holds.hold(NodeId::new(2), 100);
         let new = holds.hold(NodeId::new(2), 200);

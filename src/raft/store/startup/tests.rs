@@ -376,7 +376,7 @@ async fn a_state_in_the_format_of_an_older_program_is_rebuilt() {
 }
 
 #[tokio::test]
-async fn a_state_without_a_marker_is_rebuilt_if_there_is_anything_in_it() {
+async fn a_non_empty_state_store_without_an_applied_marker_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let mut stores = Stores::open(dir.path()).await.unwrap();
     stores.write(entries(1, 0..20), 19).await;

@@ -22,7 +22,7 @@ fn drafted(folder: &Path, old: &[u8], newer: &[VersionedRecord], meta: &Snapshot
 }
 
 #[test]
-fn a_draft_copies_a_snapshot_and_appends_newer_records() {
+fn an_incrementally_built_snapshot_copies_the_old_snapshot_and_appends_newer_records() {
     let (old, all) = (some_records(), [&some_records()[..], &[put("d", 7, "new"), delete("a", 9)]].concat());
     // Skippable sections of the old file are not copied, and the records of version 1 are rewritten in revision order.
     let sources = [encoded(&old), fixture().1, FIXTURE_V1.to_vec(), encoded(&[]), encoded(&all)];
@@ -42,7 +42,7 @@ fn a_draft_copies_a_snapshot_and_appends_newer_records() {
 }
 
 #[test]
-fn the_header_of_a_draft_fits_the_most_and_largest_backup_targets() {
+fn the_header_of_an_incrementally_built_snapshot_fits_backup_targets_of_maximum_number_and_size() {
     let mut targets = Targets::default();
     for number in 0..TARGETS_MAX {
         let (name, declaration) = (format!("{number:0>256}"), Bytes::from(vec![b'x'; TARGET_BYTES_MAX]));
@@ -56,7 +56,7 @@ fn the_header_of_a_draft_fits_the_most_and_largest_backup_targets() {
 }
 
 #[test]
-fn a_draft_that_is_not_finished_leaves_no_file() {
+fn an_unfinished_incremental_snapshot_build_leaves_no_file() {
     let (_folder, path) = folder_and_path();
     let names = || fs::read_dir(path.parent().unwrap()).unwrap().count();
     let draft = || {
@@ -89,7 +89,7 @@ fn a_draft_that_is_not_finished_leaves_no_file() {
 }
 
 #[test]
-fn corruption_of_copied_blocks_is_detected_when_the_draft_is_read_back() {
+fn corruption_of_copied_blocks_is_detected_when_the_new_snapshot_is_read_back() {
     use rand::{Rng as _, SeedableRng as _};
 
     let (_folder, path) = folder_and_path();
@@ -113,7 +113,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_draft_has_all_records_wherever_the_old_snapshot_ends(records in any_records(), at in any::<prop::sample::Index>()) {
+    fn an_incrementally_built_snapshot_has_all_records(records in any_records(), at in any::<prop::sample::Index>()) {
         let cut = if records.is_empty() { 0 } else { at.index(records.len()) };
         // The old file must end at a revision boundary.
         let cut = records.partition_point(|record| records.get(cut).is_some_and(|at| record.revision < at.revision));

@@ -30,7 +30,7 @@ fn session(user: &str, number: u64, after: Option<u64>) -> UserEdit {
 }
 
 #[test]
-fn an_edit_needs_level_nine() {
+fn incremental_user_and_role_edits_need_format_level_nine() {
     let edit = Operation::Users(UserChange::Edit(UserEdit::AddRole { name: "r".into() }));
     let refused = Rejection::LevelTooLow { level: Level::USERS, needed: Level::CHECKED_APPLY };
     assert_eq!(Machine::new().run(Principal::System, edit), Err(refused));

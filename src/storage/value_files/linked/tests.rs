@@ -105,7 +105,7 @@ fn a_chunk_is_not_linked_if_it_is_missing_or_its_values_are_few_short_or_scatter
 }
 
 #[test]
-fn a_listed_or_removed_file_gets_no_more_values_and_the_log_keeps_its_chunk() {
+fn listing_or_removing_a_linked_value_file_stops_further_linking_and_leaves_the_log_chunk_intact() {
     let ends: [fn(&ValueFiles); 2] = [|files| drop(files.list(1, 0, 1).unwrap()), |files| files.remove(1).unwrap()];
     for end in ends {
         let fixture = Fixture::new().log(MANY, 0, 4_000);
@@ -135,7 +135,7 @@ fn changed_or_truncated_files_and_missing_heads_are_corruption() {
 }
 
 #[test]
-fn heads_orphaned_by_a_crash_are_not_used_for_the_next_file() {
+fn value_headers_orphaned_by_a_crash_are_not_used_for_the_next_value_file() {
     let fixture = Fixture::new().log(MANY, 0, 4_000);
     fixture.link(0);
     fs::remove_file(fixture.files.path(1)).unwrap();

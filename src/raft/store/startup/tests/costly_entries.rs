@@ -7,7 +7,7 @@ use super::*;
 use crate::types::{KeyRange, Selector};
 
 #[test]
-fn a_range_is_applied_off_the_serving_thread_and_a_put_on_it() {
+fn a_range_delete_is_applied_on_a_blocking_thread_and_a_put_inline() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();

@@ -399,7 +399,7 @@ fn pages_of_two_revisions_are_found() {
 }
 
 #[test]
-fn without_revisions_an_order_is_searched() {
+fn a_history_without_revisions_is_checked_by_searching_for_a_linearization() {
     let plain = |value: &str| Some(Record { value: value.into(), ..Record::default() });
     let put = |script: Script, times: (u64, u64), value: &str| {
         script.done(times.0, times.1, put("k", value), Response::Put(PutResponse::default()))

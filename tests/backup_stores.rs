@@ -275,7 +275,7 @@ async fn missing_bucket(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_s3_server_holds_an_archive() {
+async fn backup_and_restore_work_with_an_s3_server() {
     let Some(url) = variable("QUORATE_TEST_S3_URL") else { return };
     run_suite(&url).await;
     missing_bucket("s3://quorate-no-such-bucket/x").await;
@@ -285,14 +285,14 @@ async fn an_s3_server_holds_an_archive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_azure_server_holds_an_archive() {
+async fn backup_and_restore_work_with_an_azure_server() {
     let Some(url) = variable("QUORATE_TEST_AZ_URL") else { return };
     run_suite(&url).await;
     missing_bucket("az://quorate-no-such-container/x").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_google_server_holds_an_archive() {
+async fn backup_and_restore_work_with_a_google_cloud_storage_server() {
     let Some(url) = variable("QUORATE_TEST_GS_URL") else { return };
     run_suite(&url).await;
     missing_bucket("gs://quorate-no-such-bucket/x").await;
@@ -308,14 +308,14 @@ async fn a_server_that_ignores_create_only_conditions_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_holds_an_archive() {
+async fn backup_and_restore_work_with_a_local_folder() {
     let folder = tempfile::tempdir().unwrap();
     run_suite(&format!("file://{}", folder.path().display())).await;
     marker::check(&below(&format!("file://{}", folder.path().display()), "writers")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn age_and_zstd_open_archived_objects() {
+async fn archived_objects_can_be_decoded_with_the_age_and_zstd_tools() {
     if variable("QUORATE_TEST_AGE").is_none() {
         return;
     }

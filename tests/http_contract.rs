@@ -114,7 +114,7 @@ async fn paths_are_not_normalized() {
 }
 
 #[tokio::test]
-async fn preconditions_are_decided_where_the_write_is_applied() {
+async fn if_match_and_if_none_match_are_checked_against_the_current_revision_of_the_key() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let put = async |name: &str, value: &str| http.send("PUT", "/v1/kv/k", &[(name, value)], "v").await;
@@ -142,7 +142,7 @@ async fn preconditions_are_decided_where_the_write_is_applied() {
 }
 
 #[tokio::test]
-async fn a_key_is_a_value_or_a_record_and_caches_can_tell_them_apart() {
+async fn the_accept_header_selects_the_raw_value_or_the_json_record_and_their_etags_differ() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let put = http.put("k", "{\"a\":1}").await;
@@ -224,7 +224,7 @@ async fn head_reports_the_length_of_every_value() {
 }
 
 #[tokio::test]
-async fn an_early_refusal_of_a_large_upload_arrives() {
+async fn a_client_receives_an_early_rejection_after_sending_a_large_request_body() {
     let cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.nodes[(leader + 1) % 3].url.trim_start_matches("http://").trim_end_matches('/').to_owned();
@@ -482,7 +482,7 @@ async fn transactions_support_range_compares_nesting_and_previous_and_kept_value
 }
 
 #[tokio::test]
-async fn reads_are_as_fresh_as_asked() {
+async fn reads_honour_the_requested_consistency_level_and_revision() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let first = http.put("k", "old").await;
@@ -511,7 +511,7 @@ async fn reads_are_as_fresh_as_asked() {
 }
 
 #[tokio::test]
-async fn bad_requests_get_their_problem_and_change_nothing() {
+async fn bad_requests_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("k", "v").await;
@@ -736,7 +736,7 @@ async fn any_node_takes_any_request() {
 }
 
 #[tokio::test]
-async fn a_member_that_lost_its_leader_says_so() {
+async fn a_member_that_lost_its_leader_reports_not_ready_and_no_leader() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let http = Http::new(&cluster.nodes[(leader + 1) % 3].url);
@@ -1180,7 +1180,7 @@ async fn a_full_quota_rejects_writes_on_any_node_until_space_is_freed() {
 }
 
 #[tokio::test]
-async fn bad_quotas_get_their_problem_and_change_nothing() {
+async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
     http.put("t/a", "x".repeat(97)).await;

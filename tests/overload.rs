@@ -136,7 +136,7 @@ async fn a_request_over_the_limit_is_refused_and_its_connection_stays_open() {
 }
 
 #[tokio::test]
-async fn bodies_beyond_the_memory_for_them_are_refused_before_they_are_read() {
+async fn request_bodies_over_the_memory_limit_are_refused_before_they_are_read() {
     let node = support::single_node_with(|api| api.in_flight_bytes_max = 16 * MIB).await;
     let http = Http::new(&node.url);
     let value = vec![b'x'; 4 * MIB];

@@ -58,7 +58,7 @@ impl Medium for Encrypted {
 }
 
 #[test]
-fn encrypted_sled_conforms() {
+fn the_encrypted_sled_engine_passes_the_conformance_suite() {
     conformance::check(|| Encrypted::new(Directory::new()));
     conformance::check(|| Encrypted::new(Directory::starved()));
 }
@@ -97,17 +97,17 @@ impl Medium for Disk {
 }
 
 #[test]
-fn sled_conforms() {
+fn the_sled_engine_passes_the_conformance_suite() {
     conformance::check(Directory::new);
 }
 
 #[test]
-fn sled_conforms_while_it_is_evicted_and_reopened() {
+fn the_sled_engine_passes_the_conformance_suite_with_cache_evictions_and_reopening() {
     conformance::check(Directory::starved);
 }
 
 #[test]
-fn memory_conforms() {
+fn the_in_memory_engine_passes_the_conformance_suite() {
     conformance::check(|| Disk(MemoryEngine::new()));
 }
 
@@ -124,7 +124,7 @@ impl Medium for Part {
 }
 
 #[test]
-fn a_part_of_an_engine_conforms() {
+fn a_key_prefix_section_of_an_engine_passes_the_conformance_suite() {
     conformance::check(|| Part(MemoryEngine::new()));
 }
 
@@ -147,7 +147,7 @@ fn names(engine: &impl Engine) -> Vec<String> {
 }
 
 #[test]
-fn a_crash_keeps_what_was_flushed_and_a_prefix_of_the_rest() {
+fn a_crash_keeps_all_flushed_commits_and_a_prefix_of_the_unflushed_commits() {
     for (keep, expected) in [(0, vec!["a"]), (1, vec!["a", "b"]), (2, vec!["a", "b", "c"]), (9, vec!["a", "b", "c"])] {
         let disk = MemoryEngine::new();
         disk.commit(vec![put("a")]).expect("commit");
@@ -187,7 +187,7 @@ fn a_failed_flush_makes_nothing_durable_and_stays_failed_until_the_crash() {
 }
 
 #[test]
-fn a_failed_read_fails_once() {
+fn an_injected_read_fault_fails_only_one_read() {
     let disk = MemoryEngine::new();
     disk.fail(FaultPoint::Read, 2);
     disk.get(b"a").expect("the first call is before the fault");
@@ -196,7 +196,7 @@ fn a_failed_read_fails_once() {
 }
 
 #[test]
-fn a_directory_held_by_another_engine_is_in_use() {
+fn opening_a_directory_locked_by_another_engine_fails_with_in_use() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
     let impatient = SledConfig { lock_timeout: Duration::from_millis(100), ..SledConfig::default() };
@@ -207,7 +207,7 @@ fn a_directory_held_by_another_engine_is_in_use() {
 }
 
 #[test]
-fn threads_that_come_and_go_share_one_engine() {
+fn short_lived_threads_can_share_one_engine() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
     for round in 0..8_u8 {
@@ -303,7 +303,7 @@ fn metadata_files(directory: &Directory, prefix: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_store_killed_before_it_made_its_next_log_keeps_everything() {
+fn a_store_killed_before_creating_its_next_metadata_log_keeps_all_keys() {
     let directory = Directory::new();
     for number in 0..5 {
         let engine = directory.open().expect("open");
@@ -359,7 +359,7 @@ fn earlier_and_now() -> (Directory, Directory) {
 }
 
 #[test]
-fn an_earlier_copy_of_one_file_of_a_store_is_noticed_before_it_is_read() {
+fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_open() {
     let (earlier, now) = earlier_and_now();
     let (earlier, now) = (earlier.0.path().join("state"), now.0.path().join("state"));
     let mut kinds = BTreeMap::new();
@@ -384,7 +384,7 @@ fn an_earlier_copy_of_one_file_of_a_store_is_noticed_before_it_is_read() {
 }
 
 #[test]
-fn a_store_that_was_copied_with_its_times_or_has_no_stamps_yet_opens() {
+fn a_store_copied_with_its_modification_times_opens_with_or_without_the_stamps_file() {
     let (earlier, now) = earlier_and_now();
     // Three cases: killed between two flushes, closed cleanly, and closed by a version without stamps.
     for (from, stamped) in [(&earlier, true), (&now, true), (&now, false)] {
@@ -558,7 +558,7 @@ proptest! {
     }
 
     #[test]
-    fn memory_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
+    fn the_in_memory_engine_behaves_like_a_sorted_map(history in vec(step(), 1..40)) {
         replay(&Disk(MemoryEngine::new()), history);
     }
 }

@@ -798,12 +798,12 @@ fn assert_clean(findings: impl IntoIterator<Item = Finding>) {
 }
 
 #[test]
-fn modules_use_only_the_modules_below_them() {
+fn modules_import_only_from_lower_layers() {
     assert_holds(layers);
 }
 
 #[test]
-fn a_crate_that_belongs_to_a_module_is_named_nowhere_else() {
+fn a_dependency_restricted_to_one_module_is_not_used_in_other_modules() {
     assert_holds(crates);
 }
 
@@ -813,7 +813,7 @@ fn the_http_front_end_never_uses_the_node() {
 }
 
 #[test]
-fn the_state_machine_mentions_nothing_that_differs_between_replicas() {
+fn the_state_machine_uses_no_source_of_nondeterminism() {
     assert_holds(determinism);
 }
 
@@ -867,7 +867,7 @@ fn the_tests_named_on_the_security_page_exist() {
 }
 
 #[test]
-fn the_top_of_the_repository_stays_short() {
+fn the_repository_root_contains_only_allowlisted_entries() {
     let names = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let unlisted: Vec<String> =
         names.filter(|name| !name.starts_with('.') && !TOP_LEVEL.contains(&name.as_str())).collect();
@@ -894,7 +894,7 @@ mod violations {
     }
 
     #[test]
-    fn a_wrong_layer_is_found_in_every_form_of_path() {
+    fn a_layering_violation_is_detected_in_every_form_of_import_path() {
         check(layers, "src/state/apply.rs", "use crate::types::Key;\nuse crate::raft::RaftNode;", &[2]);
         check(layers, "src/state/apply.rs", "use crate::{types::Key,\n node::{self, Node}};", &[2, 2]);
         check(layers, "src/state/apply.rs", "fn f() {\n let _ = crate::clock::now();\n}", &[2]);
@@ -910,7 +910,7 @@ mod violations {
     }
 
     #[test]
-    fn a_crate_named_outside_its_module_is_found() {
+    fn a_restricted_dependency_used_outside_its_module_is_detected() {
         check(crates, "src/raft/log.rs", "use openraft::Raft;\nuse sled::Db;", &[2]);
         check(crates, "src/node/mod.rs", "use openraft;\nfn f(r: openraft::Raft<C>) {}", &[1, 2]);
         check(crates, "src/node/mod.rs", "use tokio_util::sync::X;\nuse tokio_util::{codec::Y, io::Z};", &[2]);
@@ -931,7 +931,7 @@ mod violations {
     }
 
     #[test]
-    fn nondeterminism_is_found_in_state_and_only_there() {
+    fn nondeterminism_is_reported_only_in_the_state_module() {
         let code = "use std::collections::{BTreeMap, HashMap};\nasync fn f() -> f64 {\n g().await\n}\nconst A: u8 = 1.5 as u8;";
         check(determinism, "src/state/apply.rs", code, &[1, 2, 2, 3, 5]);
         check(determinism, "src/state/apply.rs", "use std::time::Duration;\nuse std::env;", &[1, 2]);
@@ -942,7 +942,7 @@ mod violations {
     }
 
     #[test]
-    fn a_catch_all_over_operations_is_found() {
+    fn a_wildcard_match_arm_over_operations_is_detected() {
         let code = "fn f() { match op {\n Operation::Txn(t) => 1,\n _ => 2,\n} }";
         check(exhaustiveness, "src/state/apply.rs", code, &[3]);
         check(exhaustiveness, "src/state/apply.rs", &code.replace("_ =>", "other =>"), &[3]);
@@ -985,7 +985,7 @@ mod violations {
     }
 
     #[test]
-    fn leftovers_are_found() {
+    fn placeholder_and_debug_macros_ignored_tests_and_unwraps_outside_tests_are_detected() {
         check(leftovers, "src/raft/a.rs", "fn f() {\n todo!()\n}\nfn g() { std::dbg!(1); a != b; }", &[2, 4]);
         check(leftovers, "tests/a.rs", "#[test]\n#[ignore = \"slow\"]\nfn f() {}", &[2]);
         check(leftovers, "src/raft/a.rs", "fn f() {\n a.unwrap();\n b.unwrap_or(1);\n}", &[2]);
@@ -993,7 +993,7 @@ mod violations {
     }
 
     #[test]
-    fn words_paths_and_dead_links_are_found() {
+    fn placeholder_comments_machine_specific_paths_and_dead_links_are_detected() {
         let count = |line: &str| text("docs/a.md", line).len();
         assert_eq!(count(concat!("// TO", "DO later")), 1);
         assert_eq!(count(concat!("see /ho", "me/someone/x and `/ro", "ot/.cargo`")), 2);

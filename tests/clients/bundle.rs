@@ -18,7 +18,7 @@ fn bundle(dir: &Path, file: &str, endpoints: &str) -> Output {
 }
 
 #[test]
-fn each_bad_response_is_recorded_and_the_rest_is_collected() {
+fn a_support_bundle_records_each_bad_response_and_still_collects_the_other_responses() {
     let server = Server::start(|_, request| {
         let echo = |status| Reaction::Answer {
             status,

@@ -222,7 +222,7 @@ fn script(name: &str) {
 }
 
 #[test]
-fn help_texts() {
+fn help_texts_match_the_golden_file() {
     script("help");
 }
 
@@ -232,18 +232,18 @@ fn wrong_usage_is_one_line_and_exit_code_2() {
 }
 
 #[test]
-fn outputs_as_text_and_json() {
+fn text_and_json_outputs_match_the_golden_file() {
     script("output");
 }
 
 #[test]
-fn histories_are_checked_and_invalid_files_are_refused() {
+fn the_cli_checks_history_files_for_linearizability_and_rejects_invalid_files() {
     script("history");
 }
 
-/// As in a minimal container image.
+/// A minimal container image has no root certificates.
 #[test]
-fn a_machine_without_root_certificates_speaks_plain_http_and_says_what_tls_lacks() {
+fn without_root_certificates_http_works_and_the_https_error_names_the_missing_package() {
     let server = Server::start(|_, request| react(request));
     let quorate = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));

@@ -109,7 +109,7 @@ fn flags_override_variables_and_variables_override_the_context() {
 }
 
 #[test]
-fn credentials_never_go_to_endpoints_that_were_given_another_way() {
+fn credentials_are_sent_only_to_the_endpoints_that_they_were_configured_with() {
     let home = Home::new();
     for (line, expected) in [
         ("get k --endpoint @C", "C -"),
@@ -158,7 +158,7 @@ fn every_kind_of_command_uses_the_context() {
 }
 
 #[test]
-fn set_saves_only_flags_and_keeps_the_other_settings() {
+fn context_set_saves_only_the_given_flags_and_keeps_the_other_settings() {
     let home = Home::empty();
     let path = |name: &str| json!(home.dir.path().canonicalize().unwrap().join(name));
     home.ok("QUORATE_TOKEN=hunter2 QUORATE_CACERT=a.token QUORATE_TIMEOUT=3s context set eu.1 --endpoint @A/,@B");
@@ -177,7 +177,7 @@ fn set_saves_only_flags_and_keeps_the_other_settings() {
 }
 
 #[test]
-fn the_current_context_is_listed_and_ends_with_its_removal() {
+fn the_current_context_is_marked_in_the_list_and_unset_when_it_is_removed() {
     let home = Home::new();
     let list = home.ok("context list");
     let rows: Vec<Vec<_>> = list.lines().skip(1).map(|row| row.split_whitespace().collect()).collect();
@@ -219,7 +219,7 @@ fn an_invalid_context_command_is_explained_and_changes_nothing() {
 }
 
 #[test]
-fn a_broken_file_is_kept_and_stops_only_the_commands_that_need_it() {
+fn a_malformed_contexts_file_is_kept_and_fails_only_the_commands_that_read_it() {
     let home = Home::new();
     fs::write(home.file(), "\ncurrent = ").unwrap();
     for line in ["get k", "context list", "context set c --endpoint @C"] {
@@ -242,7 +242,7 @@ fn a_current_context_that_does_not_exist_is_reported_and_can_be_replaced() {
 }
 
 #[test]
-fn a_linked_file_stays_a_link_and_may_have_relative_paths() {
+fn a_symlinked_contexts_file_stays_a_symlink_and_may_contain_relative_paths() {
     let (home, url) = (Home::new(), |home: &Home| home.servers[2].url.clone());
     let linked = home.dir.path().join("dotfiles.toml");
     fs::write(&linked, format!("[contexts.c]\nendpoints = ['{}']\ntoken_file = 'c.token'\n", url(&home))).unwrap();
@@ -255,7 +255,7 @@ fn a_linked_file_stays_a_link_and_may_have_relative_paths() {
 }
 
 #[test]
-fn concurrent_changes_are_all_kept() {
+fn concurrent_changes_to_the_contexts_file_are_all_kept() {
     let home = Home::empty();
     let start = |number| home.command(&format!("context set c{number} --endpoint @A")).stdout(Stdio::null()).spawn();
     let children: Vec<_> = (0..8).map(start).collect();

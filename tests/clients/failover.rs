@@ -36,7 +36,7 @@ async fn watch(servers: &[&Server], count: usize) -> Vec<WatchMessage> {
 }
 
 #[tokio::test]
-async fn a_watch_takes_the_changes_of_a_member_without_a_leader_and_resumes_at_the_next() {
+async fn a_watch_delivers_events_from_a_leaderless_member_and_then_resumes_at_the_next_endpoint() {
     let cut_off = member(&[progress(1, None), changes(2), progress(3, None), changes(99)]);
     let healthy = member(&[progress(3, Some("n2")), changes(4)]);
     let expected = [progress(1, None), changes(2), progress(3, None), progress(3, Some("n2")), changes(4)];
@@ -45,7 +45,7 @@ async fn a_watch_takes_the_changes_of_a_member_without_a_leader_and_resumes_at_t
 }
 
 #[tokio::test]
-async fn a_watch_leaves_a_member_that_is_silent_or_ends_it() {
+async fn a_watch_fails_over_when_its_member_stops_responding_or_closes_the_stream() {
     let silent = member(&[progress(1, Some("n1"))]);
     let stopping = member(&[WatchMessage::End { revision: 1, reason: "it stops".to_owned() }]);
     let healthy = member(&[changes(2)]);
@@ -53,14 +53,14 @@ async fn a_watch_leaves_a_member_that_is_silent_or_ends_it() {
 }
 
 #[tokio::test]
-async fn a_watch_reconnects_less_often_once_no_member_had_a_leader() {
+async fn a_watch_reconnects_less_often_after_finding_every_member_leaderless() {
     let leaderless = member(&(1..=6).map(|revision| progress(revision, None)).collect::<Vec<_>>());
     let revisions: Vec<_> = watch(&[&leaderless], 5).await.iter().map(WatchMessage::revision).collect();
     assert_eq!(revisions, [1, 2, 1, 6, 1]);
 }
 
 #[tokio::test]
-async fn a_keepalive_tries_every_member_briefly_before_it_waits_for_one() {
+async fn a_keepalive_tries_every_endpoint_with_a_short_timeout_before_using_a_longer_timeout() {
     let renewed = json(200, r#"{"id":1,"ttl_seconds":5}"#);
     let (first, second) = (Server::script([Reaction::Silence, renewed]), Server::script([Reaction::HangUp]));
     client(&[&first, &second]).keep_lease_alive(LeaseId::new(1), None).await.unwrap();

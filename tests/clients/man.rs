@@ -12,7 +12,7 @@ fn man(dir: &Path) -> Output {
 }
 
 #[test]
-fn every_command_has_a_page() {
+fn every_command_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("man/man1");
     let output = man(&dir);

@@ -57,14 +57,14 @@ async fn a_write_that_was_never_sent_goes_to_the_next_endpoint() {
 }
 
 #[tokio::test]
-async fn the_error_of_a_node_that_responds_is_reported_rather_than_that_of_one_that_is_down() {
+async fn an_error_response_is_reported_in_preference_to_a_connection_error_of_another_endpoint() {
     let survivor = Server::start(|_, _| problem(503, "no_quorum", true, "not_applied"));
     let error = get(&client(&[&nobody(), &survivor.url, &nobody()])).await.unwrap_err();
     assert!(error.to_string().contains(&format!("{}: because of no_quorum", survivor.url)), "{error}");
 }
 
 #[tokio::test]
-async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
+async fn a_write_whose_connection_broke_has_an_unknown_outcome_and_is_not_retried() {
     for breaking in [Reaction::HangUp, half(put_done())] {
         let (broken, other) = (Server::script([breaking]), Server::script([put_done()]));
         let error = put(&client(&[&broken.url, &other.url])).await.unwrap_err();
@@ -120,7 +120,7 @@ async fn the_client_omits_idempotency_keys_if_the_cluster_does_not_support_them(
 }
 
 #[tokio::test]
-async fn the_reason_of_a_rejection_decides_whatever_its_wording() {
+async fn the_client_drops_an_idempotency_key_based_on_the_reason_field_and_not_the_error_text() {
     for (status, code, reason, expected) in [
         (409, "conflict", "format_level_too_low", [true, false, false]),
         (400, "bad_request", "stored_response_too_large", [true, false, true]),
@@ -140,7 +140,7 @@ async fn the_reason_of_a_rejection_decides_whatever_its_wording() {
 }
 
 #[tokio::test]
-async fn a_connection_that_was_closed_while_idle_costs_no_request() {
+async fn no_request_fails_after_the_server_closes_an_idle_connection() {
     let Reaction::Answer { status, headers, body } = put_done() else { panic!("it answers") };
     let server = Server::script([Reaction::Last { status, headers, body }, put_done()]);
     let client = client(&[&server.url]);
@@ -153,7 +153,7 @@ async fn a_connection_that_was_closed_while_idle_costs_no_request() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_in_time_is_unknown() {
+async fn a_write_that_times_out_has_an_unknown_outcome() {
     let (silent, other) = (Server::script([Reaction::Silence]), Server::script([put_done()]));
     let client = client(&[&silent.url, &other.url]);
     // Long enough that it is sent.
@@ -183,7 +183,7 @@ async fn an_unknown_outcome_is_reported_as_unknown_even_if_it_is_retryable() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final() {
+async fn a_write_with_a_failed_precondition_is_not_retried() {
     let refusal = problem(412, "precondition_failed", false, "not_applied");
     let (server, other) = (Server::script([refusal]), Server::script([put_done()]));
     let error = put(&client(&[&server.url, &other.url])).await.unwrap_err();
@@ -192,7 +192,7 @@ async fn a_refusal_is_final() {
 }
 
 #[tokio::test]
-async fn a_read_goes_on_to_the_next_endpoint_whatever_happens() {
+async fn a_read_is_retried_at_the_next_endpoint_after_a_disconnect_a_timeout_or_a_503() {
     let unready = problem(503, "not_ready", true, "not_applied");
     for trouble in [Reaction::HangUp, half(value()), Reaction::Silence, unready] {
         let (broken, other) = (Server::script([trouble]), Server::script([value()]));
@@ -205,7 +205,7 @@ async fn a_read_goes_on_to_the_next_endpoint_whatever_happens() {
 }
 
 #[tokio::test]
-async fn calls_stay_with_the_endpoint_that_answered() {
+async fn the_client_keeps_using_the_last_endpoint_that_responded() {
     let server = Server::script([value()]);
     let broken = Server::script([Reaction::HangUp]);
     let client = client(&[&broken.url, &server.url]);

@@ -90,7 +90,7 @@ async fn a_download_from_an_unreachable_endpoint_times_out() {
 }
 
 #[test]
-fn a_dash_is_standard_output_and_standard_input() {
+fn a_dash_as_the_snapshot_path_means_standard_output_or_standard_input() {
     let directory = tempfile::tempdir().unwrap();
     let run = |arguments: &[&str], input: Stdio| -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));

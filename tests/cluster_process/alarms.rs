@@ -107,7 +107,7 @@ async fn a_follower_without_a_quorum_reports_no_leader() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_fsync_that_hangs_is_an_alarm_until_it_ends() {
+async fn a_hanging_fsync_raises_an_alarm_until_the_fsync_returns() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;

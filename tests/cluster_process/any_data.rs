@@ -162,7 +162,7 @@ async fn restore(archived: &Archived, name: &str, source: &[&str]) -> Member {
 }
 
 #[apply(concurrent_test!)]
-async fn anything_that_can_be_stored_survives_drill_restores_export_and_switchover() {
+async fn arbitrary_keys_and_values_survive_a_restore_drill_restores_an_export_and_a_switchover() {
     let archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let (source, url) = (&archived.cluster.nodes[0], archived.url());
     let data = write_anything(source).await;

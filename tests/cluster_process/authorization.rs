@@ -304,7 +304,7 @@ async fn a_member_that_restarts_without_a_quorum_serves_stale_reads_if_authentic
 }
 
 #[apply(concurrent_test!)]
-async fn another_cluster_with_authentication_at_a_members_address_does_not_stop_this_one() {
+async fn a_foreign_cluster_with_auth_enabled_at_a_members_address_does_not_block_anonymous_writes() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let reachable = "quorate_member_reachable{member=\"n3\"}";
     let (own, other) = cluster.nodes.split_at_mut(2);

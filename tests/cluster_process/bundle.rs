@@ -61,7 +61,7 @@ async fn cluster(home: &Path, key: &str) -> Cluster {
 }
 
 #[apply(concurrent_test!)]
-async fn a_bundle_has_every_member_and_no_secret_even_when_the_cluster_is_broken() {
+async fn a_support_bundle_covers_every_member_and_has_no_secret_even_when_the_cluster_is_broken() {
     let (dir, key) = (tempfile::tempdir().unwrap(), "5e".repeat(32));
     let home = dir.path();
     let mut cluster = cluster(home, &key).await;

@@ -102,7 +102,7 @@ async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_transfer_that_is_cut_at_any_byte_sends_less_than_one_part_again() {
+async fn an_interrupted_snapshot_transfer_resumes_and_resends_less_than_one_chunk() {
     without_elections(None, a_transfer_is_cut).await;
 }
 

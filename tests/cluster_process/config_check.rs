@@ -31,7 +31,7 @@ fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[apply(concurrent_test!)]
-async fn the_check_rejects_what_serve_rejects() {
+async fn config_check_and_serve_reject_the_same_invalid_configurations() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, peer) = (folder.path(), address());
     std::fs::write(dir.join("junk"), "junk").unwrap();
@@ -72,7 +72,7 @@ async fn the_check_rejects_what_serve_rejects() {
 }
 
 #[apply(concurrent_test!)]
-async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory() {
+async fn config_check_passes_while_the_node_runs_and_verifies_the_data_directory() {
     let key = format!("command:echo {}", "5e".repeat(32));
     let mut cluster = alone(&["--encryption-key-from", &key]).await;
     cluster.start_all().await;
@@ -103,7 +103,7 @@ async fn the_check_passes_beside_a_running_node_and_verifies_the_data_directory(
 }
 
 #[apply(concurrent_test!)]
-async fn the_example_is_completed_by_flags_and_variables_as_for_serve() {
+async fn config_check_completes_the_example_config_with_flags_and_environment_variables() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path();
     let (code, output_text) = check(dir, &quorate(dir, &[], "config example").1);
@@ -114,7 +114,7 @@ async fn the_example_is_completed_by_flags_and_variables_as_for_serve() {
 }
 
 #[apply(concurrent_test!)]
-async fn the_program_and_the_status_of_its_node_name_the_same_version() {
+async fn the_version_flag_and_the_status_command_report_the_same_version() {
     let mut cluster = alone(&[]).await;
     cluster.start_all().await;
     let (dir, node) = (cluster.dir.path(), &cluster.nodes[0]);

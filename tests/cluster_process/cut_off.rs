@@ -188,7 +188,7 @@ impl Drop for Running {
 }
 
 #[apply(concurrent_test!)]
-async fn long_running_commands_leave_a_member_that_is_cut_off() {
+async fn long_running_commands_fail_over_from_a_partitioned_member() {
     const TTL_SECONDS: u64 = 10;
     let (cluster, links) = Links::start(&Settings::default()).await;
     let leader = cluster.leader().await;

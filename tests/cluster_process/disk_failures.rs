@@ -21,7 +21,7 @@ async fn assert_exits_on_log_failure(node: &mut Member) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_failed_sync_of_the_log_ends_the_process() {
+async fn a_failed_fsync_of_the_log_makes_the_process_exit() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
@@ -63,7 +63,7 @@ async fn a_failed_sync_of_the_log_ends_the_process() {
 const FULL_DISK: &str = "trap '' XFSZ; ulimit -f 2048";
 
 #[apply(concurrent_test!)]
-async fn a_failed_write_of_the_log_ends_the_process() {
+async fn a_failed_write_to_the_log_makes_the_process_exit() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let at = cluster.follower().await;
     cluster.nodes[at].kill();

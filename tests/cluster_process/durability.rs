@@ -136,7 +136,7 @@ async fn load(endpoints: &[String], until: Instant) -> Vec<Acknowledged> {
 }
 
 #[apply(concurrent_test!)]
-async fn under_load_no_round_is_acknowledged_without_syncs_of_its_own() {
+async fn under_load_every_acknowledged_batch_of_writes_was_fsynced_by_a_quorum() {
     // Use many small log files, whose directory entries must be durable too.
     let (cluster, disks) = start_with(&["--snapshot-log-bytes", "512KiB"]).await;
     // Write through every node.
@@ -160,7 +160,7 @@ async fn under_load_no_round_is_acknowledged_without_syncs_of_its_own() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_answer_waits_for_the_disks_of_a_quorum_and_for_no_more() {
+async fn a_write_waits_for_the_fsyncs_of_a_quorum_but_not_for_the_remaining_disk() {
     let (cluster, disks) = start().await;
     let (client, leader) = (client(), cluster.leader().await);
     let endpoint = cluster.nodes[leader].url("");

@@ -185,7 +185,7 @@ async fn the_key_rotates_under_load_and_a_start_with_a_missing_or_wrong_key_chan
 }
 
 #[apply(concurrent_test!)]
-async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_archive() {
+async fn an_encrypted_cluster_is_recovered_from_a_surviving_member_a_snapshot_or_an_archive() {
     let mut archived = Archived::start("", &[FLAG, &source(1)]).await;
     put_secrets(&archived.cluster.nodes[0]).await;
     archived.archived(archived.cluster.converged().await.applied_index.unwrap()).await;
@@ -220,7 +220,7 @@ async fn an_encrypted_cluster_comes_back_from_a_survivor_its_snapshot_or_its_arc
 }
 
 #[apply(concurrent_test!)]
-async fn an_encrypted_directory_of_the_first_format_opens_whole() {
+async fn an_encrypted_data_directory_in_the_first_format_opens_intact() {
     let addresses = [address()];
     let mut cluster = Cluster::prepare_behind(&Settings::flags(&[FLAG, &source(1)]), &addresses, &addresses).await;
     let fixture = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/encrypted-node-v1.tar.gz");

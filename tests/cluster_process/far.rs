@@ -180,7 +180,7 @@ async fn many_writers_do_not_wait_for_each_others_round_trips() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_far_cluster_has_no_spurious_elections() {
+async fn a_cluster_with_high_latency_links_has_no_spurious_elections() {
     without_elections(trial_seconds().map(|_| 1), idle_loaded_and_lossy).await;
 }
 
@@ -222,7 +222,7 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
 const FAR_RESUME_WITHIN: Duration = Duration::from_millis(4_800);
 
 #[apply(concurrent_test!)]
-async fn a_far_cluster_survives_a_leader_that_is_killed_or_receives_nothing() {
+async fn a_cluster_with_high_latency_links_survives_a_leader_that_is_killed_or_receives_no_messages() {
     let (mut cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let mut registers = Registers::start(&cluster.endpoints());
     registers.acknowledged(60).await;

@@ -141,7 +141,7 @@ async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_
 
 /// Such a put adds a few bytes to the log, and the whole value to the state.
 #[apply(concurrent_test!)]
-async fn puts_that_keep_a_long_value_leave_space_for_a_restart_and_a_snapshot() {
+async fn puts_that_reuse_a_large_existing_value_leave_disk_space_for_a_restart_and_a_snapshot() {
     let mut cluster = start(3).await;
     write_all(&cluster.nodes[0], Data::LongValue, 1).await;
     let writes = futures::future::join_all((0..8).map(|_| fill(&cluster.nodes, 3, Data::KeptValue))).await;
@@ -158,7 +158,7 @@ async fn puts_that_keep_a_long_value_leave_space_for_a_restart_and_a_snapshot() 
 }
 
 #[apply(concurrent_test!)]
-async fn a_follower_does_not_catch_up_on_kept_values_that_exceed_its_free_space() {
+async fn a_follower_pauses_catch_up_while_puts_that_reuse_a_large_value_exceed_its_free_disk_space() {
     let mut cluster = start(1).await;
     write_all(&cluster.nodes[1], Data::LongValue, 1).await;
     // This raises the format level, which needs all members.
@@ -200,7 +200,7 @@ fn leave_free(node: &Member, bytes: u64) -> PathBuf {
 
 /// The delete has a few bytes in the log, and two rows for each key in the state.
 #[apply(concurrent_test!)]
-async fn a_delete_that_exceeds_a_followers_free_space_neither_ends_it_nor_blocks_its_start() {
+async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_restart() {
     let mut cluster = start(1).await;
     write_all(&cluster.nodes[1], Data::LongKeys, 16).await;
     cluster.converged().await;
@@ -377,7 +377,7 @@ async fn a_rebuild_on_a_full_disk_keeps_the_old_state_if_the_snapshot_is_corrupt
 }
 
 #[apply(concurrent_test!)]
-async fn one_voter_whose_disk_is_too_small_for_the_keys_stays_up_too() {
+async fn a_single_voter_whose_disk_fills_up_with_long_keys_keeps_running() {
     let bytes = check_full_disks(1, Data::LongKeys).await;
     assert!(bytes >= DISK_BYTES / 24, "only {bytes} bytes fit");
 }

@@ -55,7 +55,7 @@ pub(crate) async fn admin_request(at: &Member, method: &str, path: &str, body: &
 }
 
 #[apply(concurrent_test!)]
-async fn members_come_and_go_under_load_and_nothing_is_lost() {
+async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(200).await;

@@ -67,7 +67,7 @@ async fn a_member_that_restarts_with_new_addresses_updates_the_member_list() {
 
 /// No member is reachable at its old address.
 #[apply(concurrent_test!)]
-async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
+async fn members_that_all_change_address_at_once_reconnect_through_the_new_initial_cluster_list() {
     let mut cluster = started().await;
     cluster.nodes.iter_mut().for_each(Member::kill);
     for node in &mut cluster.nodes {
@@ -82,7 +82,7 @@ async fn members_that_all_move_at_once_find_each_other_by_their_new_list() {
 }
 
 #[apply(concurrent_test!)]
-async fn two_members_can_take_each_others_address() {
+async fn two_members_can_swap_addresses() {
     take_each_others_address(started().await).await;
 }
 
@@ -112,7 +112,7 @@ async fn await_log(node: &Member, what: &str) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_copy_of_a_directory_does_not_take_the_address_of_the_member() {
+async fn a_node_started_from_a_copied_data_directory_does_not_change_the_running_members_address() {
     let mut cluster = started().await;
     let at = cluster.follower().await;
     cluster.nodes[at].terminate().await;

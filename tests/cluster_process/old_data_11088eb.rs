@@ -137,7 +137,7 @@ fn includes(found: &Value, expected: &Value) -> bool {
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_each_level_opens_intact_and_upgrades_to_the_newest_level() {
+async fn a_data_directory_of_each_format_level_opens_intact_and_upgrades_to_the_newest_level() {
     for level in 2..=8 {
         let (mut fixture, answers) = Fixture::single(&format!("level-{level}")).await;
         assert_eq!(answers["/v1/status"]["format"]["level"], level);
@@ -147,7 +147,7 @@ async fn a_directory_of_each_level_opens_intact_and_upgrades_to_the_newest_level
 }
 
 #[apply(concurrent_test!)]
-async fn a_log_that_passes_through_all_levels_replays_to_the_same_state() {
+async fn a_log_that_spans_all_format_levels_replays_to_the_same_state() {
     let (mut fixture, answers) = Fixture::single("level-8").await;
     fs::remove_dir_all(fixture.cluster.nodes[0].dir.join("state")).unwrap();
     fixture.cluster.start_all().await;

@@ -52,14 +52,14 @@ async fn check_refused(fixture: &Fixture) -> u64 {
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_level_9_opens_intact_and_upgrades_to_the_newest_level() {
+async fn a_data_directory_of_format_level_9_opens_intact_and_upgrades_to_the_newest_level() {
     let (mut fixture, answers) = unpack().await;
     fixture.check_upgrade(answers).await;
     assert!(fixture.cluster.nodes[0].dir.join("state/1").exists(), "the state was rebuilt");
 }
 
 #[apply(concurrent_test!)]
-async fn reads_that_were_allowed_replay_to_the_same_state_and_are_refused_from_now_on() {
+async fn logged_reads_of_other_users_lock_keys_replay_to_the_same_state_but_new_reads_are_denied() {
     let (mut fixture, mut answers) = unpack().await;
     fixture.cluster.start_all().await;
     replay(&mut fixture).await;

@@ -38,7 +38,7 @@ fn log_files(node: &Member) -> BTreeSet<std::path::PathBuf> {
 }
 
 #[apply(concurrent_test!)]
-async fn idle_clients_never_take_the_files_that_the_store_needs() {
+async fn idle_connections_do_not_exhaust_the_file_descriptors_that_storage_needs() {
     quorate::host::files::raise_limit();
     let mut settings = Settings::flags(&["--snapshot-log-bytes", "512KiB"]);
     settings.prelude = Some(FEW_FILES.into());

@@ -94,7 +94,7 @@ async fn a_lost_admin_token_is_replaced_through_a_data_directory_and_its_key() {
 }
 
 #[apply(concurrent_test!)]
-async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
+async fn sighup_reloads_certificates_and_terminates_no_node_even_during_startup() {
     // The command runs while the node starts, and its parent is the node.
     let key =
         format!("command:[ -e \"$SENT\" ] || {{ touch \"$SENT\"; kill -HUP $PPID; }}; echo {}", hex::encode([1; 32]));
@@ -136,7 +136,7 @@ async fn sighup_reloads_certificates_and_ends_no_node_even_during_start_up() {
 }
 
 #[apply(concurrent_test!)]
-async fn sighup_does_not_end_a_development_cluster() {
+async fn sighup_does_not_terminate_a_development_cluster() {
     let mut cluster = alone(&[]).await;
     let first = std::iter::repeat_with(|| (port(), port())).find(|(first, next)| first + 1 == *next).unwrap().0;
     let node = &mut cluster.nodes[0];
@@ -218,7 +218,7 @@ async fn an_encrypted_snapshot_is_verified_and_restored_with_the_key_of_the_conf
 }
 
 #[apply(concurrent_test!)]
-async fn a_drill_passes_with_a_feed_users_leases_and_a_full_quota() {
+async fn a_restore_drill_passes_with_a_change_feed_users_leases_and_a_full_quota() {
     let mut cluster = alone(&[]).await;
     let (archive, node) = (cluster.dir.path().join("archive"), &mut cluster.nodes[0]);
     fs::create_dir(&archive).unwrap();

@@ -81,7 +81,7 @@ async fn probes_need_no_certificate_or_token_and_see_no_data() {
 }
 
 #[apply(concurrent_test!)]
-async fn the_probe_port_limits_connections_and_headers_on_its_own() {
+async fn the_health_probe_port_limits_keep_alive_connections_and_header_size() {
     let probes = address();
     let mut cluster = alone(&["--probe-listen", &probes]).await;
     cluster.start_all().await;

@@ -170,7 +170,7 @@ async fn a_corrupt_snapshot_is_skipped() {
 
 /// With neither a state, nor a snapshot, nor the beginning of the log, there is nothing to start from.
 #[apply(concurrent_test!)]
-async fn a_node_that_can_not_be_rebuilt_says_so() {
+async fn a_node_whose_state_can_not_be_rebuilt_exits_with_an_error() {
     let mut cluster = Cluster::start(&Settings::flags(&SNAPSHOTS)).await;
     let load = Load::start(&cluster.endpoints(), WRITERS);
     let at = cluster.follower().await;

@@ -165,7 +165,7 @@ pub(crate) async fn value(node: &Member, entry: u64, which: &str) -> Option<Stri
 }
 
 #[apply(concurrent_test!)]
-async fn all_disks_are_gone_and_the_archive_and_its_key_bring_the_cluster_back() {
+async fn a_cluster_that_lost_all_disks_is_restored_from_the_archive_and_its_encryption_key() {
     let mut site = lost().await;
     let mut first = site.first("restored");
     let report = site.restore(&first, &[]).unwrap();
@@ -280,7 +280,7 @@ async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_saved_snapshot_file_is_restored_by_the_same_command() {
+async fn the_restore_command_also_accepts_a_saved_snapshot_file() {
     let site = lost().await;
     let mut node = site.first("restored");
     let file = site.cluster.dir.path().join("full.snapshot");
@@ -339,7 +339,7 @@ async fn a_prefix_is_restored_into_a_running_cluster_in_one_transaction() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_drill_restores_starts_and_reads_and_leaves_nothing_behind() {
+async fn a_restore_drill_starts_a_node_reads_from_it_and_leaves_no_files_behind() {
     let site = lost().await;
     let scratch = site.cluster.dir.path().join("scratch");
     fs::create_dir(&scratch).unwrap();

@@ -175,7 +175,7 @@ async fn interrupt_rejoin(cluster: &mut Cluster, at: usize) -> bool {
 
 /// The node resumes as the old member, and its unfinished replacement is removed.
 #[apply(concurrent_test!)]
-async fn a_node_whose_disk_returns_before_its_replacement_votes_keeps_its_old_id() {
+async fn a_node_that_gets_its_old_disk_back_before_its_rejoin_completes_keeps_its_old_member_id() {
     for _ in 0..TRIES {
         let mut cluster = Cluster::start(&Settings::default()).await;
         let at = cluster.follower().await;

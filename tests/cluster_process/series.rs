@@ -24,7 +24,7 @@ fn has_traffic(reply: &SeriesReply, name: &str) -> bool {
 }
 
 #[apply(concurrent_test!)]
-async fn any_member_reports_the_recent_past_of_all_members_also_without_a_leader() {
+async fn any_member_reports_recent_metrics_of_all_members_even_without_a_leader() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let busy = &cluster.nodes[1];
     grpc_put(&grpc(busy)).await.unwrap();

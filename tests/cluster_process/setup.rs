@@ -47,7 +47,7 @@ async fn the_setup_secret_is_required_for_the_first_administrator_and_useless_af
 }
 
 #[apply(concurrent_test!)]
-async fn a_cluster_that_others_can_reach_says_that_it_is_open() {
+async fn a_remotely_reachable_cluster_warns_that_authentication_is_disabled() {
     let mut cluster = alone(&["--advertise-client-url", "http://n1.invalid:7480"]).await;
     cluster.start_all().await;
     let node = &cluster.nodes[0];

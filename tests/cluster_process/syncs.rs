@@ -143,7 +143,7 @@ async fn a_mirror_gets_every_change_once_and_in_order_while_both_sides_lose_lead
 }
 
 #[apply(concurrent_test!)]
-async fn a_mirror_leaves_a_member_of_its_source_that_is_cut_off() {
+async fn a_mirror_fails_over_from_a_partitioned_member_of_the_source_cluster() {
     let (source, links) = Links::start(&Settings::default()).await;
     let copy = Cluster::start(&Settings::default()).await;
     let here = client(&copy);

@@ -138,7 +138,7 @@ async fn a_disk_that_hangs_extends_the_start_and_does_not_trip_the_watchdog() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_reload_is_done_when_the_key_has_been_read_by_a_command_that_can_not_notify() {
+async fn a_reload_reports_ready_only_after_the_key_command_finishes_and_hides_notify_socket_from_it() {
     let dir = tempfile::tempdir().unwrap();
     let (gate, seen) = (dir.path().join("gate"), dir.path().join("seen"));
     let script = format!(
@@ -198,7 +198,7 @@ async fn a_start_that_fails_reports_its_reason_and_no_readiness() {
 }
 
 #[apply(concurrent_test!)]
-async fn the_watchdog_of_another_process_is_not_fed() {
+async fn no_watchdog_pings_are_sent_if_the_watchdog_is_configured_for_another_process() {
     let mut cluster = alone(&[]).await;
     let node = &mut cluster.nodes[0];
     node.settings.env.push(("WATCHDOG_PID".to_owned(), std::process::id().to_string()));

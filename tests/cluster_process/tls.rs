@@ -151,7 +151,7 @@ async fn a_client_is_the_user_that_its_certificate_names() {
 }
 
 #[apply(concurrent_test!)]
-async fn members_with_certificates_can_take_each_others_address_and_keep_their_names() {
+async fn members_with_certificates_can_swap_addresses_but_can_not_be_renamed() {
     let ca = TestCa::new();
     let cluster = ca.cluster().await;
     let (node, path) = (&cluster.nodes[0], "/v1/cluster/members/2");

@@ -152,7 +152,7 @@ fn event(line: &str) -> Event {
 }
 
 #[apply(concurrent_test!)]
-async fn only_what_posix_guarantees_counts_as_durable() {
+async fn the_syscall_trace_checker_counts_a_write_as_durable_only_if_posix_guarantees_it() {
     let survives = |lines: &[&str]| {
         let text: String = lines.iter().map(|line| line.replace(' ', "\t") + "\n").collect();
         Trace::parse(Path::new("/d/n1"), &text).survives(7, 10, 100).is_ok()

@@ -344,7 +344,7 @@ async fn the_regular_scrub_finds_a_key_that_is_missing_from_the_index() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_snapshot_of_a_changed_record_starts_the_repair_instead_of_ending_the_node() {
+async fn a_corrupt_record_found_during_a_snapshot_starts_a_repair_and_the_node_keeps_running() {
     let settings = Settings::flags(&["--scrub-interval", "off", "--verify-interval", "off"]);
     let (cluster, victim) = with_wrong_value(Cluster::prepare(&settings).await).await;
     let node = &cluster.nodes[victim];

@@ -40,7 +40,7 @@ async fn grant(http: &Http, id: u64) {
 }
 
 #[tokio::test]
-async fn a_level_of_the_tree_is_listed_in_pages_at_one_revision_on_any_member() {
+async fn a_listing_with_a_delimiter_is_paginated_at_one_revision_across_members() {
     let cluster = support::cluster(3).await;
     let [first, second] = [0, 1].map(|at| Http::new(&cluster.nodes[at].url));
     for name in ["a/", "a/b/1", "a/b/2", "a/c", "a/d/e/f", "a/%FF/1", "a/%FF%FF", "b"] {
@@ -82,7 +82,7 @@ async fn a_level_of_the_tree_is_listed_in_pages_at_one_revision_on_any_member() 
 }
 
 #[tokio::test]
-async fn a_history_has_deletes_and_ends_where_it_was_compacted() {
+async fn the_version_history_of_a_key_includes_deletes_and_ends_at_the_compacted_revision() {
     let node = support::single_node().await;
     let (http, client) = (Http::new(&node.url), client([node.url.as_str()]));
     newest_level(&node).await;
@@ -143,7 +143,7 @@ async fn a_page_of_large_versions_ends_at_its_byte_limit() {
 }
 
 #[tokio::test]
-async fn a_search_and_the_locks_of_a_large_store_take_bounded_steps() {
+async fn key_search_and_lock_listing_scan_a_bounded_number_of_keys_per_page() {
     let node = support::single_node().await;
     let (http, client) = (Http::new(&node.url), client([node.url.as_str()]));
     newest_level(&node).await;

@@ -47,7 +47,7 @@ async fn a_command_runs_under_a_lock_and_its_exit_code_is_passed_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signal_ends_the_command_first_and_then_the_lock() {
+async fn a_signal_terminates_the_command_before_the_lock_is_released() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let mut child = lock(&node.url, "30s", WAITS);
@@ -63,7 +63,7 @@ async fn a_signal_ends_the_command_first_and_then_the_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_is_ended_when_its_lock_was_released_by_others() {
+async fn a_command_is_terminated_when_another_client_releases_its_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let mut child = lock(&node.url, "3s", WAITS);
@@ -96,7 +96,7 @@ fn lock_with_pid(url: &str, ttl: &str, script: &str) -> (Child, BufReader<ChildS
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_holder_starts_only_after_the_running_step_has_gone() {
+async fn the_next_lock_holder_starts_only_after_the_previous_commands_subprocess_has_exited() {
     let node = support::single_node().await;
     let (first, out, step) = lock_with_pid(&node.url, "6s", STUBBORN_STEP);
     let mut second = lock(&node.url, "30s", &format!("! kill -0 {step}"));
@@ -108,7 +108,7 @@ async fn the_next_holder_starts_only_after_the_running_step_has_gone() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_step_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable() {
+async fn a_subprocess_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable() {
     let mut cluster = support::cluster(1).await;
     let (child, out, step) = lock_with_pid(&cluster.nodes[0].url, "4s", STUBBORN_STEP);
     cluster.stop(0).await;
@@ -119,7 +119,7 @@ async fn a_step_that_ignores_sigterm_is_killed_when_the_cluster_is_unreachable()
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_suspended_command_is_ended_without_being_resumed_by_hand() {
+async fn a_command_suspended_by_sigstop_is_terminated_without_a_manual_sigcont() {
     let node = support::single_node().await;
     let (child, out, step) = lock_with_pid(&node.url, "4s", &format!("sleep 1; {STUBBORN_STEP}"));
     kill_process_group(Pid::from_child(&child), Signal::STOP).unwrap();

@@ -15,7 +15,7 @@ async fn send(method: Method, url: String, headers: &[(&str, &str)]) -> Response
 }
 
 #[tokio::test]
-async fn the_page_is_served_with_its_policy_compressed_and_revalidated() {
+async fn the_console_is_served_with_a_content_security_policy_compression_and_etags() {
     let node = support::single_node().await;
     let url = |path: &str| format!("{}{path}", node.url.trim_end_matches('/'));
     let moved = send(Method::GET, url("/console"), &[]).await;
@@ -69,14 +69,14 @@ async fn only_the_consoles_own_origin_may_write() {
 }
 
 #[tokio::test]
-async fn a_development_cluster_serves_no_console_under_a_foreign_name() {
+async fn a_development_cluster_rejects_console_requests_with_a_non_local_host_header() {
     let node = support::single_node_with(|api| api.local_hosts_only = true).await;
     let url = format!("{}/console/", node.url.trim_end_matches('/'));
     assert_eq!(send(Method::GET, url, &[("host", "evil.example")]).await.status(), 403);
 }
 
 #[tokio::test]
-async fn the_console_is_not_challenged_in_a_way_that_opens_the_browsers_password_box() {
+async fn console_requests_get_no_auth_challenge_that_opens_the_browsers_password_dialog() {
     let (node, ..) = crate::users::node_with_auth().await;
     let url = format!("{}/v1/auth/users", node.url.trim_end_matches('/'));
     let challenge = async |headers: &[(&str, &str)]| {

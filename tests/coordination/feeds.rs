@@ -244,7 +244,7 @@ async fn a_periodic_feed_sends_all_changes_and_then_a_progress_event() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_an_empty_store_a_feed_begins_with_nothing_and_misses_nothing() {
+async fn a_change_feed_on_an_empty_store_sends_an_empty_snapshot_and_then_every_change() {
     let node = support::single_node().await;
     let (http, receiver) = (Http::new(&node.url), receiver());
     assert_eq!(http.revision().await, 0);

@@ -120,7 +120,7 @@ async fn the_newest_values_of_an_etcd_snapshot_are_imported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_is_imported_and_each_export_has_the_format_of_its_name() {
+async fn a_folder_is_imported_and_the_file_extension_selects_the_export_format() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let folder = folder.path();
     std::fs::create_dir(folder.join("settings")).unwrap();

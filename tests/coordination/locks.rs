@@ -172,7 +172,7 @@ async fn locks_with_nested_names_are_independent() {
 }
 
 #[tokio::test]
-async fn campaigning_again_replaces_the_value_and_keeps_the_token_and_the_position() {
+async fn campaigning_again_replaces_the_value_and_keeps_the_fencing_token_and_the_queue_position() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let campaign =
@@ -191,7 +191,7 @@ async fn campaigning_again_replaces_the_value_and_keeps_the_token_and_the_positi
 }
 
 #[tokio::test]
-async fn a_waiter_is_answered_when_its_lease_or_its_claim_is_gone() {
+async fn a_lock_waiter_gets_an_error_when_its_lease_is_revoked_or_its_lock_key_is_deleted() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     lock(&http, "l", json!({"ttl_seconds": 600})).await;
@@ -208,7 +208,7 @@ async fn a_waiter_is_answered_when_its_lease_or_its_claim_is_gone() {
 }
 
 #[tokio::test]
-async fn another_key_under_the_name_is_neither_a_claim_nor_waited_for() {
+async fn an_ordinary_key_under_the_lock_prefix_makes_lock_requests_fail_with_a_conflict() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     assert_eq!(http.send("PUT", "/v1/kv/l/7", &[], "data").await.status(), 201);
@@ -221,7 +221,7 @@ async fn another_key_under_the_name_is_neither_a_claim_nor_waited_for() {
 }
 
 #[tokio::test]
-async fn of_two_claims_from_one_transaction_only_one_holds_the_lock() {
+async fn of_two_lock_keys_created_in_one_transaction_only_one_holds_the_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     for id in [7, 8] {

@@ -91,7 +91,7 @@ async fn any_member_reports_the_lag_and_last_contact_of_a_lost_source() {
 }
 
 #[tokio::test]
-async fn a_source_that_comes_back_empty_deletes_nothing() {
+async fn a_mirror_deletes_no_keys_when_its_source_comes_back_empty() {
     let (here, folder, address) = (support::single_node().await, tempfile::tempdir().unwrap(), free_address());
     let http = Http::new(&here.url);
     let (source, there) = start_process(folder.path(), &address, "").await;

@@ -13,7 +13,7 @@ use crate::users::{ask, node_with_auth, user};
 use crate::{client, support};
 
 #[tokio::test]
-async fn a_user_learns_the_permissions_of_all_own_roles_and_the_mirrors_among_them() {
+async fn the_permissions_endpoint_lists_the_callers_permissions_and_accessible_mirrored_prefixes() {
     let (source, (node, http, root)) = (support::single_node().await, node_with_auth().await);
     newest_level(&node).await;
     let there = Http::new(&source.url);
@@ -37,7 +37,7 @@ async fn a_user_learns_the_permissions_of_all_own_roles_and_the_mirrors_among_th
 }
 
 #[tokio::test]
-async fn a_dry_run_of_a_transfer_changes_nothing_and_is_refused_like_a_transfer() {
+async fn a_dry_run_of_a_leadership_transfer_changes_nothing_and_is_validated_like_a_real_transfer() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let (asked, target) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -62,7 +62,7 @@ async fn a_dry_run_of_a_transfer_changes_nothing_and_is_refused_like_a_transfer(
 }
 
 #[tokio::test]
-async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() {
+async fn a_follower_reports_mirror_lag_and_the_restorable_time_ranges_of_an_archive() {
     let (source, cluster, folder) =
         (support::single_node().await, support::cluster(3).await, tempfile::tempdir().unwrap());
     let at = cluster.leader().await;
@@ -107,7 +107,7 @@ async fn a_follower_reports_the_lag_of_a_mirror_and_the_windows_of_an_archive() 
 }
 
 #[tokio::test]
-async fn an_audit_search_merges_all_members_and_names_those_that_are_silent() {
+async fn an_audit_search_merges_the_logs_of_all_members_and_names_unresponsive_members() {
     let mut cluster = support::cluster(3).await;
     let members: Vec<Http> = cluster.nodes.iter().map(|node| Http::new(&node.url)).collect();
     for number in 0..7 {

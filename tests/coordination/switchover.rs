@@ -95,7 +95,7 @@ async fn a_stuck_or_paused_mirror_refuses_to_switch_and_the_source_stays_writabl
 }
 
 #[tokio::test]
-async fn a_switch_needs_an_administrator_at_the_source_and_a_way_back_and_never_starts_later() {
+async fn a_switchover_without_the_admin_role_at_the_source_or_a_reverse_mirror_fails_and_is_not_retried() {
     let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
     let rights = json!([{ "right": "read", "prefix": "k/" }, { "right": "watch", "prefix": "k/" }]);
@@ -112,7 +112,7 @@ async fn a_switch_needs_an_administrator_at_the_source_and_a_way_back_and_never_
 }
 
 #[tokio::test]
-async fn a_switch_that_cannot_finish_makes_the_source_writable_again() {
+async fn a_switchover_that_cannot_finish_makes_the_source_writable_again() {
     let pair = Pair::new().await;
     pair.start().await;
     pair.block().await;
@@ -126,7 +126,7 @@ async fn a_switch_that_cannot_finish_makes_the_source_writable_again() {
 }
 
 #[tokio::test]
-async fn a_switch_past_its_commit_point_is_completed_and_cannot_be_rolled_back() {
+async fn a_switchover_past_its_commit_point_is_completed_and_cannot_be_rolled_back() {
     let pair = Pair::new().await;
     pair.there.put("k/1", "1").await;
     pair.start().await;
@@ -139,7 +139,7 @@ async fn a_switch_past_its_commit_point_is_completed_and_cannot_be_rolled_back()
 }
 
 #[tokio::test]
-async fn a_lock_keeps_its_holder_and_token_across_a_switch_and_later_tokens_are_higher() {
+async fn a_lock_keeps_its_holder_and_fencing_token_across_a_switchover_and_later_tokens_are_higher() {
     let pair = Pair::new().await;
     for _ in 0..30 {
         pair.there.put("other", "raises the revision").await;
@@ -168,7 +168,7 @@ async fn a_lock_keeps_its_holder_and_token_across_a_switch_and_later_tokens_are_
 }
 
 #[tokio::test]
-async fn after_a_promotion_keys_and_locks_of_other_users_expire_and_tokens_are_higher() {
+async fn after_a_standby_is_promoted_other_users_keys_and_locks_expire_and_fencing_tokens_are_higher() {
     let (source, _, root) = node_with_auth().await;
     let pair = Pair::of(source).await;
     let rights = json!([{ "right": "read", "prefix": "k/" }, { "right": "watch", "prefix": "k/" }]);
@@ -187,7 +187,7 @@ async fn after_a_promotion_keys_and_locks_of_other_users_expire_and_tokens_are_h
 }
 
 #[tokio::test]
-async fn a_shared_lease_keeps_its_ttl_although_one_of_its_keys_was_deleted_before_the_lookup() {
+async fn a_mirrored_lease_keeps_its_ttl_although_some_of_its_keys_were_deleted_during_the_initial_sync() {
     let pair = Pair::new().await;
     post(&pair.there, "/v1/leases", json!({ "ttl_seconds": 600, "id": 7 })).await;
     for key in ["a", "b", "c"] {
@@ -239,7 +239,7 @@ async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorde
 }
 
 #[tokio::test]
-async fn a_claim_that_was_copied_without_its_lease_does_not_block_the_lock() {
+async fn a_lock_key_that_was_mirrored_without_its_lease_does_not_block_the_lock() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("lock/1a2b3c4d5e6f70", "").await;

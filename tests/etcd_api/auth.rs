@@ -167,7 +167,7 @@ async fn users_and_roles_are_managed_with_the_errors_of_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn enabling_keeps_the_password_of_root_and_root_can_not_be_locked_out() {
+async fn enabling_authentication_keeps_the_root_password_and_root_can_not_be_locked_out() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
     assert_error(enable(client).await, FailedPrecondition, "etcdserver: root user does not exist");
@@ -204,7 +204,7 @@ async fn enabling_keeps_the_password_of_root_and_root_can_not_be_locked_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_role_that_etcd_calls_admin_makes_no_administrator() {
+async fn a_role_named_admin_created_through_the_etcd_api_grants_no_admin_permission() {
     let node = support::single_node().await;
     let (root, ada) = &root_and_ada(&client_of(&node).await).await;
     add_role(root, "admin").await.unwrap();
@@ -294,7 +294,7 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_revoked_token_or_one_of_an_old_password_stays_invalid() {
+async fn a_token_stays_invalid_after_its_revocation_or_a_password_change() {
     let node = support::single_node().await;
     let client = &client_of(&node).await;
     let (root, ada) = &root_and_ada(client).await;

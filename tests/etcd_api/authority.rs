@@ -73,7 +73,7 @@ impl Connection {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_invalid_authority_of_an_older_go_client_is_served() {
+async fn a_request_with_the_invalid_authority_header_of_an_older_go_client_is_served() {
     let node = support::single_node().await;
     for authority in INVALID_AUTHORITIES {
         for chunk_bytes in [1, 4_096] {
@@ -86,7 +86,7 @@ async fn the_invalid_authority_of_an_older_go_client_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn any_other_invalid_authority_is_reset() {
+async fn a_stream_with_an_invalid_authority_header_not_known_from_go_clients_is_reset() {
     let node = support::single_node().await;
     let mut connection = Connection::open(&node.url, 4_096).await;
     assert!(connection.is_served(INVALID_AUTHORITIES[0]).await);

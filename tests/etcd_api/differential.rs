@@ -55,7 +55,7 @@ async fn replies_are_those_of_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_changed_revision_code_text_or_event_is_a_difference() {
+async fn the_comparison_with_etcd_detects_a_changed_revision_error_code_error_text_or_event() {
     type Change = fn(&mut Value) -> Option<()>;
     let changes: [(&str, Change); 5] = [
         ("revision", |reply| {
@@ -87,7 +87,7 @@ async fn a_changed_revision_code_text_or_event_is_a_difference() {
 }
 
 #[test]
-fn the_sample_has_successes_and_errors_of_every_service() {
+fn the_recorded_etcd_responses_include_successes_and_errors_of_every_service() {
     let steps: Vec<Step> = SAMPLE.flat_map(load).collect();
     let methods = |failed: bool| -> BTreeSet<&str> {
         steps.iter().filter(|step| step.reply.get("error").is_some() == failed).map(Step::method).collect()

@@ -227,7 +227,7 @@ async fn comparisons_treat_absent_keys_empty_ranges_and_negative_numbers_as_etcd
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn operations_see_earlier_ones_and_report_the_new_revision_from_the_first_change_on() {
+async fn txn_operations_see_earlier_operations_and_report_the_new_revision_from_the_first_write_on() {
     let (_node, client) = start().await;
     put(&client, "a", "1").await.unwrap();
     // A nested comparison sees the state before the whole transaction.
@@ -334,7 +334,7 @@ async fn nested_transactions_have_the_same_limits_whether_they_read_or_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_repeated_compaction_fails_on_every_member_but_not_over_http() {
+async fn a_repeated_compaction_fails_over_grpc_on_every_member_but_succeeds_over_http() {
     let cluster = cluster(3).await;
     let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
     for value in ["2", "3", "4"] {

@@ -80,7 +80,7 @@ async fn leases_have_the_ids_bounds_and_errors_of_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn http_gives_and_accepts_every_id_as_a_string() {
+async fn the_http_api_returns_and_accepts_every_lease_id_as_a_string() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
     let ask = async |method: &str, path: &str, body| ask(&http, "none", method, path, body).await;
@@ -114,7 +114,7 @@ async fn http_gives_and_accepts_every_id_as_a_string() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_id_that_earlier_releases_refuse_needs_format_level_9() {
+async fn a_negative_or_very_large_lease_id_needs_format_level_9() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
     let request = |id: &str| json!({ "id": id, "ttl_seconds": 600 });
@@ -129,7 +129,7 @@ async fn an_id_that_earlier_releases_refuse_needs_format_level_9() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn leases_survive_a_failover_and_each_expires_at_its_own_revision() {
+async fn leases_survive_a_failover_and_each_expires_at_a_separate_revision() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let client = connect(&cluster.nodes[(leader + 1) % 3].url);
@@ -158,7 +158,7 @@ async fn leases_survive_a_failover_and_each_expires_at_its_own_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_lease_serves_only_the_user_who_granted_it() {
+async fn a_user_can_not_revoke_renew_or_inspect_the_lease_of_another_user() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
     let root = enable_auth(&http).await;

@@ -49,7 +49,7 @@ async fn prepare(client: &Client, leases: &[i64]) -> Watches {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_lock_held_through_grpc_http_or_the_recipe_is_held_for_the_others() {
+async fn locks_taken_through_grpc_http_and_etcds_client_side_recipe_exclude_each_other() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
     let mut claims = prepare(&client, &[-31, 2, i64::MAX]).await;
@@ -75,7 +75,7 @@ async fn a_lock_held_through_grpc_http_or_the_recipe_is_held_for_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_waiter_leaves_the_queue_when_it_gives_up_or_its_lease_ends() {
+async fn a_lock_waiter_leaves_the_queue_when_its_request_is_canceled_or_its_lease_is_revoked() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut claims = prepare(&client, &[1, 2, 3]).await;
@@ -109,7 +109,7 @@ async fn a_waiter_keeps_its_position_across_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_waiter_at_a_member_without_a_quorum_is_sent_elsewhere() {
+async fn a_lock_waiter_gets_unavailable_when_its_member_loses_the_quorum() {
     let mut cluster = support::cluster(2).await;
     let leader = cluster.leader().await;
     let client = connect(&cluster.nodes[leader].url);
@@ -121,7 +121,7 @@ async fn a_waiter_at_a_member_without_a_quorum_is_sent_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_lock_needs_the_lock_permission_until_it_is_held() {
+async fn locking_needs_the_lock_permission_and_a_waiter_that_loses_the_permission_is_denied() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
     let root = enable_auth(&http).await;

@@ -140,7 +140,7 @@ async fn a_snapshot_has_the_framing_of_etcd_and_can_be_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn status_is_for_users_and_hashes_and_snapshots_are_for_administrators() {
+async fn status_needs_authentication_and_hashes_and_snapshots_need_an_administrator() {
     let node = support::single_node().await;
     let anonymous = &client_of(&node).await;
     let (root, ada) = &root_and_ada(anonymous).await;

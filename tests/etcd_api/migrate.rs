@@ -207,7 +207,7 @@ async fn a_cluster_from_a_snapshot_continues_with_etcds_revisions_and_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_from_a_final_snapshot_skips_no_revision_on_request() {
+async fn a_migration_with_bump_revision_0_skips_no_revision() {
     let target = Target::new();
     target.migrate(&target.file("etcd.db", &populated().snapshot()), &["--bump-revision", "0"]).exits_with(0);
     assert_eq!(assert_continues(&target).await, 0);
@@ -249,7 +249,7 @@ async fn a_real_snapshot_is_migrated_and_a_directory_with_data_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_revision_is_kept_when_no_key_has_it() {
+async fn a_migration_keeps_etcds_revision_even_if_the_last_write_was_a_delete() {
     let mut store = Store::at(1);
     store.write(&[("a/gone", Some(("1", 77)))]);
     store.write(&[("a/kept", Some(("2", 0))), ("b/other", Some(("3", 0))), ("b/last", Some(("4", 0)))]);
@@ -288,7 +288,7 @@ fn assert_no_node_starts_in(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_input_is_rejected_and_gives_no_cluster() {
+async fn a_migration_rejects_bad_input_and_creates_no_cluster() {
     let (target, mut store) = (Target::new(), Store::at(1));
     store.put(&"k".repeat(5_000), "long key");
     let file = store.snapshot();
@@ -353,7 +353,7 @@ fn interrupt_the_watch(command: &mut Running, source: &Source, hangs: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn following_survives_compactions_restarts_and_new_tokens() {
+async fn a_migration_in_follow_mode_survives_compactions_etcd_restarts_and_token_expiry() {
     let (target, source) = (Target::new(), Source::start(disturbed()).await);
     let arguments = ["--follow", "--source-user", "backup@example.org", "--without-users"];
     let mut migration = target.migrate(&source.url, &arguments);
@@ -384,7 +384,7 @@ async fn an_interrupted_migration_is_invisible_and_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_write_to_etcd_is_lost_silently() {
+async fn writes_to_etcd_during_a_migration_are_either_copied_or_reported_as_missing() {
     let mut store = Store::at(1);
     // A client that writes between any two requests.
     store.before_call = Some(|store| store.put("busy", "1"));
@@ -462,7 +462,7 @@ async fn users_keep_their_passwords_and_gain_no_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authentication_is_disabled_only_on_request() {
+async fn a_migration_disables_authentication_only_on_request() {
     let target = Target::new();
     let file = target.file("etcd.db", &with_users(false).snapshot());
     let (_, errors) = target.migrate(&file, &[]).exits_with(2);

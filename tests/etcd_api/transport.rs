@@ -178,7 +178,7 @@ async fn a_quiet_stream_outlives_the_idle_timeout() {
 }
 
 #[tokio::test]
-async fn sixteen_streams_share_a_connection_slot_and_are_no_requests_in_flight() {
+async fn sixteen_streams_share_a_connection_slot_and_do_not_count_toward_the_in_flight_limit() {
     let node = support::single_node_with(|api| {
         (api.connections_per_ip_max, api.spare_connections, api.in_flight_max) = (8, 0, 1);
     })
@@ -228,7 +228,7 @@ async fn a_stream_ends_at_its_deadline_on_leader_loss_with_hasleader_and_when_th
 }
 
 #[tokio::test]
-async fn below_format_level_9_the_error_says_what_to_do() {
+async fn below_format_level_9_the_grpc_error_names_the_command_that_raises_the_level() {
     let node = support::single_node_at_first_level().await;
     let client = connect(&node.url);
     let text = "quorate: the cluster is at format level 1, and this request needs level 9; raise it with 'quorate level raise'";

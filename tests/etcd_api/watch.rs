@@ -183,7 +183,7 @@ async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn each_watch_gets_its_own_keys_kinds_and_previous_values() {
+async fn each_watch_on_a_stream_applies_its_key_range_event_filters_and_prev_kv_option() {
     let node = support::single_node().await;
     let (client, http) = (connect(&node.url), Http::new(&node.url));
     let mut watches = Watches::open(&client).await;
@@ -236,7 +236,7 @@ async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_watch_that_starts_in_the_future_gets_no_progress_and_delays_no_other() {
+async fn a_watch_from_a_future_revision_gets_no_progress_notification_and_delays_no_other_watch() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut watches = Watches::open(&client).await;
@@ -253,7 +253,7 @@ async fn a_watch_that_starts_in_the_future_gets_no_progress_and_delays_no_other(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn only_an_idle_watch_that_asks_for_it_is_notified_of_progress() {
+async fn only_an_idle_watch_with_progress_notify_gets_progress_notifications() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut watches = Watches::open(&client).await;
@@ -270,7 +270,7 @@ async fn only_an_idle_watch_that_asks_for_it_is_notified_of_progress() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn progress_covers_exactly_the_events_before_it_while_writes_go_on() {
+async fn a_progress_notification_follows_exactly_the_events_up_to_its_revision_under_concurrent_writes() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut watches = Watches::open(&client).await;

@@ -82,7 +82,7 @@ fn is_run_elsewhere(block: &Block) -> bool {
 }
 
 #[test]
-fn every_block_of_commands_is_run_by_a_test_or_says_why_not() {
+fn every_command_block_in_the_manual_is_run_by_a_test_or_exempted_with_a_reason() {
     let scenes: String = SCENES.iter().copied().map(site::scene).collect();
     let run = scenes.lines().filter_map(site::printed).map(|(block, _)| block);
     let known: Vec<Block> = run.chain(EXEMPT.iter().map(|(page, words, _)| pages::find(page, words))).collect();

@@ -88,7 +88,7 @@ async fn refusal(node: &TestNode) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
+async fn the_format_level_is_raised_once_every_member_is_up_and_supports_it() {
     let dir = tempfile::tempdir().unwrap();
     let unread = Unread::default();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &unread)).await;
@@ -133,7 +133,7 @@ async fn the_level_is_raised_once_every_member_is_up_and_supports_it() {
 }
 
 #[tokio::test]
-async fn the_level_rises_by_itself_a_day_after_the_last_member_was_upgraded() {
+async fn the_format_level_is_raised_automatically_a_day_after_the_last_member_was_upgraded() {
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
     // Ask at once, when the nodes may not know the membership yet.
@@ -180,7 +180,7 @@ async fn automatic_compaction_does_not_end_open_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_are_authorized_at_level_eight_and_valid_writes_succeed_through_the_raise() {
+async fn callers_are_authorized_at_format_level_8_and_valid_writes_succeed_while_the_level_is_raised() {
     let dir = tempfile::tempdir().unwrap();
     let ([n1, n2, n3], first) = Box::pin(mixed(dir.path(), &Unread::default())).await;
     for node in [&n1, &n2] {

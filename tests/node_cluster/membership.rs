@@ -163,7 +163,7 @@ fn votes(votes: bool) -> MemberPatch {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_votes_by_itself_is_demoted_promoted_and_removed() {
+async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_and_removed() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     put(group.any(), "before", "it").await.unwrap();
     group.join("n4", true).await.unwrap();
@@ -246,7 +246,7 @@ async fn a_leader_that_is_removed_transfers_leadership_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_would_lose_the_quorum_is_refused_and_one_that_does_not_is_made() {
+async fn a_membership_change_is_refused_only_if_it_would_lose_the_quorum() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
     let others: Vec<String> = group.nodes.keys().filter(|name| **name != leader).cloned().collect();
@@ -271,7 +271,7 @@ async fn a_change_that_would_lose_the_quorum_is_refused_and_one_that_does_not_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_when_it_was_removed_learns_it_when_it_comes_back() {
+async fn a_member_removed_while_it_was_down_learns_of_its_removal_after_a_restart() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let id = group.id("n3").await;
     group.stop("n3").await;
@@ -306,7 +306,7 @@ async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_takes_the_place_of_another_in_one_change() {
+async fn a_member_is_replaced_in_a_single_membership_change() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let old = group.id("n3").await;
     group.stop("n3").await;
@@ -355,7 +355,7 @@ async fn adding_a_foreign_or_misnamed_node_is_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_goes_to_a_voter_that_is_preferred_and_stays() {
+async fn leadership_moves_to_the_voter_with_the_highest_priority() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
     let wanted = group.nodes.keys().find(|name| **name != leader).unwrap();
@@ -368,7 +368,7 @@ async fn the_leadership_goes_to_a_voter_that_is_preferred_and_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_acknowledged_change_is_visible_on_every_node_at_once() {
+async fn an_acknowledged_membership_change_is_visible_on_every_node_at_once() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     let mut ids = Vec::new();
     for name in group.nodes.keys() {
@@ -397,7 +397,7 @@ async fn an_acknowledged_change_is_visible_on_every_node_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_moves_to_another_address_where_it_answers() {
+async fn a_peer_address_update_is_accepted_only_if_the_member_responds_at_the_new_address() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     let leader = group.leader();
     let name = group.nodes.keys().find(|name| **name != leader).unwrap().clone();
@@ -427,7 +427,7 @@ async fn a_member_moves_to_another_address_where_it_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_member_is_removed_if_the_policy_says_so() {
+async fn an_unresponsive_member_is_removed_if_automatic_removal_is_configured() {
     logs();
     let dir = tempfile::tempdir().unwrap();
     let names = ["n1", "n2", "n3", "n4"];
@@ -449,7 +449,7 @@ async fn a_silent_member_is_removed_if_the_policy_says_so() {
 
 /// The original `--replaces` must not apply to a later rejoin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_rejoins_without_its_disk_replaces_only_itself() {
+async fn a_node_that_rejoins_without_its_disk_replaces_only_its_previous_member_id() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
     group.stop("n1").await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -171,7 +171,7 @@ impl World {
 }
 
 #[test]
-fn corruption_stays_in_the_replicas_that_have_it() {
+fn corruption_does_not_spread_to_other_replicas_the_archive_or_a_standby() {
     let reports: Vec<_> = (1_000..1_040).filter_map(plan).map(|plan| run_through(&plan)).collect();
     assert!(reports.iter().all(|report| report.coverage.archived.2 > 0), "every archive is restored");
     assert!(reports.iter().map(|report| report.measures.repairs).sum::<u64>() >= 4);

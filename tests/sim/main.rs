@@ -145,7 +145,7 @@ fn staged(steps: u64, faults: impl IntoIterator<Item = (u64, Fault)>) -> Plan {
 /// A member is removed and wiped while the machine that received a write is paused. The late response is valid, because
 /// the wiped disk held the write when it was committed.
 #[test]
-fn an_acknowledgement_after_a_disk_of_its_quorum_was_wiped_is_no_violation() {
+fn a_late_acknowledgement_is_valid_although_a_disk_of_its_quorum_was_wiped_after_the_commit() {
     let has_such_an_answer = |shift: u64| {
         let rounds = (0..2).flat_map(|round| {
             let at = 4_000 + 4_000 * round + shift;
@@ -209,9 +209,9 @@ fn verification_raises_no_alarm_while_members_crash_compact_and_install_snapshot
     );
 }
 
-/// Until the clients begin, snapshots, the archive and the member that joins hold a revision that has no record.
+/// Until the clients start, the snapshots, the archive and the joining member are at revision 1 and have no keys.
 #[test]
-fn an_empty_store_takes_its_first_revision_while_members_crash() {
+fn an_empty_store_advances_to_revision_1_while_members_crash() {
     let requests = (0..3).map(|place| (1_500, Fault::FirstRevision { place }));
     let snapshots = (0..3).map(|place| (2_600, Fault::Snapshot { place }));
     let faults = [
@@ -281,12 +281,12 @@ fn check_users(access: Access, final_level: Level) {
 }
 
 #[test]
-fn permissions_hold_and_syncs_miss_nothing_at_level_8() {
+fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_at_format_level_8() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: None }, Level::LINKED_VALUES);
 }
 
 #[test]
-fn permissions_hold_and_syncs_miss_nothing_across_the_raise_to_level_9() {
+fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgrade_to_format_level_9() {
     check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
 }
 
@@ -326,7 +326,7 @@ fn the_invariants_hold_in_every_seed() {
 }
 
 #[test]
-fn a_seed_runs_the_same_twice() {
+fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
     for seed in 0..7 {
         let (one, other) = (passes(seed, 5_000), passes(seed, 5_000));
@@ -347,27 +347,27 @@ fn found(planted: Planted, seeds: u64) -> &'static str {
 }
 
 #[test]
-fn a_planted_stale_read_is_found() {
+fn an_injected_stale_read_is_detected() {
     assert_eq!(found(Planted::StaleRead, 10), "no stale read");
 }
 
 #[test]
-fn a_planted_double_apply_is_found() {
+fn an_injected_double_apply_is_detected() {
     assert_eq!(found(Planted::DoubleApply, 10), "no write applied twice");
 }
 
 #[test]
-fn a_planted_lost_vote_is_found() {
+fn an_injected_loss_of_a_vote_is_detected() {
     assert_eq!(found(Planted::LostVote, 10), "a vote is on disk before it counts");
 }
 
 #[test]
-fn a_planted_lost_object_is_found() {
+fn an_injected_loss_of_an_archive_object_is_detected() {
     assert_eq!(found(Planted::LostObject, 20), "the archive is the log");
 }
 
 #[test]
-fn a_planted_lost_write_is_found() {
+fn an_injected_loss_of_a_write_is_detected() {
     assert_eq!(found(Planted::LostWrite, 10), "on the disks of a majority");
 }
 
@@ -395,7 +395,7 @@ fn found_with_users(planted: Planted, level: Level) -> &'static str {
 }
 
 #[test]
-fn planted_access_without_permission_is_found() {
+fn injected_access_without_permission_is_detected() {
     for level in [Level::LINKED_VALUES, Level::NEWEST] {
         assert_eq!(found_with_users(Planted::UncheckedWrite, level), NO_EFFECT);
         assert_eq!(found_with_users(Planted::UncheckedRead, level), NO_DISCLOSURE);
@@ -403,7 +403,7 @@ fn planted_access_without_permission_is_found() {
 }
 
 #[test]
-fn planted_losses_of_a_mirror_and_a_feed_are_found() {
+fn injected_losses_of_mirror_writes_and_feed_events_are_detected() {
     assert_eq!(found_with_users(Planted::LostMirrorWrite, Level::NEWEST), MIRROR_IS_SOURCE);
     assert_eq!(found_with_users(Planted::LostEvent, Level::NEWEST), FEED_DELIVERS);
 }
@@ -423,7 +423,7 @@ fn options_of(command: &str) -> RunOptions {
 }
 
 #[test]
-fn a_failing_seed_shrinks_to_the_faults_it_takes_and_the_command_repeats_it() {
+fn a_failing_seed_shrinks_to_the_necessary_faults_and_the_printed_command_reproduces_the_failure() {
     let options = Options { verbose: false, planted: Some(Planted::StaleReadAfterClockJump) };
     let is_jump = |fault: &Fault| matches!(fault, Fault::Clock { .. });
     let many = |plan: &Plan| plan.actions.len() >= 8 && plan.actions.iter().any(|action| is_jump(&action.fault));

@@ -426,7 +426,7 @@ fn read_leases_slow_down_no_read_and_no_write() {
 }
 
 #[test]
-fn a_distant_failover_opens_no_connection_between_the_followers() {
+fn a_failover_over_high_latency_links_opens_no_new_connection_between_the_followers() {
     let killed = READY + 600;
     let faults = vec![(killed, Fault::Kill { place: 0, back_after: 1_200 })];
     let measures = Scenario::far(3, &[1, 2], &[]).without_leases().run_over_tcp(killed + 1_200, faults);

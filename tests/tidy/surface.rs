@@ -131,7 +131,7 @@ fn surface(sources: &[Source]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_public_names_are_those_in_the_list() {
+fn the_public_api_matches_the_checked_in_list() {
     let (found, path) = (crate::with_sources(surface), crate::root().join(LIST));
     let listed: BTreeSet<String> = fs::read_to_string(&path).unwrap().lines().map(str::to_owned).collect();
     let (removed, added): (Vec<_>, Vec<_>) = (listed.difference(&found).collect(), found.difference(&listed).collect());
@@ -147,7 +147,7 @@ fn the_public_names_are_those_in_the_list() {
 }
 
 #[test]
-fn the_list_follows_re_exports_and_leaves_out_private_names() {
+fn the_public_api_list_follows_re_exports_and_omits_private_names() {
     let found = surface(&[
         Source::new("src/lib.rs", "pub mod wire; mod compat { pub use crate::wire::Reply as Answer; }"),
         Source::new(

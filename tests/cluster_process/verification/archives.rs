@@ -102,7 +102,7 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_restore_can_start_before_a_wrong_snapshot() {
+async fn a_restore_can_skip_a_diverged_snapshot_and_replay_the_log_from_an_earlier_snapshot() {
     let (mut cluster, url) = with_corrupt_archiver(1).await;
     diverge_without_trace(&mut cluster, 0).await;
     let node = &cluster.nodes[0];
@@ -140,7 +140,7 @@ async fn a_corrupt_leader_acknowledges_no_offsite_write_that_is_not_archived() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_revision_is_restored_although_higher_ones_were_archived_before_it() {
+async fn a_restore_to_a_revision_works_after_a_diverged_replica_archived_higher_revisions() {
     let (cluster, url) = with_corrupt_archiver(1).await;
     let node = &cluster.nodes[0];
     for _ in 0..3 {

@@ -44,7 +44,7 @@ async fn has_never_had_the_wrong_value(standby: &Cluster) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_comparison_repairs_the_source_instead_of_copying_its_corrupt_value() {
+async fn mirror_verification_repairs_the_source_instead_of_copying_its_corrupt_value() {
     for members in [3, 1] {
         let mut source = source_of(members).await;
         let (standby, client) = standby_of(&source).await;
@@ -60,7 +60,7 @@ async fn a_comparison_repairs_the_source_instead_of_copying_its_corrupt_value() 
 }
 
 #[apply(concurrent_test!)]
-async fn a_repair_that_nothing_confirms_raises_an_alarm_whose_advice_undoes_it() {
+async fn a_mirror_repair_from_an_unverified_source_raises_an_alarm_and_verifying_the_source_undoes_it() {
     let mut source = source_of(1).await;
     let mut standby = cluster_of(1, &[]).await;
     standby.start_all().await;
@@ -94,7 +94,7 @@ async fn a_repair_that_nothing_confirms_raises_an_alarm_whose_advice_undoes_it()
 }
 
 #[apply(concurrent_test!)]
-async fn the_first_copy_takes_no_corrupt_value() {
+async fn the_initial_sync_of_a_mirror_copies_no_corrupt_value() {
     let mut source = source_of(3).await;
     corrupt(&mut source).await;
     has_never_had_the_wrong_value(&standby_of(&source).await.0).await;
@@ -151,7 +151,7 @@ async fn misled_standby() -> (Cluster, Cluster) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_standby_learns_of_a_fault_although_the_wrong_member_stays_quarantined_and_is_stopped() {
+async fn a_standby_is_repaired_although_the_diverged_source_member_stays_quarantined_and_is_stopped() {
     let (mut source, mut standby) = misled_standby().await;
     use_up_repairs(&source.nodes[0]);
     http().post(source.nodes[0].url("/v1/verify")).send().await.unwrap().error_for_status().unwrap();
@@ -163,7 +163,7 @@ async fn a_standby_learns_of_a_fault_although_the_wrong_member_stays_quarantined
 }
 
 #[apply(concurrent_test!)]
-async fn a_standby_corrects_itself_if_the_wrong_member_was_removed_before_its_fault_was_found() {
+async fn a_standby_is_repaired_if_the_diverged_source_member_was_removed_before_detection() {
     let (mut source, mut standby) = misled_standby().await;
     source.nodes[0].kill();
     serves(&source.nodes[1], "outcome", "equal").await;
@@ -177,7 +177,7 @@ async fn a_standby_corrects_itself_if_the_wrong_member_was_removed_before_its_fa
 }
 
 #[apply(concurrent_test!)]
-async fn a_switchover_compares_first_if_the_wrong_member_was_lost_before_its_fault_was_found() {
+async fn a_switchover_repairs_the_standby_if_the_diverged_source_member_went_down_before_detection() {
     let (mut source, mut standby) = misled_standby().await;
     source.nodes[0].kill();
     serves(&source.nodes[1], "outcome", "equal").await;
@@ -188,7 +188,7 @@ async fn a_switchover_compares_first_if_the_wrong_member_was_lost_before_its_fau
 }
 
 #[apply(concurrent_test!)]
-async fn the_others_record_the_fault_of_a_member_that_differed_and_is_lost() {
+async fn healthy_members_record_the_fault_revision_of_a_diverged_member_that_goes_down() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(3, &["--verify-repair=false"]).await).await;
     let healthy = (victim + 1) % 3;
     diverge_revisions(&cluster.nodes[healthy]).await;
@@ -204,7 +204,7 @@ async fn the_others_record_the_fault_of_a_member_that_differed_and_is_lost() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_feed_reports_a_gap_and_sends_the_true_keys_after_a_wrong_leader() {
+async fn a_change_feed_reports_a_gap_and_resends_correct_values_after_a_diverged_leader_is_repaired() {
     let (mut source, received) = (source_of(1).await, Mutex::new(String::new()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let add = format!("sync add hook --data outcome --to http://{}/", listener.local_addr().unwrap());
@@ -243,7 +243,7 @@ async fn a_feed_reports_a_gap_and_sends_the_true_keys_after_a_wrong_leader() {
 }
 
 #[apply(concurrent_test!)]
-async fn an_earlier_repair_does_not_excuse_a_source_that_has_lost_data() {
+async fn a_mirror_stops_on_data_loss_at_its_source_even_if_the_source_was_repaired_earlier() {
     let mut source = source_of(1).await;
     corrupt(&mut source).await;
     assert_eq!(quorate(&source.nodes[0], "", "verify").await.0, 4);
@@ -268,7 +268,7 @@ async fn an_earlier_repair_does_not_excuse_a_source_that_has_lost_data() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_comparison_finds_a_corrupt_value_that_the_standby_has_from_the_same_member() {
+async fn mirror_verification_finds_a_corrupt_value_that_the_standby_and_its_source_member_share() {
     let mut source = cluster_of(3, &["--verify-interval", "off"]).await;
     source.start_all().await;
     let (standby, _) = standby_of(&source).await;

@@ -51,7 +51,7 @@ async fn purge_log(writer: &Member, node: &Member) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_leader_that_proves_itself_corrupt_stops_serving_although_a_member_is_down() {
+async fn a_leader_that_detects_local_corruption_stops_serving_although_another_member_is_down() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(3, &["--snapshot-log-bytes", "256KiB"]).await).await;
     make_leader(&cluster, victim).await;
     cluster.nodes[(victim + 2) % 3].kill();
@@ -70,7 +70,7 @@ async fn a_leader_that_proves_itself_corrupt_stops_serving_although_a_member_is_
 }
 
 #[apply(concurrent_test!)]
-async fn two_corrupt_members_do_not_displace_the_intact_one() {
+async fn a_corrupt_majority_is_repaired_and_does_not_overwrite_the_intact_replica() {
     let mut cluster = Cluster::start(&Settings::flags(&QUICK)).await;
     fill(&cluster, 0).await;
     let second = &cluster.nodes[1];
@@ -88,7 +88,7 @@ async fn two_corrupt_members_do_not_displace_the_intact_one() {
 }
 
 #[apply(concurrent_test!)]
-async fn two_replicas_that_differ_only_raise_alarms() {
+async fn diverged_replicas_in_a_two_member_cluster_raise_alarms_and_keep_serving() {
     let (mut cluster, victim) = with_wrong_value(cluster_of(2, &["--verify-interval", "off"]).await).await;
     diverge_without_trace(&mut cluster, victim).await;
     let (code, output) = quorate(&cluster.nodes[victim], "", "verify").await;
@@ -98,7 +98,7 @@ async fn two_replicas_that_differ_only_raise_alarms() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_copy_of_a_wrong_replica_outvotes_no_member_and_the_runbook_replaces_both() {
+async fn a_diverged_replica_and_its_snapshot_recipient_do_not_outvote_the_intact_member_and_can_be_replaced() {
     let flags = ["--verify-interval", "off", "--snapshot-log-bytes", "256KiB"];
     let (mut cluster, victim) = with_wrong_value(cluster_of(3, &flags).await).await;
     let (healthy, copy) = ((victim + 1) % 3, (victim + 2) % 3);

@@ -115,7 +115,7 @@ async fn a_dataref_works_for_as_long_as_its_value_is_current() {
 }
 
 #[tokio::test]
-async fn only_an_administrator_learns_whether_a_file_of_a_sync_exists() {
+async fn only_an_administrator_learns_whether_a_file_named_in_a_sync_configuration_exists() {
     let (node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([])).await;
     std::fs::create_dir(node.data.join("sync-files")).unwrap();

@@ -36,7 +36,7 @@ async fn the_lock_permission_allows_locks_and_elections_and_no_puts() {
 }
 
 #[tokio::test]
-async fn the_write_and_lock_permissions_disclose_no_claim_of_another_user() {
+async fn the_write_and_lock_permissions_disclose_no_lock_key_of_another_user() {
     let (_node, http, root) = node_with_auth().await;
     assert_eq!(ask(&http, &root, "POST", "/v1/auth/disable", Value::Null).await.0, 200);
     let register = async |bearer: &str, name: &str, lease: u64| {
@@ -76,7 +76,7 @@ async fn the_write_and_lock_permissions_disclose_no_claim_of_another_user() {
 }
 
 #[tokio::test]
-async fn a_user_without_a_role_can_neither_revoke_nor_keep_a_lease_with_keys() {
+async fn a_user_without_a_role_can_neither_revoke_nor_renew_a_lease_with_keys() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "" }])).await;
     let (_, own) = ask(&http, &ada, "PUT", "/v1/kv/own?ttl=600s", json!(1)).await;
@@ -110,7 +110,7 @@ async fn a_write_retried_after_authentication_was_disabled_or_enabled_is_applied
 }
 
 #[tokio::test]
-async fn a_user_cannot_name_the_stored_response_of_another_user() {
+async fn a_user_cannot_get_the_stored_idempotent_response_of_another_user() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "write", "prefix": "app/" }])).await;
     let bob = user(&http, &root, "bob", json!([{ "right": "lock", "prefix": "app/" }])).await;
@@ -122,7 +122,7 @@ async fn a_user_cannot_name_the_stored_response_of_another_user() {
 }
 
 #[tokio::test]
-async fn a_repeated_revocation_of_a_large_lease_spares_a_newer_lease_with_its_id() {
+async fn a_retried_revocation_of_a_large_lease_does_not_revoke_a_newer_lease_with_the_same_id() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let grant = async || ask(&http, "", "POST", "/v1/leases", json!({ "ttl_seconds": 600, "id": 77 })).await.0;
@@ -159,7 +159,7 @@ async fn a_waiter_that_loses_its_permission_is_refused_and_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn a_lease_lists_every_readable_key_among_many_that_are_not() {
+async fn a_lease_lists_every_key_that_the_caller_may_read_among_many_unreadable_keys() {
     let (_node, http, root) = node_with_auth().await;
     let rights = json!([{ "right": "write", "prefix": "" }, { "right": "read", "prefix": "a" }]);
     let ada = user(&http, &root, "ada", rights).await;

@@ -72,7 +72,7 @@ async fn put(client: &Client, name: &str) -> Result<(), Option<Code>> {
 }
 
 #[tokio::test]
-async fn subjects_of_providers_are_users_with_every_kind_of_credential() {
+async fn identity_provider_subjects_work_as_user_names_with_jwts_tokens_and_passwords() {
     let (node, root) = node_with_jwt().await;
     let (root, file) = (client(&node, &root), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, "correct: horse\n").unwrap();
@@ -123,7 +123,7 @@ async fn an_unsupported_algorithm_is_not_reported_as_a_malformed_jwt() {
 }
 
 #[tokio::test]
-async fn a_provider_name_is_rejected_until_the_operator_raises_the_format_level() {
+async fn an_identity_provider_user_name_is_rejected_until_the_operator_raises_the_format_level() {
     let node = support::single_node_at_first_level().await;
     let http = Http::new(&node.url);
     for (user, status) in [("ada", 200), ("a%20b", 400), ("a%zz", 400), ("a%FF", 400), ("claim:groups", 400)] {
@@ -140,7 +140,7 @@ async fn a_provider_name_is_rejected_until_the_operator_raises_the_format_level(
 }
 
 #[tokio::test]
-async fn a_claim_grants_roles_only_while_its_mapping_exists() {
+async fn a_jwt_claim_grants_roles_only_while_its_role_mapping_exists() {
     let (node, root) = node_with_jwt().await;
     let (root, mapping) = (client(&node, &root), name("claim:realm_access.roles=Shop Team"));
     let claims = json!({ "sub": "auth0|1", "realm_access": { "roles": ["admin", "app", "Shop Team"] } });
@@ -220,7 +220,7 @@ async fn a_watch_command_outlives_its_token_when_the_file_is_renewed_late() {
 }
 
 #[tokio::test]
-async fn a_rejected_write_is_applied_once_with_the_new_password() {
+async fn a_write_rejected_for_an_old_password_is_retried_with_the_new_password_and_applied_once() {
     let (node, _, root) = node_with_auth().await;
     let (root, dir) = (client(&node, root.trim_start_matches("Bearer ")), tempfile::tempdir().unwrap());
     let path = dir.path().join("password");

@@ -38,7 +38,7 @@ async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
 }
 
 #[tokio::test]
-async fn escapes_take_neither_a_transaction_nor_its_watch_message_over_the_limit() {
+async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_the_size_limit() {
     let node = support::single_node().await;
     let value = bytes::Bytes::from(vec![0; 3_000_000]);
     let put = |key: &'static str| TxnOp::Put(TxnPut { key: key.into(), value: value.clone(), lease: 0 });
@@ -67,7 +67,7 @@ async fn previous_values_that_do_not_fit_in_a_message_are_marked_as_missing() {
 }
 
 #[tokio::test]
-async fn watchers_that_wait_for_memory_each_get_a_large_revision_whole_and_in_their_own_form() {
+async fn watchers_that_wait_for_memory_each_get_all_events_of_a_large_revision_with_the_requested_fields() {
     let node = support::single_node_with(|api| api.answer_bytes_max = MIB).await;
     let http = Http::new(&node.url);
     let mut watchers = Vec::new();

@@ -66,7 +66,7 @@ async fn watchers_that_stop_reading_block_neither_reads_nor_other_watchers() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_gets_its_response_and_one_that_stops_is_dropped() {
+async fn a_slow_reader_gets_its_response_and_a_stalled_reader_is_disconnected() {
     let (_node, http) = node_with(MIB).await;
     http.put("large", vec![b'x'; 3 * MIB]).await;
     let mut slow = begin(&http, "/v1/kv/large", "").await;

@@ -63,7 +63,7 @@ async fn a_compaction_is_not_accepted_again_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_watch_from_revision_0_passes_the_first_revision() {
+async fn an_http_watch_opened_on_an_empty_store_gets_the_first_grpc_put_at_revision_2() {
     let (node, client) = start().await;
     let mut watch = Http::new(&node.url).get("/v1/watch?prefix=&from_revision=1").await;
     assert_eq!(watch.status(), 200);

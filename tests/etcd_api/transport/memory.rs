@@ -192,7 +192,7 @@ async fn slow_readers_delay_no_write_lease_small_read_event_or_health_check() {
 }
 
 #[tokio::test]
-async fn a_put_that_will_be_denied_gives_a_reader_none_of_the_memory_for_writes() {
+async fn a_read_only_user_can_not_use_the_memory_reserved_for_writes_by_adding_a_put_to_a_txn() {
     let setup = Setup::start(2_048).await;
     let root = crate::watch::enable_auth(&setup.http).await;
     let reader = crate::watch::add_user(&setup.http, &root, "reader", &[("read", "large")]).await;
@@ -210,7 +210,7 @@ async fn a_put_that_will_be_denied_gives_a_reader_none_of_the_memory_for_writes(
 }
 
 #[tokio::test]
-async fn a_watch_through_the_gateway_holds_only_its_line_and_that_is_counted() {
+async fn a_gateway_watch_counts_only_its_pending_json_line_toward_the_response_memory_limit() {
     let setup = Setup::start(2_048).await;
     let create = json!({"create_request": {"key": "bGFyZ2U=", "start_revision": 1}});
     let mut watch = setup.post("/v3/watch", create).send().await.unwrap();
@@ -227,7 +227,7 @@ async fn a_watch_through_the_gateway_holds_only_its_line_and_that_is_counted() {
 }
 
 #[tokio::test]
-async fn streams_that_send_without_reading_fail_no_put_and_no_grant() {
+async fn clients_that_flood_streams_without_reading_responses_fail_no_put_or_lease_grant() {
     const MEMORY: usize = 16 * 1024 * KIB;
     let node = support::single_node_with(|api| api.in_flight_bytes_max = MEMORY).await;
     let client = connect(&node.url);

@@ -8,7 +8,7 @@ import { authenticate } from "./shell/auth.js";
 import { header, markCurrent } from "./shell/header.js";
 import { ROUTES } from "./shell/routes.js";
 
-// Fetches the first page's modules meanwhile. The router reports a failure.
+// Preload the first page's modules during authentication. If that fails, the router reports the error later.
 (ROUTES.find(({ name }) => location.hash.startsWith(`#/${name}`)) ?? ROUTES[0]).load().catch(() => {});
 await authenticate();
 startHealth();

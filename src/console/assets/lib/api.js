@@ -1,4 +1,4 @@
-// The client of the HTTP API. Every request has a deadline, and every write ends with one of the four outcomes.
+// The HTTP API client. Every request has a deadline. Every write ends with one of the outcomes in `WriteResult`.
 
 import { percentEncode, toBase64 } from "./bytes.js";
 import { authorization } from "./credentials.js";
@@ -60,7 +60,7 @@ export function parseJson(text) {
   let quoted = "";
   let copied = 0;
   let inString = false;
-  // A loop, because one expression for a whole string overflows the stack on large values.
+  // Scan token by token: a regular expression that matches a whole JSON string overflows the stack on large values.
   for (const { 0: token, index } of text.matchAll(/\\.|"|-?\d[\d.eE+-]*/g)) {
     if (token === '"') inString = !inString;
     else if (!inString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token))) {
@@ -103,7 +103,7 @@ async function send(method, path, options, deadline) {
   const response = await fetch(urlOf(path, options.query ?? {}), {
     method,
     headers: {
-      // The node then sends no Basic challenge, for which the browser would open its own password box.
+      // With this header the node omits the Basic challenge, which would open the browser's password prompt.
       "X-Requested-With": "quorate-console",
       "Quorate-Timeout": `${options.timeoutMs ?? TIMEOUT_MS}ms`,
       ...credentials ? { Authorization: credentials } : {},
@@ -216,9 +216,10 @@ export async function write(method, path, options = {}) {
   /** @returns {Promise<WriteResult>} */
   const retry = async () => {
     if (Date.now() - startedAt > RETRY_WINDOW_MS) return first;
-    // Other credentials may be another user's, for whom the key is new.
+    // Reuse the credentials: idempotency keys are per user, so a retry as another user could apply the write twice.
     const result = await writeOnce(method, path, { ...keyed, authorization: credentials });
-    // A retry that is refused early says nothing about the first attempt. Only these results come from the log.
+    // A retry that is rejected before it reaches the Raft log says nothing about the first attempt. Of the rejections,
+    // only 404 and 412 are known to come from applying the write.
     const isFinal = result.outcome === "rejected" ? [404, 412].includes(result.status) : result.outcome !== "unknown";
     return isFinal ? result : { ...first, retry };
   };

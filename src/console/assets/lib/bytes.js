@@ -145,7 +145,7 @@ export function concat(...parts) {
 }
 
 /**
- * Compares in the order of keys.
+ * Compares byte by byte, as the store sorts keys.
  * @param {Bytes} left
  * @param {Bytes} right
  */

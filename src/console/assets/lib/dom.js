@@ -88,7 +88,6 @@ export function svg(selector, first, ...children) {
 }
 
 /**
- * Replaces the children of an element.
  * @param {Element} element
  * @param {...Child} children
  */
@@ -96,7 +95,7 @@ export function fill(element, ...children) {
   element.replaceChildren(...nodes(children));
 }
 
-/** Elements that the foundation and the pages use as plain containers, without handlers or state. */
+/** Containers without handlers or state. `reconcile` keeps such an element and updates its children. */
 const CONTAINERS = ".stack, .stack-s, .grid, .card, .card-body, .table-wrap, table, tbody, tr, ul, ol, dl";
 
 /**
@@ -105,7 +104,7 @@ const CONTAINERS = ".stack, .stack-s, .grid, .card, .card-body, .table-wrap, tab
  */
 function reconcile(parent, wanted) {
   const present = [...parent.childNodes];
-  // A long-lived node among the new children must not be compared with another one.
+  // If the caller reuses a child at a new position, comparing by position would pair it with the wrong node.
   if (wanted.some((node, index) => node.parentNode === parent && present[index] !== node)) {
     return parent.replaceChildren(...wanted);
   }
@@ -139,7 +138,6 @@ export function update(element, ...children) {
 
 let lastId = 0;
 
-/** Returns a new element id. */
 export function uid() {
   return `id-${++lastId}`;
 }

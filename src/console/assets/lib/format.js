@@ -100,7 +100,7 @@ export function list(items) {
 }
 
 /**
- * One word of a POSIX shell command.
+ * Quotes the text, if necessary, so that a POSIX shell reads it as one argument.
  * @param {string} text
  */
 export function shellQuote(text) {
@@ -108,7 +108,7 @@ export function shellQuote(text) {
 }
 
 /**
- * Capitalizes and ends a message of the API. A first word that may be a name is left as it is.
+ * Capitalizes an API message and adds a full stop. A first word that may be a name, such as `n1`, keeps its case.
  * @param {string} text
  */
 export function sentence(text) {

@@ -1,4 +1,4 @@
-// The one poll of status, members and alarms, shared by the header and the pages.
+// Polls status, members and alarms. The header and all pages share this poller.
 
 import { get } from "./api.js";
 import { poll } from "./poll.js";
@@ -25,7 +25,7 @@ async function load(signal) {
   const results = await Promise.allSettled(paths.map((path) => get(path, options)));
   const [status, cluster, alarms] = results.map((result) => result.status === "fulfilled" ? result.value : null);
   if (results[0].status === "rejected") throw results[0].reason;
-  // A node that is starting may know no members yet. For a ready node the read has failed, and the last list is stale.
+  // A starting node may know no members yet. On a ready node the failure is real: throw, so the data is marked stale.
   if (results[1].status === "rejected" && status.ready) throw results[1].reason;
   return { status, cluster, alarms };
 }

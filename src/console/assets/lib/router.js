@@ -14,7 +14,7 @@ import { empty, errorState } from "../ui/states.js";
  * @property {(cleanUp: () => void) => void} onLeave
  * @property {(title: string) => void} setTitle
  * @property {(handler: () => void) => void} onRoute Handles route changes within the page, instead of a new render.
- * @property {(hasUnsavedChanges: () => boolean) => void} guard Asks before the route changes.
+ * @property {(hasUnsavedChanges: () => boolean) => void} guard Confirms navigation while changes are unsaved.
  */
 /** @typedef {{ name: string, title: string, load: () => Promise<{ render: (page: Page) => unknown }> }} Route */
 /**

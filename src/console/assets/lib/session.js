@@ -1,4 +1,4 @@
-// The signed-in user and their permissions. The helpers only hide what would be refused: the server decides.
+// The signed-in user and their permissions. The checks here only hide controls; the server enforces permissions.
 
 import { ApiError, get } from "./api.js";
 import { bytesOf, compare, concat, prefixEnd, startsWith, toBytes } from "./bytes.js";
@@ -60,7 +60,8 @@ function change(changes) {
 /**
  * Asks the node who the caller is. Throws an {@link ApiError} with status 401 if it does not accept the credentials.
  * @param {string | null} header The value of `Authorization`.
- * @returns {Promise<Partial<typeof session> | null>} Null if the node accepts them, but has no quorum to say more.
+ * @returns {Promise<Partial<typeof session> | null>} Null if they are valid, but there is no quorum to read
+ *   permissions.
  */
 export async function identify(header) {
   const options = { authorization: header, timeoutMs: TIMEOUT_MS };
@@ -77,7 +78,7 @@ export async function identify(header) {
     };
   } catch (error) {
     if (!(error instanceof ApiError) || error.status < 500) throw error;
-    // The status needs no quorum, and the Cluster page matters most without one.
+    // Check the credentials with a request that needs no quorum, so that the Cluster page works during an outage.
     await get("/v1/status", options);
     return null;
   }
@@ -104,7 +105,7 @@ export async function refreshSession() {
 }
 
 /**
- * Continues with this token.
+ * Stores the token as this tab's credentials, and reloads the user and permissions.
  * @param {string} token
  * @param {import("./credentials.js").TokenDetails} [details]
  */

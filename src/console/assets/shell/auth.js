@@ -15,7 +15,7 @@ import { checkSecret, signInView } from "./sign-in.js";
 const REFRESH_MS = 30_000;
 const RETRY_MS = 2000;
 
-/** Carries the id of a token that sign-out could not revoke across the reload. */
+/** The id of a token that sign-out failed to revoke. It is stored so that a warning can be shown after the reload. */
 const unrevokedToken = stored("sessionStorage", "quorate.unrevoked-token");
 
 const gate = /** @type {HTMLElement} */ (document.getElementById("gate"));
@@ -103,6 +103,6 @@ export async function authenticate() {
   await signingIn;
   fill(gate);
   app.hidden = false;
-  // The header already reports a node that does not respond.
+  // Ignore errors: the page header already reports an unreachable node.
   setInterval(() => document.hidden || signingIn || refreshSession().catch(() => {}), REFRESH_MS);
 }

@@ -40,7 +40,7 @@ function themeButton() {
   const isDark = () => dataset.theme ? dataset.theme === "dark" : system.matches;
   const draw = () => fill(element, icon(isDark() ? "sun" : "moon"));
   const toggle = () => {
-    // Choosing the system's theme means following the system again.
+    // Switching to the system's current theme clears the override, so later changes of the system theme apply.
     if (isDark() === system.matches) dataset.theme = isDark() ? "light" : "dark";
     else delete dataset.theme;
     stored("localStorage", "quorate.theme").set(dataset.theme ?? null);

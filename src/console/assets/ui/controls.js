@@ -71,7 +71,7 @@ export function dot(tone) {
 
 /**
  * @param {string} text
- * @param {HTMLElement} near A modal dialog makes everything outside it inert.
+ * @param {HTMLElement} near The fallback text area goes next to this, since all outside a modal dialog is inert.
  */
 async function copy(text, near) {
   try {
@@ -110,7 +110,7 @@ export function codeBlock(text) {
 }
 
 /**
- * A choice of one among a few.
+ * A row of buttons of which exactly one is selected, like radio buttons.
  * @template {string} T
  * @param {string} label
  * @param {readonly { value: T, label: string }[]} options
@@ -156,7 +156,7 @@ setInterval(() => {
 }, 1000);
 
 /**
- * A bar that illustrates a number next to it.
+ * A progress bar. It is hidden from screen readers, so the caller must show the number next to it.
  * @param {number} fraction
  * @param {Tone} [tone]
  */

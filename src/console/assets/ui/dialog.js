@@ -96,7 +96,7 @@ export function formDialog({ title, body, submitLabel = "Save", danger, wide, do
       body: [typeof body === "string" ? h("p", body) : body, problem],
       actions: [button("Cancel", { onclick: () => dialog.close() }), submit],
       onSubmit: () => whileBusy(submit, () => running = run()),
-      // Closing the dialog does not take back a write that is on its way.
+      // Closing the dialog does not cancel a write in flight, so wait for its outcome.
       onClose: () => running.then(() => resolve(isSubmitted)),
     });
   });

@@ -1,4 +1,4 @@
-// The console's icons: one stroked path each, on a grid of 24.
+// The console's icons: one stroked SVG path each, in a 24 by 24 view box.
 
 import { svg } from "../lib/dom.js";
 
@@ -59,7 +59,7 @@ export function icon(name) {
 }
 
 /**
- * The icon for a tone, so that colour is never the only sign.
+ * The icon for a tone, so that status is never conveyed by colour alone.
  * @param {import("../lib/types.js").Tone} tone
  */
 export function toneIcon(tone) {

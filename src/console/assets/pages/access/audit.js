@@ -28,7 +28,7 @@ import { rowButton } from "./shared.js";
 
 const PAGE = 50;
 const RECORDS_MAX = 1000;
-/** A response may be empty and still have a cursor. One click follows this many. */
+/** The most requests per click. One may not be enough, because a page can be empty and still have a cursor. */
 const REQUESTS_MAX = 20;
 const KEYS_SHOWN = 3;
 const PERIODS = [

@@ -52,7 +52,7 @@ async function enable() {
       return result;
     },
   });
-  // The header reports a node that does not respond.
+  // Ignore errors: the page header already reports an unreachable node.
   if (mayBeEnabled) await useToken(token).catch(() => {});
 }
 

@@ -19,7 +19,7 @@ import { toast } from "../../ui/toast.js";
 /** @typedef {{ id: string, user: string, note: string, expires_unix_ms: number | null }} Token */
 /** @typedef {(change: () => Promise<unknown>) => () => Promise<void>} Action Makes the click handler for a change. */
 
-/** A cluster can have 10,000 users or tokens. The filter finds the others. */
+/** The most rows shown. A cluster can have 10,000 users or tokens; the filter searches all of them. */
 const ROWS_MAX = 200;
 
 /**
@@ -49,7 +49,7 @@ export async function checkIsNew(collection, name) {
 }
 
 /**
- * A button in a table row. Its label names the row, so a kept button always belongs to the same row.
+ * A button in a table row. The label must name the row, or `update` could keep a button with another row's handler.
  * @param {string} label
  * @param {string} icon
  * @param {() => unknown} onclick
@@ -87,7 +87,7 @@ export function listCard(page, options) {
       toast(sentence(messageOf(error)), { tone: "bad" });
     }
     await list.refresh();
-    // The change may have affected the caller. The header reports a node that does not respond.
+    // The user's own permissions may have changed. Ignore errors: the page header reports an unreachable node.
     await refreshSession().catch(() => {});
   };
 

@@ -31,7 +31,7 @@ function alarmItem({ name, title, isCritical, detail, action, runbook, nodes, si
 }
 
 /**
- * Returns nothing if no alarm is active: the verdict says so.
+ * Returns null if no alarm is active, which the health summary already says.
  * @param {import("../../lib/alarms.js").AlarmGroup[]} alarms
  * @param {string[]} silent Members whose alarms are unknown.
  */

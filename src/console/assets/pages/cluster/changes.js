@@ -16,7 +16,7 @@ const ROLES = [{ value: "voter", label: "Voter" }, { value: "learner", label: "L
 const members = () => health.state.data?.cluster?.members ?? [];
 
 /**
- * Makes a handler that looks the member up when it runs. A button outlives the poll that it was built from.
+ * Makes a click handler that looks up the member's current data, because `update` keeps buttons across polls.
  * @param {(member: Member) => void} open
  * @returns {(id: number) => void}
  */

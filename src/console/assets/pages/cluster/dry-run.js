@@ -47,7 +47,7 @@ export function dryRunDialog({ title, intro, fields, plan, effect, applyLabel, d
     try {
       const planned = plan();
       const { data } = await request(planned.method, planned.path, { json: planned.json, query: { dry_run: true } });
-      // The fields have changed meanwhile.
+      // Drop the result if the user edited the form during the dry run.
       if (current !== generation) return;
       const warnings = /** @type {string[]} */ (data.warnings).map((text) => h("p", sentence(text)));
       const warning = warnings.length > 0 && notice("warn", null, h("div.stack-s", warnings));

@@ -1,4 +1,4 @@
-// The Cluster page: the verdict first, then alarms, members, the last hour and replica verification.
+// The Cluster page: health summary, alarms, members, charts of the last hour, and replica verification.
 
 import { alarmsOf } from "../../lib/alarms.js";
 import { get } from "../../lib/api.js";

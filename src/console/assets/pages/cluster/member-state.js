@@ -1,4 +1,4 @@
-// The state and role of one member, in the words that the diagram and the table share.
+// Labels for a member's state and role, shared by the topology diagram and the member table.
 
 import { hasLeader } from "../../lib/verdict.js";
 import { badge } from "../../ui/controls.js";
@@ -6,7 +6,7 @@ import { icon } from "../../ui/icons.js";
 
 /** @typedef {import("../../lib/types.js").Member} Member */
 
-/** A busy cluster always has some entries in flight. */
+/** The lag, in log entries, above which a member is "Catching up". Some lag is normal in a busy cluster. */
 const LAG_NOTABLE = 1000;
 
 /**

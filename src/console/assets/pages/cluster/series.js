@@ -45,7 +45,7 @@ function combined(series, members, names, combine) {
  */
 export function total(series, names, members = series.members) {
   const sums = combined(series, members, names, (values) => values.reduce((sum, value) => sum + value));
-  // A member whose newest sample is still to come would look like a drop.
+  // Omit the newest sum while a member's sample is missing from it; the chart would show a false drop.
   const counts = combined(series, members, names, (values) => values.length);
   if ((counts.at(-1) ?? 0) < (counts.at(-2) ?? 0)) sums[sums.length - 1] = null;
   return sums;
@@ -58,7 +58,7 @@ export function total(series, names, members = series.members) {
  */
 export function highest(series, name) {
   const samples = combined(series, series.members, [name], (values) => Math.max(...values));
-  // The newest step counts once all members have reported it.
+  // Omit the newest point until all members have reported it.
   return total(series, WRITES).at(-1) === null ? [...samples.slice(0, -1), null] : samples;
 }
 

@@ -1,4 +1,4 @@
-// The top of the page: the verdict, what to do, and the few figures that back it up.
+// The health summary at the top of the Cluster page: overall status, what to do, and key metrics.
 
 import { h } from "../../lib/dom.js";
 import { compact, count, latency, plural } from "../../lib/format.js";

@@ -1,4 +1,4 @@
-// Members grouped by data centre. The leader's is on top, and each link shows its round trip and the lag at its end.
+// A diagram of the members by data centre, with the leader's on top. Links show round-trip time and replication lag.
 
 import { h, svg } from "../../lib/dom.js";
 import { count, latency } from "../../lib/format.js";
@@ -10,7 +10,7 @@ import { memberState, roleBadge } from "./member-state.js";
 /** @typedef {import("../../lib/types.js").Cluster} Cluster */
 /** @typedef {import("../../lib/types.js").Member} Member */
 /** @typedef {import("./series.js").Link} Link */
-/** @typedef {{ zone: string | null, members: Member[] }} Group Null if the cluster has only one zone. */
+/** @typedef {{ zone: string | null, members: Member[] }} Group `zone` is null if the cluster has only one zone. */
 /** @typedef {{ tone: import("../../lib/types.js").Tone, text: string, note?: string }} LinkState */
 
 /**
@@ -48,7 +48,7 @@ function worst(values) {
 }
 
 /**
- * The link from the group on top, as of the last health poll.
+ * The state of the link from the top group (normally the leader's) to `group`, as of the last health poll.
  * @param {Group} group
  * @param {Link[]} links
  * @returns {LinkState}
@@ -65,7 +65,7 @@ function spokeState({ members }, links) {
 }
 
 /**
- * The link between two groups below, which carries no log entries.
+ * The state of the link between two groups of followers. It carries no log entries, so it has no lag.
  * @param {Link[]} links
  * @returns {LinkState}
  */
@@ -122,7 +122,7 @@ function box(group, cluster) {
  * @param {LinkState[]} states
  */
 function band(states) {
-  /** @param {number} index Two groups leave a column between them, for their own link. */
+  /** @param {number} index With exactly two groups, the middle stays free for the link between them. */
   const xOf = (index) => states.length === 2 ? [19, 81][index] : (index + 0.5) * 100 / states.length;
   const lines = states.map(({ tone }, index) => {
     const [from, to] = [50 + (xOf(index) - 50) / 4, xOf(index)];

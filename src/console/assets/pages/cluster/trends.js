@@ -64,7 +64,7 @@ function rangeOf(series, seconds) {
 }
 
 /**
- * What the charts cover, and what they lack.
+ * The subtitle of the charts: the period shown and the members without samples, or since when the data is stale.
  * @param {import("../../lib/poll.js").PollState<Series>} state
  * @param {number} spanMs
  */

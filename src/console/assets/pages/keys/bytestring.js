@@ -31,7 +31,7 @@ export function keyOf(object) {
 }
 
 /**
- * A key on screen and in links. A space at either end is escaped too, because it can't be seen there.
+ * Escapes a key for display and for links. A space at either end is escaped too, because it would be invisible.
  * @param {string} key
  */
 export function showKey(key) {

@@ -1,4 +1,5 @@
-// The page's one watch. A browser has about six connections to a node for all its tabs, and a watch occupies one.
+// The watch that all views of the Keys page share. Each watch occupies a connection, and a browser allows only about
+// six connections to a node across all tabs.
 //
 // The watch resumes after its last revision. Where that is impossible, subscribers get a gap and read again.
 
@@ -17,7 +18,7 @@ const CHANGES_PER_SECOND_MAX = 10_000;
 const OVERLOAD_PAUSE_MS = 3000;
 
 /**
- * Returns a function that schedules `work`. Calls are merged, and runs neither overlap nor follow each other closely.
+ * Returns a function that schedules `work`. Calls are coalesced, and at least `pauseMs` passes between two runs.
  * @param {() => unknown} work Returns or resolves to `false` to be run again.
  * @param {number} pauseMs
  * @param {AbortSignal} signal
@@ -118,7 +119,7 @@ export class Changes {
   #advance(revision) {
     const isFirst = this.#revision === null;
     this.#revision = Math.max(this.#revision ?? 0, revision);
-    // What was read before the watch began may have changed in between.
+    // Keys may have changed between the subscribers' first read and the start of the watch.
     if (isFirst) this.invalidate();
   }
 

@@ -1,4 +1,4 @@
-// Dialogs that delete a key or a prefix. Neither deletes anything that was not there when the dialog counted.
+// Dialogs that delete a key or a prefix. By default, neither deletes a key that was created after its preview.
 
 import { fill, h } from "../../lib/dom.js";
 import { messageOf } from "../../lib/errors.js";
@@ -18,11 +18,12 @@ const SAMPLE_KEYS = 6;
 /** A transaction may touch 100,000 keys, and this one touches each twice: to compare it and to delete it. */
 const ATOMIC_KEYS_MAX = 40_000;
 const PART_KEYS = 10_000;
-/** Above this, the user types the count. */
+/** To delete more keys than this, the user must confirm by typing their number. */
 const UNCONFIRMED_KEYS_MAX = 20;
 
 /**
- * A safe retry from a toast could not report a failed comparison, and the dialog can simply be opened again.
+ * Removes the toast's "Retry safely" button, which could not report a failed transaction comparison. The user can open
+ * the dialog again instead.
  * @param {WriteResult} result
  * @returns {WriteResult}
  */
@@ -111,7 +112,7 @@ class PrefixDeletion {
   }
 
   /**
-   * Deletes part after part. Returns the first result that is no success, or the last one.
+   * Deletes the keys in batches. Returns the result of the first batch that did not succeed, or of the last batch.
    * @returns {Promise<WriteResult | null>} Null if the user closed the dialog.
    */
   async deleteParts() {

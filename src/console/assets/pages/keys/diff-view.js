@@ -10,7 +10,7 @@ import { pager } from "./parts.js";
 import { visible } from "./value-view.js";
 
 const PART_ROWS = 400;
-/** Of a longer line, only so many bytes around its first difference are shown. */
+/** A longer line is cut to this many bytes around its first difference. */
 const LINE_BYTES_MAX = 1000;
 const WORD_BYTES_MAX = 16;
 /** Larger JSON is compared as it is stored: splitting millions of lines would block the page. */
@@ -31,7 +31,7 @@ function comparable(before, after) {
     return { sides: values.map((bytes) => pack(bytes).match(row) ?? []), form: "hex" };
   }
   const [left, right] = values.map((bytes) => splitLines(pack(bytes)));
-  // JSON that has its own lines is compared as it is stored, so that a change of white space shows.
+  // Indent only single-line JSON. Multi-line JSON is compared as stored, so that white space changes show.
   if (formats.every((format) => format === "json") && left.length <= 1 && right.length <= 1) {
     const [a, b] = values.map((bytes) => bytes.length > 0 ? indentJson(bytes, INDENTED_BYTES_MAX) : bytes);
     if (a && b && !equal(a, b)) return { sides: [splitLines(pack(a)), splitLines(pack(b))], form: "json" };

@@ -11,7 +11,7 @@
  */
 
 const STEPS_MAX = 4_000_000;
-/** The trace of the search takes memory in the square of this. */
+/** The largest edit distance that Myers' search tries. Its memory use is quadratic in the distance. */
 const DISTANCE_MAX = 1000;
 const ANCHORED_LINES_MAX = 300_000;
 const CONTEXT_LINES = 3;
@@ -202,8 +202,8 @@ export function diffRows(edits, leftLength) {
 }
 
 /**
- * The edits from `lines` to `side`. Among repeated lines a diff can place an edit in several positions, so each has the
- * lines `from..to` that it could touch.
+ * The edits that turn `lines` into `side`. Among repeated lines the position of an edit is ambiguous, so each edit
+ * also has the range `from..to` of all lines that it could touch.
  * @param {string[]} lines
  * @param {string[]} side
  */

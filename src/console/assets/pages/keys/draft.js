@@ -14,7 +14,6 @@ const PART_BYTES = { text: 128 * 1024, escaped: 32 * 1024, hex: 32 * 1024 };
 const PART_LINES = 5000;
 
 /**
- * The line ends of a value.
  * @param {string} text
  * @returns {"LF" | "CRLF" | "mixed"}
  */

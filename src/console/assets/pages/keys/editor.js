@@ -199,7 +199,7 @@ export class Editor {
     if (message) toast(message);
     if (this.signal.aborted) return;
     if (equal(value, this.field.draft.bytes())) return this.onClose(key);
-    // A file was loaded while the request was on its way.
+    // The user loaded a file into the draft while the save was in flight.
     this.field.lock(this.#isSending = false);
     fill(this.#message, notice("info", "The draft has changed since it was saved"));
   }

@@ -1,4 +1,4 @@
-// A prefix: how many keys it has, what can be done with it, and its changes as they happen.
+// The detail view of a prefix: its key count, its delete button, and a live list of changes.
 
 import { get } from "../../lib/api.js";
 import { fill, h } from "../../lib/dom.js";

@@ -135,7 +135,6 @@ export function splitParts(bytes, bytesMax, linesMax) {
 }
 
 /**
- * Rows of a hex dump.
  * @param {Uint8Array} bytes
  * @param {number} width bytes per row
  */

@@ -3,7 +3,7 @@
 /** @typedef {"plain" | "name" | "string" | "number" | "literal" | "comment" | "punctuation"} TokenKind */
 /** @typedef {[TokenKind, string]} Token */
 
-/** Longer lines stay plain, which bounds both the matching and the number of elements. */
+/** Longer lines are not highlighted, to limit regex time and the number of DOM elements. */
 const LINE_CHARS_MAX = 2000;
 
 const JSON_TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|([[\]{},:]+)/g;
@@ -60,7 +60,7 @@ function yamlTokens(line) {
 }
 
 /**
- * Returns a function that takes the lines of a value in order.
+ * Returns a tokenizer for one value. Call it on the lines in order, because it tracks YAML block scalars.
  * @param {import("./formats.js").Format} format
  * @returns {(line: string) => Token[]}
  */

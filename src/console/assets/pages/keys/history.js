@@ -101,7 +101,7 @@ export class History {
   async load(start = this.#start) {
     const load = ++this.#loads;
     try {
-      // One more than is listed, to compare the last row with.
+      // Fetch one extra version, so that the last row has a predecessor for its diff.
       const page = await readHistory(this.key, { limit: PAGE + 1, revision: start, keys_only: true }, this.signal);
       if (load !== this.#loads) return;
       [this.#page, this.#start] = [page, start];

@@ -53,7 +53,7 @@ class KeysPage {
   keyView = null;
   /** @type {Editor | null} */
   creator = null;
-  /** The folder in which a new key begins. */
+  /** The prefix that the "New key" form is prefilled with. */
   folder = "";
   #view = new AbortController();
   #detail = h("div.keys-detail");

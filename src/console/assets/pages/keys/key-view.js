@@ -1,4 +1,4 @@
-// One key: its metadata, its value or history, and the editor. It follows the key's changes.
+// The detail view of a key: metadata, value or history, and the editor. It reloads when the watch reports a change.
 
 import { get, isAbort } from "../../lib/api.js";
 import { fill, h, update } from "../../lib/dom.js";
@@ -101,7 +101,7 @@ export class KeyView {
     editor.focus();
   }
 
-  /** Opens the editor if the Edit button is there. */
+  /** For the keyboard shortcut. The conditions match those for showing the Edit button. */
   editIfAllowed() {
     if (this.#current?.exists && !this.editor && whyReadOnly(this.key) === null) this.edit();
   }

@@ -10,7 +10,10 @@ import { errorNotice, notice } from "../../ui/states.js";
 import { folderLink, foldersOf, showKey, unpack } from "./bytestring.js";
 
 const CRUMBS_MAX = 12;
-/** Bounds this close are shown as one time. The store samples the time about once a minute. */
+/**
+ * The store samples the clock about once a minute, so a write has only an earliest and a latest possible time. If the
+ * two are closer than this, the console shows one approximate time.
+ */
 const NARROW_MS = 120_000;
 
 /**
@@ -98,10 +101,7 @@ export function download(key, bytes) {
   setTimeout(() => URL.revokeObjectURL(url), 10_000);
 }
 
-/**
- * Explains a rejected write.
- * @param {unknown} error
- */
+/** @param {unknown} error */
 export function rejection(error) {
   if (!(error instanceof ApiError) || error.code !== "quota_exceeded") return errorNotice(error);
   return notice(

@@ -4,7 +4,7 @@ import { prefixEnd } from "../../lib/bytes.js";
 import { canReadPrefix, canWrite, canWritePrefix, session } from "../../lib/session.js";
 import { pack, showKey, unpack } from "./bytestring.js";
 
-/** @typedef {{ kind: "prefix" | "key" | "range", start: string, end: string }} Scope An empty `end` is no end. */
+/** @typedef {{ kind: "prefix" | "key" | "range", start: string, end: string }} Scope An empty `end` is unbounded. */
 
 /**
  * @param {string} prefix
@@ -71,7 +71,7 @@ export function readableScopes() {
     kept = [...kept.filter((inner) => intersect(inner, scope) !== inner), scope];
   }
   kept.sort((a, b) => a.start < b.start ? -1 : 1);
-  // Only a range can overlap another scope in part. It gives way, so that no key is in the tree twice.
+  // In a partial overlap, at least one scope is a range. Trim the range, so that no key is in the tree twice.
   kept.slice(1).forEach((next, at) => {
     if (!intersect(kept[at], next)) return;
     if (kept[at].kind === "range") kept[at].end = next.start;

@@ -18,7 +18,7 @@ import { scopeQuery } from "./scopes.js";
  * @property {string | null} lease
  * @property {Uint8Array} value Empty in a page of the history.
  * @property {number} size
- * @property {number | null} notBefore The store samples the time, so a version has only bounds.
+ * @property {number | null} notBefore The earliest possible write time. The store only samples the clock.
  * @property {number | null} notAfter
  */
 
@@ -109,7 +109,7 @@ export async function readHistory(key, options, signal) {
 }
 
 /**
- * The current version of a key. The history takes the key in the query, where a browser does not normalize it.
+ * The current version of a key. Uses `/v1/history`, which takes the key in the query: browsers normalize URL paths.
  * @param {string} key
  * @param {AbortSignal} [signal]
  * @param {Version | null} [known] A large value is not fetched again while this version is current.
@@ -143,7 +143,7 @@ export async function readVersion(key, revision, signal) {
 }
 
 /**
- * Browsers resolve these two even when they are percent-encoded.
+ * Whether the key can't be sent in a URL path. Browsers resolve `.` and `..` even when they are percent-encoded.
  * @param {string} key
  */
 export function hasNoUrl(key) {

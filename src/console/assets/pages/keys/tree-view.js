@@ -77,7 +77,7 @@ export class TreeView {
   }
 
   /**
-   * Replaces the rows, and keeps those in view where they are.
+   * Replaces the rows, and adjusts the scroll position so that the visible rows do not move.
    * @param {Row[]} rows
    */
   setRows(rows) {
@@ -98,7 +98,7 @@ export class TreeView {
   /**
    * Makes a row the active one, and scrolls to it.
    * @param {string} id
-   * @param {number} [offset] Moves on by so many rows.
+   * @param {number} [offset] Activates the row this many rows after `id` instead.
    */
   moveTo(id, offset = 0) {
     const index = this.#indexOf(id);

@@ -1,6 +1,6 @@
 // The model of the tree. Each open folder holds a window of its entries, so memory does not grow with the store.
 //
-// A change never edits a window. It marks the window as stale, and `refresh` lists it again.
+// A watch event only marks the affected window as stale. `refresh` then lists that window again.
 
 import { foldersOf } from "./bytestring.js";
 import { contains, prefixScope } from "./scopes.js";
@@ -15,7 +15,7 @@ import { listEntries } from "./store.js";
  * @property {number} depth
  * @property {string} path
  * @property {number} [nameAt] Where the name begins in `path`.
- * @property {Scope} [scope] Of a root that the user's permissions define.
+ * @property {Scope} [scope] Set on a top-level row that represents one of the user's read permissions.
  * @property {Folder} [parent]
  * @property {boolean} [isOpen]
  * @property {boolean} [hasLease]

@@ -1,4 +1,4 @@
-// Shows a value as text, JSON, YAML or hex. A large value is shown one part at a time, which bounds the elements.
+// Shows a value as text, JSON, YAML or hex. A large value is paginated to limit the number of DOM elements.
 
 import { show, toText } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
@@ -10,12 +10,12 @@ import { highlighter } from "./highlight.js";
 import { download, pager } from "./parts.js";
 
 /** @typedef {import("./formats.js").Format} Format */
-/** @typedef {{ format?: Format, isAsStored?: boolean }} Choices What the user chose. It outlasts a change of the value. */
+/** @typedef {{ format?: Format, isAsStored?: boolean }} Choices Display options, kept when the value changes. */
 
 const PART_BYTES = 32 * 1024;
 const PART_LINES = 1000;
 const HEX_PART_BYTES = 4096;
-/** Beyond this, the invisible characters of a token are escaped without an element for each. */
+/** A token with this many runs of invisible characters gets plain escapes, without a DOM element for each run. */
 const MARKS_MAX = 20;
 
 const FORMATS = /** @type {const} */ ([
@@ -30,7 +30,7 @@ const INVISIBLE = /((?:(?![\t\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}])+)/u;
 const lossy = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /**
- * Text in which invisible characters can be seen.
+ * Replaces invisible characters with highlighted `\xNN` escapes.
  * @param {string} text
  */
 export function visible(text) {

@@ -16,7 +16,7 @@ export function option(name, value) {
 }
 
 /**
- * Leaves a leading `~/` to the shell.
+ * Like {@link option}, but leaves a leading `~/` unquoted so that the shell expands it.
  * @param {string} name
  * @param {string} path
  */
@@ -34,7 +34,7 @@ export function restoreCommand(verb, archive, point, lines = []) {
   const target = point.kind === "latest" ? [] : [option(`to-${point.kind}`, textOf(point))];
   return [
     `quorate ${verb} ${option("from", archive.url)}`,
-    // A repository also holds the archives of clusters that were restored from it.
+    // Always name the cluster: a repository also holds the archives of clusters that were restored from it.
     [option("cluster", archive.cluster), ...target].join(" "),
     ...Object.entries(archive.store_options).map(([name, value]) => option("store-option", `${name}=${value}`)),
     ...lines,

@@ -27,15 +27,18 @@ function archivesView(signal) {
   /** @type {Map<string, ReturnType<typeof archiveCard>>} Cards outlive polls, because they hold the user's input. */
   let cards = new Map();
 
-  /** @type {Map<string, Promise<Archive | ApiError>>} The reads that no poll has taken yet, by target and store. */
+  /**
+   * Requests for restorable windows whose result no poll has used yet, by target name and URL.
+   * @type {Map<string, Promise<Archive | ApiError>>}
+   */
   const reads = new Map();
-  /** @type {Map<string, Archive | ApiError>} The last result of each. */
+  /** @type {Map<string, Archive | ApiError>} The last result of each request in `reads`. */
   const results = new Map();
 
   /** @param {Backup} backup */
   const withWindows = async (backup) => {
     const [id, path] = [`${backup.name} ${backup.url}`, `/v1/backups/${encodeURIComponent(backup.name)}/windows`];
-    // The status of a target matters most when its archive cannot be read, so it waits only briefly for that.
+    // Wait only briefly for the windows, so that an unreachable archive does not delay showing the target's status.
     const read = reads.get(id) ?? get(path, { signal }).catch((error) => {
       if (error instanceof ApiError) return error;
       reads.delete(id);

@@ -1,4 +1,4 @@
-// Restore points: how they are typed, and whether an archive can restore them. Follows `backup::plan`.
+// Parses restore points, and checks whether an archive can restore them. The rules match `backup::plan`.
 
 /** @typedef {{ index: number, revision: number | null, time_unix_ms: number | null }} Position */
 /**
@@ -17,7 +17,7 @@
 const TIME = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(:\d\d)?(?:\.(\d{1,9}))? ?(?:Z|UTC|([+-])([01]\d):?([0-5]\d))?$/i;
 
 /**
- * The form that `--to-time` takes.
+ * Formats a time for `--to-time`.
  * @param {number} unixMs
  */
 export const utc = (unixMs) => new Date(unixMs).toISOString().replace(".000Z", "Z");
@@ -85,13 +85,13 @@ export function obstacle(archive, point) {
   const { kind, value } = point;
   const spans = spansOf(archive, kind);
   if (!spans.length) return { reason: `The archive records no ${kind}s.`, instead: { kind: "latest" } };
-  // The earlier side, because a restore usually has to end before a mistake.
+  // Suggest an earlier point rather than a later one: a restore usually has to stop before a bad write.
   /** @type {Point} */
   const instead = { kind, value: nearest(spans, value, -1) };
   if (instead.value === value) return null;
   const edge = `${kind === "revision" ? "revision " : ""}${textOf(instead)}`;
   if (instead.value > value) {
-    // Only a cut list of windows can hide an earlier one.
+    // `truncated` covers both windows and snapshots. An earlier window can exist only if the windows were truncated.
     const mayBeOlder = archive.truncated && archive.windows.length >= archive.fulls.length;
     return mayBeOlder ? null : { reason: `The archive begins at ${edge}.`, instead };
   }

@@ -115,7 +115,7 @@ function step(title, text, command) {
   );
 }
 
-/** @param {Archive} archive It must have a window, as must every later one. */
+/** @param {Archive} archive Must have a restorable window, as must every archive passed to `show`. */
 export function restorePanel(archive) {
   const typed = input({ class: "mono", placeholder: "2026-11-20T09:30:00Z", oninput: draw });
   const slider = timeline(archive, (value) => choose({ kind: "time", value }));

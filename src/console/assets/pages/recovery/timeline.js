@@ -80,7 +80,7 @@ function shapes(archive, view) {
 }
 
 /**
- * The moment that a key leads to, or null for any other key.
+ * The time that a key press moves the slider to; null if it is not a navigation key.
  * @param {KeyboardEvent} event
  * @param {Archive} archive
  * @param {Span} view
@@ -117,7 +117,7 @@ function legend() {
 }
 
 /**
- * @param {Archive} archive It must have a window with times, as must every later one.
+ * @param {Archive} archive Must have a restorable window with times, as must every archive passed to `show`.
  * @param {(unixMs: number) => void} onPick
  */
 export function timeline(archive, onPick) {

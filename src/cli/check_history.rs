@@ -88,7 +88,7 @@ fn text_of(name: &str, history: &History, result: &CheckResult) -> String {
     let verdict = match result.verdict {
         Verdict::Right => "right",
         Verdict::Violated => "NOT RIGHT",
-        Verdict::Undecided => "CAN'T BE JUDGED",
+        Verdict::Undecided => "UNDECIDED",
     };
     let mut text = format!(
         "{name}: {verdict}: {} operations of {} clients on {} keys at {} nodes in {:.1} s, from {}\n",

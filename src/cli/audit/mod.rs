@@ -131,7 +131,7 @@ impl Search {
             Format::Json => found.iter().try_for_each(|(_, text)| out.line(text))?,
             Format::Text => {
                 let rows = found.iter().map(|(record, _)| row(record));
-                let head = heading(&["TIME", "NODE", "WHO", "FROM", "ANSWER", "WHAT"]);
+                let head = heading(&["TIME", "NODE", "USER", "CLIENT", "STATUS", "REQUEST"]);
                 out.table(&std::iter::once(head).chain(rows).collect::<Vec<_>>())?;
             }
         }

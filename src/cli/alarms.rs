@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advice_names_the_member_that_it_is_about() {
+    fn alarm_advice_names_the_affected_member_and_the_reporting_node() {
         let alarm = serde_json::json!({
             "name": "member_unreachable", "subject": "n3", "node": "n2", "node_id": 2, "since_unix_ms": 0,
             "detail": "", "action": "start the member",

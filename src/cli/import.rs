@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_options_accept_only_usable_values() {
+    fn invalid_separator_and_header_options_are_rejected() {
         assert_eq!(["tab", "\\t", ";"].map(parse_separator), [Ok('\t'), Ok('\t'), Ok(';')]);
         assert!(["", ",,", "\"", " "].map(parse_separator).iter().all(Result::is_err));
         assert_eq!(["none", "3"].map(parse_header), [Ok(Header::Absent), Ok(Header::Line(3))]);

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn readable_text_stays_on_one_line_and_hides_nothing() {
+    fn readable_escapes_control_characters_backslashes_and_invalid_utf8() {
         assert_eq!(readable("grüße".as_bytes()), "grüße");
         assert_eq!(readable(b"a\nb\t\\ \xff\x00"), "a\\nb\\t\\\\ \\xff\\u{0}");
     }

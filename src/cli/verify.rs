@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_counts_even_if_it_is_repaired_before_the_command_ends() {
+    fn verify_fails_on_a_replica_mismatch_even_if_it_is_repaired_before_the_command_ends() {
         let before = status(ReplicaState::Ok, None, None);
         let report = DifferenceInfo { detected_unix_ms: 2, repaired_unix_ms: Some(3), ..DifferenceInfo::default() };
         for scrub in [None, Some((2, ScrubResult::Corrupt))] {

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_value_is_named_with_its_option() {
+    fn an_ambiguous_unit_causes_a_warning_that_names_the_option() {
         for (line, warning) in [
             ("quorate sync add h --to http://h --data a/ --hold 30m", "--hold: '30m' is read as a size of 30 MB"),
             ("quorate sync add s --from http://h:1 --data a/ --verify 5M", "--verify: '5M' is read as 5months"),
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_file_knows_the_quantity_of_every_setting() {
+    fn every_setting_takes_the_same_kind_of_unit_in_the_configuration_file_as_its_flag() {
         let cli = Cli::command();
         for argument in cli.find_subcommand("serve").unwrap().get_arguments() {
             let expected = match argument.get_value_names().map(|names| names[0].as_str()) {

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_and_paths_are_not_names() {
+    fn urls_and_paths_are_not_backup_target_names() {
         assert!(is_name("main") && is_name("eu-west_1"));
         for other in ["s3://bucket", "file:///srv", "/srv", "srv/backup", ".", "s3:bucket", ""] {
             assert!(!is_name(other), "{other}");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_options_are_defaults_and_exclude_the_credentials_of_nodes() {
+    fn flags_override_a_targets_store_options_and_node_credentials_are_not_inherited() {
         let options = json!({
             "aws_region": "eu-central-1",
             "endpoint": "http://127.0.0.1:9000",

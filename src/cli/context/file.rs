@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_where_and_shows_no_secret() {
+    fn a_parse_error_names_the_line_or_context_and_shows_no_secret() {
         for (more, expected) in [
             ("token = \"hunter2\"", "line 5: unknown field `token`"),
             ("login = “ada”", "typographic quotes"),

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_name_with_spaces_and_parentheses_does_not_shift_the_fields() {
+    fn proc_stat_is_parsed_when_the_program_name_has_spaces_and_parentheses() {
         let stat = format!("42 (a) 1 (b) S 7 8 9 {}1 0 0", "0 ".repeat(26));
         let process = Process::parse(&stat).unwrap();
         assert_eq!((process.pid.as_raw_pid(), process.parent, process.session), (42, 7, 9));

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_that_was_ended_earlier_does_not_swallow_a_signal() {
+    fn only_a_recent_exit_of_the_probe_means_that_the_process_group_was_signalled() {
         for (delay, expected) in [(Duration::ZERO, true), (SAME_SIGNAL_WITHIN, false)] {
             let (mut probe, now) = (GroupProbe::spawn().unwrap(), crate::clock::now());
             probe.shell.kill().unwrap();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn more_keys_are_split_into_ranges_that_cover_the_prefix() {
+    fn too_many_keys_for_one_transaction_are_split_into_ranges_that_cover_the_prefix() {
         assert_eq!(bounds(&[1; KEYS_MAX + 1]), ["p/..p/1023", "p/1023..p0"]);
         assert_eq!(bounds(&[1; 2 * KEYS_MAX + 1]), ["p/..p/1023", "p/1023..p/2046", "p/2046..p0"]);
     }

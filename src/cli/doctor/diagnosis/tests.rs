@@ -67,7 +67,7 @@ fn the_commit_estimate_adds_the_round_trip_and_fsync_of_a_majority() {
 }
 
 #[test]
-fn the_leaders_own_disk_counts_and_learners_do_not() {
+fn the_commit_estimate_includes_the_leaders_fsync_and_ignores_learners() {
     let rows =
         [("n1", "", true, 9.0, 0), ("n2", "", true, 1.0, 0), ("n3", "", true, 1.0, 0), ("l1", "", false, 0.1, 0)];
     let (cluster, reports) = cluster_of(&rows, |_, _| 0.5);
@@ -172,7 +172,7 @@ fn upgrade_warning(programs: [(&str, Option<u8>); 3], third_answers: bool) -> Op
 }
 
 #[test]
-fn an_unfinished_upgrade_names_the_program_of_each_member() {
+fn the_upgrade_warning_names_the_version_of_each_member() {
     let (first, second, current) = (("0.1.0", None), ("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
     assert_eq!(
         upgrade_warning([current, second, current], true).unwrap(),
@@ -187,7 +187,7 @@ fn an_unfinished_upgrade_names_the_program_of_each_member() {
 }
 
 #[test]
-fn the_version_of_a_member_that_only_the_others_reach_counts() {
+fn the_upgrade_warning_includes_a_member_that_only_its_peers_can_reach() {
     let (old, current) = (("0.1.0", Some(8)), ("0.2.0+abc1234", Some(9)));
     assert!(upgrade_warning([current, current, old], false).unwrap().contains(": 0.1.0 on n3; "));
     assert_eq!(upgrade_warning([current; 3], false), None);

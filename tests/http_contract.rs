@@ -582,7 +582,7 @@ async fn bad_requests_get_the_matching_problem_document_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn bad_transactions_get_their_problem_and_change_nothing() {
+async fn bad_transactions_get_the_matching_problem_document_and_change_nothing() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let before = http.revision().await;

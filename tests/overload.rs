@@ -213,7 +213,11 @@ async fn unread_responses_use_bounded_memory() {
     refused(&http, "GET", "/v1/kv?prefix=l", soon, "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
     // A slow reader fails no write. It takes a writer that does not read its response.
-    let slow = reqwest::Client::builder().no_proxy().tls_certs_only([]).http2_prior_knowledge().http2_initial_stream_window_size(1 << 16);
+    let slow = reqwest::Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .http2_prior_knowledge()
+        .http2_initial_stream_window_size(1 << 16);
     let (slow, url) = (slow.build().unwrap(), format!("{}/v1/txn", http.url));
     let unread = slow.post(url).body(txn.replace("new", "first")).send().await.unwrap();
     assert_eq!(unread.status(), 200);

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Instant;
 use crate::raft::{ProposeError, RaftNode};
 use crate::state::{
-    Batch, BatchError, Level, MirrorChange, Outcome, Principal, QuotaChange, RequestId, StateMachine, TargetChange, Txn,
-    UserChange, command,
+    Batch, BatchError, Level, MirrorChange, Outcome, Principal, QuotaChange, RequestId, StateMachine, TargetChange,
+    Txn, UserChange, command,
 };
 use crate::storage::Error;
 use crate::types::{InternalRevision, LeaseId, LogPosition, Revision, Term, WallTime};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::config::{
-    Addresses, AuditRules, BackupBlock, Data, Direction, KeepSettings, StoreOptions, BaseUrl, ConfigError, ConsoleOrigins, HistoryRetention, HostPort,
-    InitialCluster, Interval, KeyFrom, LogFormat, Name, NodeSettings, Rate, ResolvedConfig, ResourceLimits, Size, Span,
-    SyncSettings,
+    Addresses, AuditRules, BackupBlock, BaseUrl, ConfigError, ConsoleOrigins, Data, Direction, HistoryRetention,
+    HostPort, InitialCluster, Interval, KeepSettings, KeyFrom, LogFormat, Name, NodeSettings, Rate, ResolvedConfig,
+    ResourceLimits, Size, Span, StoreOptions, SyncSettings,
 };
 use crate::server::{
     AdvertisedLocation, ArchiveConfig, AuditConfig, History, JwtSettings, KeySource, TlsFiles, VerifyConfig,

@@ -275,7 +275,8 @@ mod tests {
         machine.apply_entry(position(1), &[command(txn)]).unwrap();
         let before = machine.applied().clone();
         let changes = [add("a", "1"), add("a", "2"), remove("b"), add("b", "3")];
-        let outcomes = machine.apply_entry(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
+        let outcomes =
+            machine.apply_entry(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
         let done = outcomes.iter().map(Result::is_ok).collect::<Vec<_>>();
         assert_eq!((done, &outcomes[0]), (vec![true, false, false, true], &Ok(Reply::Target)));
         let after = machine.applied().clone();

@@ -78,8 +78,8 @@ pub(crate) use caller::CLAIM_MAPPINGS_MAX;
 pub use caller::{Credential, Identity, Principal};
 pub use checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use command::{
-    Compare, CompareOperator, CompareTarget, OpReply, Outcome, Query, Reply, RequestId, SortBy,
-    Span, Txn, TxnOp, TxnReply,
+    Compare, CompareOperator, CompareTarget, OpReply, Outcome, Query, Reply, RequestId, SortBy, Span, Txn, TxnOp,
+    TxnReply,
 };
 pub use compaction::CompactionReport;
 pub use config::StateConfig;

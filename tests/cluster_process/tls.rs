@@ -117,7 +117,7 @@ async fn a_cluster_is_moved_to_tls_while_it_serves() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_client_is_the_user_that_its_certificate_names() {
+async fn a_client_is_authenticated_as_the_user_named_in_its_certificate() {
     let ca = TestCa::new();
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let client = |name: &str| {

@@ -8,7 +8,8 @@ use crate::support;
 
 async fn send(method: Method, url: String, headers: &[(&str, &str)]) -> Response {
     quorate::tls::install();
-    let client = Client::builder().no_proxy().tls_certs_only([]).redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let client =
+        Client::builder().no_proxy().tls_certs_only([]).redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let request =
         headers.iter().fold(client.request(method, url), |request, (name, value)| request.header(*name, *value));
     request.send().await.unwrap()

@@ -373,14 +373,15 @@ fn an_injected_loss_of_a_write_is_detected() {
 
 /// The watchdog exits the process, so the run is in a child process.
 #[test]
-fn a_planted_task_that_spins_is_found() {
+fn an_injected_task_that_never_yields_is_detected() {
     const IN_CHILD: &str = "QUORATE_SIM_SPIN";
     if std::env::var_os(IN_CHILD).is_some() {
         let _ = run(&staged(3_000, []), Options { verbose: false, planted: Some(Planted::SpinningTask) });
         return;
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.args(["--exact", "a_planted_task_that_spins_is_found"]).env(IN_CHILD, "1").output().unwrap();
+    let output =
+        child.args(["--exact", "an_injected_task_that_never_yields_is_detected"]).env(IN_CHILD, "1").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let is_reported = |line: &str| line.starts_with("FAILED seed 3 at step ") && line.contains(watchdog::TIME_ADVANCES);
     assert!(!output.status.success() && text.lines().any(is_reported), "{text}");

@@ -98,7 +98,7 @@ impl Scenario {
 }
 
 #[test]
-fn a_write_at_a_follower_takes_one_round_trip_and_so_does_a_read_at_the_other() {
+fn a_write_at_one_follower_and_a_read_at_another_each_take_one_round_trip() {
     let calm = READY..READY + 700;
     let measures = Scenario::far(3, &[1, 1, 1], &[2]).without_leases().run(calm.end, Vec::new());
     assert!(latency(&measures.writes, 1, calm.clone(), 50) < ONE_ROUND_TRIP);
@@ -213,22 +213,22 @@ fn check_lease(episodes: &[Episode]) {
 }
 
 #[test]
-fn a_lease_ends_before_the_promises_that_it_rests_on() {
+fn a_leaders_read_lease_expires_before_its_followers_may_vote_for_a_new_leader() {
     check_lease(&[Episode::LeaderIsReset, Episode::LatePromises]);
 }
 
 #[test]
-fn a_suspicion_does_not_end_a_promise_to_which_a_candidate_is_not_bound() {
+fn followers_that_suspect_the_leader_honour_its_read_lease_even_if_the_candidate_never_granted_it() {
     check_lease(&[Episode::OnlyOnePromise]);
 }
 
 #[test]
-fn a_lease_runs_out_while_the_leader_is_suspended() {
+fn a_read_lease_expires_while_the_leader_is_suspended() {
     check_lease(&[Episode::LeaderIsSuspended]);
 }
 
 #[test]
-fn a_lease_is_safe_across_a_transfer_and_the_restart_of_a_voter() {
+fn a_read_lease_is_safe_across_a_leadership_transfer_and_the_restart_of_a_voter() {
     check_lease(&[Episode::UnnoticedTransfer, Episode::PromiserRestarts]);
 }
 
@@ -371,7 +371,7 @@ fn a_leader_that_a_losing_candidate_deposes_is_elected_again_at_once() {
 }
 
 #[test]
-fn a_leader_that_cannot_call_out_is_replaced_as_quickly_as_a_frozen_one() {
+fn a_leader_whose_outgoing_rpcs_are_dropped_is_replaced_as_quickly_as_a_paused_leader() {
     let at = READY + 200;
     let elected_after = |faults: Schedule| {
         // Without the model of TCP, in which a leader that receives nothing soon has no connection left.

@@ -20,7 +20,12 @@ impl Http {
     /// A client of the node at this URL.
     pub(crate) fn new(url: &str) -> Self {
         quorate::tls::install();
-        let client = Client::builder().redirect(reqwest::redirect::Policy::none()).no_proxy().tls_certs_only([]).build().unwrap();
+        let client = Client::builder()
+            .redirect(reqwest::redirect::Policy::none())
+            .no_proxy()
+            .tls_certs_only([])
+            .build()
+            .unwrap();
         Self { url: url.trim_end_matches('/').to_owned(), client }
     }
 

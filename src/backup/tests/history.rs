@@ -16,9 +16,12 @@ use crate::backup::repository::Repository;
 use crate::backup::seal::Recipients;
 use crate::backup::segment::StateMark;
 use crate::backup::transfer::{store_entries, store_snapshot};
-use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::command::{Command, Operation};
-use crate::state::{Batch, Compare, CompareOperator, CompareTarget, LogContent, LogEntry, Principal, StateConfig, StateMachine, Txn, TxnOp};
+use crate::state::snapshot::{self, SnapshotMeta};
+use crate::state::{
+    Batch, Compare, CompareOperator, CompareTarget, LogContent, LogEntry, Principal, StateConfig, StateMachine, Txn,
+    TxnOp,
+};
 use crate::storage::MemoryEngine;
 use crate::types::{
     ClusterId, Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Selector, Term, WallTime,

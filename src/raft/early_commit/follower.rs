@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_for_different_leaders_of_one_term_are_not_combined() {
+    fn flush_notices_for_different_leaders_of_one_term_are_not_combined() {
         let mut notices = ReceivedNotices::default();
         notices.add(NodeId::new(4), leader(1), entry(1, 9));
         notices.add(NodeId::new(2), leader(2), entry(2, 9));

@@ -32,8 +32,8 @@ use super::log_store::{LogProgress, LogStore};
 use super::metrics::ProposerMetrics;
 use super::read::barrier::ReadIndexSource;
 use crate::clock::{self, Instant};
-use crate::state::command::Command;
 use crate::state::Outcome;
+use crate::state::command::Command;
 use crate::telemetry::stages::{self, Stage, StageTimes};
 use crate::types::NodeId;
 

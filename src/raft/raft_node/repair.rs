@@ -191,7 +191,9 @@ fn apply(mut machine: StateMachine, entries: Vec<LogEntry>, folder: &Path) -> io
             LogContent::Blank => machine.apply_blank(position),
             LogContent::Membership(membership) => machine.apply_membership(position, membership),
             LogContent::Commands(batch) => {
-                machine.apply_entry(position, &batch.commands().map_err(io::Error::other)?).map_err(io::Error::other)?;
+                machine
+                    .apply_entry(position, &batch.commands().map_err(io::Error::other)?)
+                    .map_err(io::Error::other)?;
             }
         }
         if !machine.has_capacity() {

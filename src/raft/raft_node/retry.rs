@@ -3,8 +3,8 @@
 use super::RaftNode;
 use crate::clock::{self, Instant};
 use crate::raft::proposer::ProposeError;
-use crate::state::command::Command;
 use crate::state::Outcome;
+use crate::state::command::Command;
 
 impl RaftNode {
     /// Proposes one command, and waits for its outcome until `deadline`. A follower forwards it in one hop. If the

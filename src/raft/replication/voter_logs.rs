@@ -128,7 +128,7 @@ mod tests {
 
     /// The answer would confirm a read at a leader that was replaced since the vote.
     #[test]
-    fn nothing_is_acknowledged_on_a_local_network() {
+    fn a_granted_vote_acknowledges_no_entries_on_a_low_latency_network() {
         assert_eq!(after_vote(10, 3, true, (2, 20)).acknowledge(VOTER, &append(15, 21)), None);
     }
 

@@ -35,7 +35,10 @@ use crate::raft::log_store::{LogStore, Origins};
 use crate::raft::metrics::StateMetrics;
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::state::command::Command;
-use crate::state::{Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets, Users};
+use crate::state::{
+    Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets,
+    Users,
+};
 use crate::types::{InternalRevision, LogPosition, Revision};
 
 /// The entries that a replay applies together.

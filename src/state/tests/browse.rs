@@ -7,8 +7,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, delete, key, operation, put};
+use crate::state::command::{Command, Operation};
 use crate::storage::Order;
 use crate::types::{KeyRange, Revision, Selector, WallTime};
 

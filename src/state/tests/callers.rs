@@ -6,8 +6,8 @@ use bytes::Bytes;
 use super::super::authorize::CLAIM_VALUE_BYTES_MAX;
 use super::super::responses::{RESPONSES_MAX, RETENTION_MS};
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Harness, key, put_op};
+use crate::state::command::{Command, Operation};
 use crate::test_support::golden;
 use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};
 

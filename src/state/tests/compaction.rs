@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::super::snapshot::{self, SnapshotMeta, SnapshotReader};
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, delete, hash_of, key, operation, put, records};
+use crate::state::command::{Command, Operation};
 use crate::types::{ClusterId, KeyRange, Revision, Selector, WallTime};
 
 fn compact(to: u64) -> Command {

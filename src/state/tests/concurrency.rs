@@ -8,8 +8,8 @@ use std::sync::{Arc, Barrier};
 use bytes::Bytes;
 
 use super::super::*;
-use crate::state::command::{Operation};
 use super::harness::{command, hash_of, key, operation, position, put, put_op};
+use crate::state::command::Operation;
 use crate::storage::{Engine, Error, MemoryEngine, Order, Scan, SledConfig, SledEngine, Values};
 use crate::types::{KeyRange, Revision, Selector};
 

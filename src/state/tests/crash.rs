@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{
     Entry, Harness, command, declare, declared, delete, forget, key, operation, position, put, put_op, records,
 };
+use crate::state::command::{Command, Operation};
 use crate::storage::{Engine, Error, FaultPoint, MemoryEngine, Order, Scan};
 use crate::types::{KeyRange, LogIndex, Revision, Selector};
 

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use super::super::scan::LiveScan;
 use super::super::*;
-use crate::state::command::{Operation};
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
+use crate::state::command::Operation;
 use crate::storage::{FaultPoint, Order};
 use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::super::*;
-use crate::state::command::{Operation};
 use super::harness::{Harness, command, key, operation, put, put_op};
+use crate::state::command::Operation;
 use crate::types::{LeaseId, Revision, Selector};
 
 fn at_extended_level() -> Harness {

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context, Runner};
 
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, hash_of, key, operation as admin_command, records};
+use crate::state::command::{Command, Operation};
 use crate::storage::{FaultPoint, Order};
 use crate::types::limits::TXN_OPERATIONS_MAX;
 use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term, WallTime};

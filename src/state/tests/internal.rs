@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::super::snapshot::{self, Draft, SnapshotMeta, SnapshotReader};
 use super::super::*;
-use crate::state::command::{Operation};
 use super::harness::{Entry, Harness, declare, declared, forget, operation, put, records};
+use crate::state::command::Operation;
 use crate::storage::{Engine, MemoryEngine, Order, Scan};
 use crate::types::{ClusterId, InternalRevision, Revision, WallTime};
 

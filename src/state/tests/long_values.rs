@@ -9,8 +9,8 @@ use bytes::Bytes;
 use super::super::rows::{FILE_VALUE_BYTES_MIN, decode_file_ref};
 use super::super::schema::{StorageKey, decode_record_key};
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, delete, key, operation, put, records};
+use crate::state::command::{Command, Operation};
 use crate::storage::{Engine, Error, FaultPoint, Order, Scan};
 use crate::types::Revision;
 

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::super::internal;
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Harness, delete, key, operation, put, put_op};
+use crate::state::command::{Command, Operation};
 use crate::test_support::golden;
 use crate::types::{ClusterId, KeyRange, LeaseId, Revision, Selector, WallTime};
 

@@ -11,9 +11,9 @@ use proptest::prelude::*;
 
 use super::super::rows::PART_BYTES;
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, declared, hash_of, key, operation, records};
 use super::naive::{Leases, Map, Naive, select};
+use crate::state::command::{Command, Operation};
 use crate::storage::{FaultPoint, Order};
 use crate::types::{KeyRange, LeaseId, Revision, Selector, WallTime};
 

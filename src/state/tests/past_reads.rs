@@ -3,8 +3,8 @@
 use super::super::responses::RESPONSE_BYTES_MAX;
 use super::super::txn::KEYS_MAX;
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Entry, Harness, command, delete, key, operation, put, put_op};
+use crate::state::command::{Command, Operation};
 use crate::types::{KeyRange, Revision, Selector, WallTime};
 
 const DELETED: u64 = 400;

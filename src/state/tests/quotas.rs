@@ -7,10 +7,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::super::*;
-use crate::state::command::{Operation};
 use super::harness::{Entry, Harness, command, operation};
 use super::model::{Model, extended_txns, keys, of_level, txns};
 use super::naive::Map;
+use crate::state::command::Operation;
 use crate::storage::FaultPoint;
 use crate::types::Revision;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::super::*;
-use crate::state::command::{Command, Operation};
 use super::harness::{Harness, operation, put};
+use crate::state::command::{Command, Operation};
 use crate::storage::MemoryEngine;
 use crate::types::Revision;
 

@@ -5,8 +5,8 @@ use std::ops::Bound::Unbounded;
 use bytes::Bytes;
 
 use super::harness::{Harness, declare, delete, forget, operation, put};
-use crate::state::schema::StorageKey;
 use crate::state::command::Operation;
+use crate::state::schema::StorageKey;
 use crate::state::{Level, Slice, SliceEntry, ViewError};
 use crate::storage::{Engine, Error, Order, Scan, Write};
 use crate::types::Revision;

@@ -5,7 +5,10 @@ mod edits;
 use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
 use crate::state::command::{Command, Operation};
-use crate::state::{Batch, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Outcome, Rejection, Reply, StateConfig, StateMachine, Txn, TxnOp, load};
+use crate::state::{
+    Batch, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Outcome, Rejection, Reply, StateConfig,
+    StateMachine, Txn, TxnOp, load,
+};
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;
 use crate::types::{Key, LogIndex, LogPosition, NodeId, Selector, Term};
@@ -430,10 +433,8 @@ fn the_bytes_of_changes_of_users_and_of_refusals_stay_readable() {
     ]
     .map(Rejection::Denied)
     .into();
-    let examples = [
-        ("batch", Batch::new(&commands).as_bytes().to_vec()),
-        ("refusals", postcard::to_stdvec(&refusals).unwrap()),
-    ];
+    let examples =
+        [("batch", Batch::new(&commands).as_bytes().to_vec()), ("refusals", postcard::to_stdvec(&refusals).unwrap())];
     let stored = golden::check("commands-v5-users", examples);
     assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
     assert_eq!(postcard::from_bytes(&stored["refusals"]), Ok(refusals));

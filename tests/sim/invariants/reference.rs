@@ -12,7 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate::raft::types::Payload;
 use quorate::state::command::{Command, Operation};
-use quorate::state::{Level, Mirrors, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply, VersionedRecord};
+use quorate::state::{
+    Level, Mirrors, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply, VersionedRecord,
+};
 use quorate::storage::MemoryEngine;
 use quorate::types::{LeaseId, LogPosition, Revision};
 

@@ -33,7 +33,7 @@ fn a_replaced_leader_serves_no_read() {
 }
 
 #[test]
-fn a_learner_does_not_confirm_a_replaced_leader() {
+fn a_learner_does_not_confirm_the_read_index_of_a_deposed_leader() {
     let learner = vec![(READY, Fault::Join { place: 3 }), (READY + 1_200, Fault::Vote { place: 3, votes: false })];
     let faults = [learner, resets(RESET, 3, [1, 2], RESET_STEPS)].concat();
     check_unnoticed_failover(Scenario::local(&[1, 2], &[3]), &[1, 2], faults);
@@ -41,7 +41,7 @@ fn a_learner_does_not_confirm_a_replaced_leader() {
 
 /// Machine 1 can call all members, but only the replaced leader can call it.
 #[test]
-fn a_voter_of_the_new_leader_does_not_confirm_the_replaced_one() {
+fn a_follower_of_the_new_leader_does_not_confirm_the_read_index_of_the_deposed_leader() {
     let faults = (2..5).map(|from| (RESET, Fault::Reset { from, to: 1, steps: RESET_STEPS })).collect();
     let mut scenario = Scenario::local(&[2, 3, 4], &[1]);
     scenario.settings.founders = 5;

@@ -465,6 +465,7 @@ fn a_panic_in_a_checkpoint_ends_the_replay() {
 
 /// Replays the log of a standby: three revisions in one command, the promotion, and a client's write.
 fn replay_standby(is_leased: bool, target: RestorePoint) -> Result<ReplaySummary, RebuildError> {
+    use crate::state::command::{Command, Operation};
     use crate::state::*;
     let name = || "dr".to_owned();
     let steps = [Some("m/a"), None, Some("m/b"), Some("m/c")].into_iter().zip(1..).map(|(key, revision)| MirrorStep {

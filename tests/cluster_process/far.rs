@@ -1,6 +1,6 @@
 //! A WAN cluster, with a delay of 40 ms each way between any two members.
 //!
-//! `FAR_CLUSTER_SECONDS` sets how long the cluster must run without an election (default 20). Release testing uses 600
+//! `FAR_CLUSTER_SECONDS` sets how long the cluster must run without an election. Release testing uses 600
 //! on an idle machine, and setting it also enforces the promised latencies exactly. Otherwise the limits allow for a
 //! busy machine, but by less than a round trip, so that an extra round trip is still detected.
 
@@ -13,6 +13,7 @@ use crate::links::Links;
 use crate::load::Load;
 use crate::process::{Cluster, PATIENCE, POLL, Settings, client_builder, without_elections};
 use crate::registers::Registers;
+use crate::scale::short_or_long;
 
 /// The one-way delay.
 pub(crate) const DELAY: Duration = Duration::from_millis(40);
@@ -188,7 +189,7 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
     let (cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[leader].status().await.unwrap().term;
-    let seconds = trial_seconds().unwrap_or(20);
+    let seconds = trial_seconds().unwrap_or(short_or_long(9, 20));
     let end = Instant::now() + Duration::from_secs(seconds);
     // Idle, under load, and with packets lost.
     sleep(Duration::from_secs(seconds / 3)).await;

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::process::{Cluster, Member, PATIENCE, client_builder, http};
 use crate::recorder::{self, Answer, ClientHandle, Clients};
+use crate::scale::short_or_long;
 
 /// Long, so that the tests notice if one lost write blocks the others.
 const WRITE_DEADLINE: Duration = Duration::from_secs(20);
@@ -104,6 +105,11 @@ impl Load {
     /// Waits until `more` further writes are acknowledged.
     pub(crate) async fn acknowledged(&mut self, more: u64) {
         self.0.acknowledged(more).await;
+    }
+
+    /// Keeps the load running between faults: for `writes` in the long run, and otherwise for a fifth of them.
+    pub(crate) async fn run_for(&mut self, writes: u64) {
+        self.acknowledged(short_or_long(writes / 5, writes)).await;
     }
 
     /// Waits for the acknowledgement of a write that was sent after `moment`; returns how long after it that was.

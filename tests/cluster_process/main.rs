@@ -56,6 +56,8 @@ mod restore;
 mod restore_steps;
 mod returning;
 mod runbook;
+#[path = "../../src/test_support/scale.rs"]
+mod scale;
 mod series;
 mod setup;
 mod slow_requests;

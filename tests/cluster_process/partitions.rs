@@ -35,7 +35,7 @@ impl Scenario {
         let (cluster, links) = Links::start_far(&Settings::default(), nodes, Duration::ZERO).await;
         let mut registers = Registers::with_protocol(protocol, &cluster.endpoints());
         let load = Load::start(&cluster.endpoints(), WRITERS);
-        registers.acknowledged(PUTS).await;
+        registers.run_for(PUTS).await;
         Self { cluster, links, registers, load }
     }
 
@@ -53,14 +53,14 @@ impl Scenario {
             resumed <= RESUME_WITHIN + RESUME_SLACK,
             "{what}: puts resumed after {resumed:?}, not {RESUME_WITHIN:?}"
         );
-        self.registers.acknowledged(PUTS).await;
+        self.registers.run_for(PUTS).await;
     }
 
     /// Heals all links and waits until all nodes are ready.
     async fn heal(&mut self) {
         self.links.heal();
         self.cluster.ready().await;
-        self.registers.acknowledged(PUTS).await;
+        self.registers.run_for(PUTS).await;
     }
 
     /// Stops the clients and checks their history.

@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::process::{Cluster, PATIENCE, http};
+use crate::scale::short_or_long;
 
 /// Few keys, so that clients contend for them.
 const KEYS: u64 = 4;
@@ -94,6 +95,11 @@ impl Registers {
         let wanted = self.news.borrow().acknowledged + more;
         let reached = timeout(PATIENCE, self.news.wait_for(|news| news.acknowledged >= wanted)).await;
         assert!(reached.is_ok(), "writes are not acknowledged within {PATIENCE:?}");
+    }
+
+    /// Keeps the clients running between faults: for `writes` in the long run, and otherwise for a third of them.
+    pub(crate) async fn run_for(&mut self, writes: u64) {
+        self.acknowledged(short_or_long(writes / 3, writes)).await;
     }
 
     /// Waits for the acknowledgement of a write that was sent after `moment`; returns how long after it that was.

@@ -19,6 +19,8 @@ mod plan;
 mod processes;
 mod repair;
 mod requests;
+#[path = "../../src/test_support/scale.rs"]
+mod scale;
 mod scenarios;
 mod shrink;
 mod standby;
@@ -38,10 +40,11 @@ use measures::FastPaths;
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
 use quorate::state::Level;
+use scale::short_or_long;
 use world::{Failure, Options, Planted, Report, run};
 
 /// The short setting of `cargo test`. `scripts/sim` runs more.
-const SEEDS: u64 = 16;
+const SEEDS: u64 = 8;
 const STEPS: u64 = 10_000;
 
 /// The options that `scripts/sim` passes.
@@ -69,7 +72,7 @@ impl RunOptions {
                 Some(numbers.map_err(|_| format!("QUORATE_SIM_ONLY must be numbers with commas, not \"{text}\""))?)
             }
         };
-        let (from, seeds) = (number("QUORATE_SIM_FROM", 0)?, number("QUORATE_SIM_SEEDS", SEEDS)?);
+        let (from, seeds) = (number("QUORATE_SIM_FROM", 0)?, number("QUORATE_SIM_SEEDS", short_or_long(SEEDS, 16))?);
         let steps = number("QUORATE_SIM_STEPS", STEPS)?;
         if seeds == 0 || steps == 0 {
             return Err("seeds and steps must be 1 at least".into());
@@ -320,7 +323,9 @@ fn the_invariants_hold_in_every_seed() {
         }
     }
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), asked.seeds);
-    if asked.seeds >= SEEDS && asked.steps >= STEPS {
+    // Any sixteen consecutive seeds include some with fast paths, and so do the first eight.
+    let enough = if asked.from == 0 { SEEDS } else { 16 };
+    if asked.seeds >= enough && asked.steps >= STEPS {
         assert!(used.early_commits > 0 && used.lease_reads > 0 && used.fast_elections > 0, "{used:?}");
     }
 }
@@ -328,7 +333,7 @@ fn the_invariants_hold_in_every_seed() {
 #[test]
 fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
-    for seed in 0..7 {
+    for seed in 0..short_or_long(4, 7) {
         let (one, other) = (passes(seed, 5_000), passes(seed, 5_000));
         assert_eq!(one.to_string(), other.to_string(), "seed {seed}");
     }

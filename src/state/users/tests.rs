@@ -278,14 +278,14 @@ fn random_caller(random: &mut impl rand::Rng, numbers: usize) -> (Principal, Vec
     (Principal::authenticated(user, Credential::MappedJwt { expires: WallTime::new(1), mappings }), subjects)
 }
 
-/// Checks a million requests by callers with random permissions against a simple model of prefixes, keys and ranges.
+/// Checks random requests by callers with random permissions against a simple model of prefixes, keys and ranges.
 #[test]
 fn no_request_accesses_a_key_outside_the_callers_permissions() {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
     const USERS: usize = 40;
-    const REQUESTS: usize = 1_000_000;
+    let requests: usize = crate::test_support::scale::short_or_long(100_000, 1_000_000);
     let mut random = SmallRng::seed_from_u64(20);
     let text = |random: &mut SmallRng, least: usize| -> String {
         (0..random.random_range(least..4)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]).collect()
@@ -337,7 +337,7 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
         })
     };
     let (mut allowed, mut refused) = (0, 0);
-    while allowed + refused < REQUESTS {
+    while allowed + refused < requests {
         // The numbers from `USERS` on have neither a user nor a mapping.
         let (principal, subjects) = random_caller(&mut random, USERS + 5);
         let granted: Vec<_> = subjects.iter().filter_map(|number| granted.get(*number)).flatten().collect();
@@ -391,7 +391,7 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
         assert!(every || !is_allowed, "{principal:?} {granted:?} {txn:?}");
         if is_allowed { allowed += 1 } else { refused += 1 }
     }
-    assert!(allowed > REQUESTS / 20 && refused > REQUESTS / 20, "{allowed} {refused}");
+    assert!(allowed > requests / 20 && refused > requests / 20, "{allowed} {refused}");
 }
 
 /// Changes that use every variant and field of format level 5, with non-zero values.

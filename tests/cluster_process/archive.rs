@@ -257,7 +257,7 @@ async fn killing_the_archiver_under_load_leaves_no_gap() {
     let mut archived = Archived::start("flush_interval = '100ms'", &[]).await;
     let mut load = Load::start(&archived.cluster.endpoints(), 4);
     for _ in 0..3 {
-        load.run_for(300).await;
+        load.await_scaled_writes(300).await;
         let at = archived.active().await;
         archived.until("something is archived", |info| info.archived_index > Some(0)).await;
         let killed = archived.cluster.nodes[at].status().await.unwrap().id;
@@ -279,7 +279,7 @@ async fn archiving_resumes_after_all_nodes_were_killed() {
     let mut all = Outcomes::default();
     for _ in 0..3 {
         let mut load = Load::start(&archived.cluster.endpoints(), 3);
-        load.run_for(200).await;
+        load.await_scaled_writes(200).await;
         archived.cluster.nodes.iter_mut().for_each(Member::kill);
         all.merge(load.stop().await);
         archived.cluster.start_all().await;
@@ -321,7 +321,7 @@ async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     assert_eq!(alarms(&archived.cluster.nodes[0]).await, Vec::<String>::new());
     let outage = StoreOutage::begin(&archived.folder);
     let mut load = Load::start(&archived.cluster.endpoints(), 2);
-    load.run_for(300).await;
+    load.await_scaled_writes(300).await;
     let deadline = Instant::now() + PATIENCE;
     while !alarms(&archived.cluster.nodes[1]).await.contains(&"backup_failing".to_owned()) {
         assert!(Instant::now() < deadline, "no alarm is raised");
@@ -333,7 +333,7 @@ async fn a_store_outage_raises_an_alarm_and_fails_only_offsite_durability() {
     assert_eq!(problem.outcome, OutcomeKind::Applied);
     let read = http().get(archived.cluster.nodes[0].url("/v1/kv/late")).send().await.unwrap();
     assert_eq!(read.status(), 200, "the write was committed");
-    load.run_for(300).await;
+    load.await_scaled_writes(300).await;
     outage.end();
     let (status, body) = put_offsite(&archived.cluster.nodes[2], "again", "40s").await;
     assert_eq!(status, 201, "{body}");

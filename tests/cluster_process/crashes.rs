@@ -27,16 +27,16 @@ async fn a_killed_leader_loses_no_acknowledged_write_and_writes_resume() {
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     let mut longest = Duration::ZERO;
     for _ in 0..2 {
-        load.run_for(300).await;
+        load.await_scaled_writes(300).await;
         let leader = cluster.leader().await;
         let killed_at = Instant::now();
         cluster.nodes[leader].kill();
         longest = longest.max(load.resumed_after(killed_at).await);
-        load.run_for(300).await;
+        load.await_scaled_writes(300).await;
         cluster.nodes[leader].start();
         cluster.nodes[leader].ready().await;
     }
-    load.run_for(300).await;
+    load.await_scaled_writes(300).await;
     let outcomes = load.stop().await;
     cluster.converged().await;
     outcomes.check(&cluster).await;
@@ -50,7 +50,7 @@ async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
     let mut outcomes = crate::load::Outcomes::default();
     for _ in 0..3 {
         let mut load = Load::start(&cluster.endpoints(), WRITERS);
-        load.run_for(400).await;
+        load.await_scaled_writes(400).await;
         cluster.nodes.iter_mut().for_each(Member::kill);
         outcomes.merge(load.stop().await);
         cluster.start_all().await;
@@ -63,16 +63,16 @@ async fn all_nodes_killed_at_once_keep_every_acknowledged_write() {
 async fn sigterm_shuts_a_node_down_cleanly_under_load() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     let follower = cluster.follower().await;
     for at in [follower, cluster.leader().await] {
         let status = cluster.nodes[at].terminate().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.nodes[at].logs());
-        load.run_for(200).await;
+        load.await_scaled_writes(200).await;
         cluster.nodes[at].start();
         cluster.nodes[at].ready().await;
     }
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     // Stop all nodes at once under load: the last pending writes have no quorum.
     cluster.nodes.iter_mut().for_each(|node| node.signal("TERM"));
     for node in &mut cluster.nodes {

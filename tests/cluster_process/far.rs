@@ -189,13 +189,13 @@ async fn idle_loaded_and_lossy() -> Result<(), String> {
     let (cluster, links) = Links::start_far(&settings(), 3, DELAY).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[leader].status().await.unwrap().term;
-    let seconds = trial_seconds().unwrap_or(short_or_long(9, 20));
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let seconds = trial_seconds().unwrap_or(short_or_long(12, 20));
     // Idle, under load, and with packets lost.
     sleep(Duration::from_secs(seconds / 3)).await;
     let load = Load::start(&cluster.endpoints(), 4);
     sleep(Duration::from_secs(seconds / 3)).await;
     links.lose(50, RTT);
+    let end = Instant::now() + Duration::from_secs(seconds - seconds / 3 * 2);
     while Instant::now() < end {
         for node in &cluster.nodes {
             let status = node.status().await.unwrap();

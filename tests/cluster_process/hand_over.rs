@@ -25,11 +25,11 @@ async fn shut_down_leaders() -> Result<(), String> {
         // Clients of the stopping node may be rejected, and then move to another node.
         theirs.extend(urls.iter().cloned().map(|url| (0, url)));
         let leader_load = Load::start(&theirs.into_iter().map(|(_, url)| url).collect::<Vec<_>>(), 2);
-        load.run_for(300).await;
+        load.await_scaled_writes(300).await;
         let status = cluster.nodes[leader].terminate().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].logs());
         assert!(cluster.nodes[leader].logs().contains("leadership transferred"));
-        load.run_for(300).await;
+        load.await_scaled_writes(300).await;
         let outcomes = load.stop().await;
         // The transfer is one election. A further election may fail writes, so it voids this attempt.
         let next = cluster.leader().await;
@@ -60,7 +60,7 @@ async fn transfer_leadership_repeatedly() -> Result<(), String> {
     let term = cluster.nodes[leader].status().await.unwrap().term;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     for round in 0..4 {
-        load.run_for(150).await;
+        load.await_scaled_writes(150).await;
         let leader = cluster.leader().await;
         let (target, asked) = ((leader + 1) % 3, round % 3);
         let id = cluster.nodes[target].status().await.unwrap().id;
@@ -86,7 +86,7 @@ async fn transfer_leadership_repeatedly() -> Result<(), String> {
         }
         assert_eq!(leader, target);
     }
-    load.run_for(150).await;
+    load.await_scaled_writes(150).await;
     let outcomes = load.stop().await;
     let elections = cluster.converged().await.term - term;
     if elections > 4 {

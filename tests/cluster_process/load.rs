@@ -107,8 +107,8 @@ impl Load {
         self.0.acknowledged(more).await;
     }
 
-    /// Keeps the load running between faults: for `writes` in the long run, and otherwise for a fifth of them.
-    pub(crate) async fn run_for(&mut self, writes: u64) {
+    /// Waits for `writes` acknowledgements in a long test run, and for a fifth as many in a short one.
+    pub(crate) async fn await_scaled_writes(&mut self, writes: u64) {
         self.acknowledged(short_or_long(writes / 5, writes)).await;
     }
 

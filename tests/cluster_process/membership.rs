@@ -58,7 +58,7 @@ pub(crate) async fn admin_request(at: &Member, method: &str, path: &str, body: &
 async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
 
     // A joining member catches up and is promoted automatically.
     let mut later = cluster.later("n4", &["--zone", "dc2"]);
@@ -66,11 +66,11 @@ async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     later.ready().await;
     let members = await_members(&cluster.nodes[0], "n4 to vote", |members| votes(members, "n4") == Some(true)).await;
     let id = members.iter().find(|member| member.name == "n4").unwrap().id;
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     let path = format!("/v1/cluster/members/{id}");
     admin_request(&cluster.nodes[1], "PATCH", &path, r#"{"role":"learner"}"#).await;
     await_members(&cluster.nodes[0], "n4 to learn", |members| votes(members, "n4") == Some(false)).await;
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     admin_request(&later, "PATCH", &path, r#"{"role":"voter"}"#).await;
     await_members(&later, "n4 to vote again", |members| votes(members, "n4") == Some(true)).await;
 
@@ -79,7 +79,7 @@ async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
     let removed = cluster.nodes[leader].status().await.unwrap();
     admin_request(&later, "DELETE", &format!("/v1/cluster/members/{}", removed.id), "").await;
     await_members(&later, "the leader to be out", |members| votes(members, &removed.name).is_none()).await;
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     let deadline = Instant::now() + PATIENCE;
     loop {
         let status = cluster.nodes[leader].status().await.unwrap();
@@ -104,7 +104,7 @@ async fn adding_and_removing_members_under_load_loses_no_acknowledged_write() {
 async fn a_member_whose_disk_is_gone_is_replaced_by_another_in_one_change() {
     let mut cluster = Cluster::start(&Settings::default()).await;
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     let lost = cluster.follower().await;
     cluster.nodes[lost].kill();
     std::fs::remove_dir_all(&cluster.nodes[lost].dir).unwrap();
@@ -120,7 +120,7 @@ async fn a_member_whose_disk_is_gone_is_replaced_by_another_in_one_change() {
     other.settings = cluster.nodes[lost].settings.clone();
     other.start();
     other.ready().await;
-    load.run_for(200).await;
+    load.await_scaled_writes(200).await;
     let outcomes = load.stop().await;
     cluster.nodes[lost] = other;
     cluster.converged().await;
@@ -142,7 +142,7 @@ impl Scenario {
         let cluster = Cluster::start(&Settings::default()).await;
         let mut registers = Registers::start(&cluster.endpoints());
         let load = Load::start(&cluster.endpoints(), WRITERS);
-        registers.run_for(PUTS).await;
+        registers.await_scaled_writes(PUTS).await;
         Self { cluster, removed: Vec::new(), registers, load }
     }
 
@@ -167,7 +167,7 @@ impl Scenario {
         later.ready().await;
         await_members(&later, "the new one to vote", |members| votes(members, name) == Some(true)).await;
         self.cluster.nodes.push(later);
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Makes a member a voter or a learner.
@@ -177,7 +177,7 @@ impl Scenario {
         // Send it to the member itself: any member forwards admin requests.
         admin_request(self.node(name), "PATCH", &path, &format!(r#"{{"role":"{role}"}}"#)).await;
         await_members(&self.cluster.nodes[0], role, |members| votes(members, name) == Some(vote)).await;
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Transfers leadership to `name`.
@@ -186,7 +186,7 @@ impl Scenario {
         admin_request(&self.cluster.nodes[0], "POST", "/v1/cluster/leader", &body).await;
         let leader = self.cluster.leader().await;
         assert_eq!(self.name(leader), name);
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Waits until the node has been removed. It keeps running.
@@ -194,7 +194,7 @@ impl Scenario {
         let at = self.cluster.nodes.iter().position(|node| node.name == name).unwrap();
         self.removed.push(self.cluster.nodes.remove(at));
         await_members(&self.cluster.nodes[0], "it to be out", |members| votes(members, name).is_none()).await;
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Stops the clients and checks their history.
@@ -251,7 +251,7 @@ async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membersh
         let answer = answer.await.unwrap().unwrap();
         println!("vote {vote}: {} {}", answer.status(), answer.text().await.unwrap());
         scenario.cluster.ready().await;
-        scenario.registers.run_for(PUTS).await;
+        scenario.registers.await_scaled_writes(PUTS).await;
     }
     for name in ["n1", "n2", "n3"] {
         scenario.set_vote(name, true).await;
@@ -281,6 +281,6 @@ async fn a_stale_read_in_a_recorded_history_is_found() {
 async fn a_history_recorded_at_full_speed_is_linearizable() {
     let (cluster, _links) = Links::start(&Settings::default()).await;
     let mut registers = Registers::at_full_speed(&cluster.endpoints());
-    registers.run_for(2_000).await;
+    registers.await_scaled_writes(2_000).await;
     registers.judge(&cluster).await;
 }

@@ -35,7 +35,7 @@ impl Scenario {
         let (cluster, links) = Links::start_far(&Settings::default(), nodes, Duration::ZERO).await;
         let mut registers = Registers::with_protocol(protocol, &cluster.endpoints());
         let load = Load::start(&cluster.endpoints(), WRITERS);
-        registers.run_for(PUTS).await;
+        registers.await_scaled_writes(PUTS).await;
         Self { cluster, links, registers, load }
     }
 
@@ -53,14 +53,14 @@ impl Scenario {
             resumed <= RESUME_WITHIN + RESUME_SLACK,
             "{what}: puts resumed after {resumed:?}, not {RESUME_WITHIN:?}"
         );
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Heals all links and waits until all nodes are ready.
     async fn heal(&mut self) {
         self.links.heal();
         self.cluster.ready().await;
-        self.registers.run_for(PUTS).await;
+        self.registers.await_scaled_writes(PUTS).await;
     }
 
     /// Stops the clients and checks their history.
@@ -128,7 +128,8 @@ async fn the_history_is_linearizable_in_a_bridge_partition() {
     // The leader in one half, a follower as the bridge.
     let (half, bridge, other_half) = ([leader, others[0]], others[1], [others[2], others[3]]);
     scenario.links.part(&half, &other_half);
-    scenario.resumes("a bridge", Instant::now()).await;
+    // Long enough for the other half to start elections.
+    tokio::join!(scenario.resumes("a bridge", Instant::now()), tokio::time::sleep(RESUME_WITHIN));
     let lost_at = Instant::now();
     scenario.cluster.nodes[leader].kill();
     // Every majority now includes the bridge.

@@ -97,8 +97,8 @@ impl Registers {
         assert!(reached.is_ok(), "writes are not acknowledged within {PATIENCE:?}");
     }
 
-    /// Keeps the clients running between faults: for `writes` in the long run, and otherwise for a third of them.
-    pub(crate) async fn run_for(&mut self, writes: u64) {
+    /// Waits for `writes` acknowledgements in a long test run, and for a third as many in a short one.
+    pub(crate) async fn await_scaled_writes(&mut self, writes: u64) {
         self.acknowledged(short_or_long(writes / 3, writes)).await;
     }
 

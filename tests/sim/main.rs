@@ -43,9 +43,12 @@ use quorate::state::Level;
 use scale::short_or_long;
 use world::{Failure, Options, Planted, Report, run};
 
-/// The short setting of `cargo test`. `scripts/sim` runs more.
-const SEEDS: u64 = 8;
+/// The defaults of `cargo test`. `scripts/sim` runs more.
+const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
+
+/// The default seeds of a short test run: one for each layout, and one for each format level with users.
+const SHORT_RUN_SEEDS: [u64; 8] = [0, 1, 2, 4, 5, 6, 10, 14];
 
 /// The options that `scripts/sim` passes.
 struct RunOptions {
@@ -72,7 +75,7 @@ impl RunOptions {
                 Some(numbers.map_err(|_| format!("QUORATE_SIM_ONLY must be numbers with commas, not \"{text}\""))?)
             }
         };
-        let (from, seeds) = (number("QUORATE_SIM_FROM", 0)?, number("QUORATE_SIM_SEEDS", short_or_long(SEEDS, 16))?);
+        let (from, seeds) = (number("QUORATE_SIM_FROM", 0)?, number("QUORATE_SIM_SEEDS", SEEDS)?);
         let steps = number("QUORATE_SIM_STEPS", STEPS)?;
         if seeds == 0 || steps == 0 {
             return Err("seeds and steps must be 1 at least".into());
@@ -307,7 +310,9 @@ fn the_invariants_hold_in_every_seed() {
             .init();
     }
     let (mut failed, mut used) = (Vec::new(), FastPaths::default());
-    for seed in asked.from..asked.from + asked.seeds {
+    let is_default = asked.from == 0 && std::env::var_os("QUORATE_SIM_SEEDS").is_none();
+    let is_selected = |seed: &u64| !is_default || short_or_long(SHORT_RUN_SEEDS.contains(seed), true);
+    for seed in (asked.from..asked.from + asked.seeds).filter(is_selected) {
         let plan = asked.plan(seed);
         println!("{plan}");
         let began = std::time::Instant::now();
@@ -323,9 +328,7 @@ fn the_invariants_hold_in_every_seed() {
         }
     }
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), asked.seeds);
-    // Any sixteen consecutive seeds include some with fast paths, and so do the first eight.
-    let enough = if asked.from == 0 { SEEDS } else { 16 };
-    if asked.seeds >= enough && asked.steps >= STEPS {
+    if asked.seeds >= SEEDS && asked.steps >= STEPS {
         assert!(used.early_commits > 0 && used.lease_reads > 0 && used.fast_elections > 0, "{used:?}");
     }
 }
@@ -333,7 +336,7 @@ fn the_invariants_hold_in_every_seed() {
 #[test]
 fn two_simulation_runs_with_the_same_seed_are_identical() {
     // Seeds 2 and 6 have users and syncs.
-    for seed in 0..short_or_long(4, 7) {
+    for seed in short_or_long(vec![0, 1, 2, 6], (0..7).collect()) {
         let (one, other) = (passes(seed, 5_000), passes(seed, 5_000));
         assert_eq!(one.to_string(), other.to_string(), "seed {seed}");
     }

@@ -102,7 +102,7 @@ async fn result_of(files: &RequestFiles) -> Result<(), RecoveryError> {
     }
 }
 
-/// Withdraws the request, unless the node has it already.
+/// Withdraws the recovery request, unless the node has already read it. Returns the error to report.
 fn withdraw(files: &RequestFiles) -> RecoveryError {
     if !files.claim() {
         return RecoveryError::Unknown("the node has read the request, but has not reported a result".to_owned());

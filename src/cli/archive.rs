@@ -59,7 +59,7 @@ pub(super) struct ClusterArg {
 }
 
 impl StoreArgs {
-    /// The options of a second store, which has its own flags.
+    /// The options of a second object store, such as the destination of `backup copy`, which has its own flags.
     pub(super) fn new(store_option: Vec<String>, credentials_file: Option<PathBuf>) -> Self {
         Self { store_option, credentials_file, given: StoreOptions::default(), defaults: target::Options::new() }
     }
@@ -185,7 +185,8 @@ pub(super) async fn cluster(repository: &Repository, wanted: &ClusterArg) -> Res
         [] => Err(no_archive(url)),
         [cluster] => Ok(*cluster),
         _ => {
-            // Show when each was last written, so that the operator can choose without a second command.
+            // Show when each cluster's archive was last written, so that the operator can choose without a second
+            // command.
             let all = catalogues(repository).await?;
             let choices = all.iter().map(|(cluster, read)| {
                 let written = match read {
@@ -232,7 +233,7 @@ pub(super) fn marker_failure(repository: &Repository, error: &MarkerError) -> Fa
     }
 }
 
-/// Maps a chain error to an exit code and message. `what` is put before the error's text.
+/// Maps an error in the manifest chain to an exit code and message. `what` is put before the error's text.
 pub(super) fn catalogue_failure(repository: &Repository, what: &str, error: &CatalogueError) -> Failure {
     let line = format!("{}: {what}{error}", repository.url());
     match error {

@@ -52,7 +52,7 @@ fn text_lines(items: &[Record], prefixes: &[Bytes], descending: bool) -> Vec<Str
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
-/// Prints a level of the key tree, or the result of a search. With a delimiter, `range` is that of a prefix.
+/// Prints a level of the key tree, or the result of a search. With a delimiter, `range` must be a prefix range.
 pub(super) async fn list(
     global: &Global,
     range: &KeyRange,
@@ -165,7 +165,7 @@ impl History {
             }
             left = left.saturating_sub(page.versions.len() as u64);
             match page.next_revision.filter(|_| left > 0).map(Revision::new) {
-                // Another endpoint may serve the next page, and may lag.
+                // Set `min_revision`, because a lagging endpoint may serve the next page.
                 Some(next) => read = ReadOptions { revision: Some(next), min_revision: Some(next), ..read },
                 None => break (page.older, page.compacted_revision),
             }

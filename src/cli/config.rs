@@ -104,7 +104,7 @@ fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Fai
         server.api.validate().map_err(|error| Failure::usage(error.to_string())),
         secret_files,
     ];
-    // The errors of these steps show the paths, and a path that does not exist may be the secret itself.
+    // Skip these checks if a secret file is missing: their errors show its path, which may be the secret itself.
     if has_secret_files {
         results
             .extend([run_server::member_config_with_secrets(config).map(drop), check_data(config, &server, warnings)]);

@@ -128,7 +128,8 @@ impl Global {
         self.connection()?.client_of(self.endpoints()?)
     }
 
-    /// A client of an endpoint that another option names. A context applies only if the endpoint is one of its own.
+    /// A client of the endpoint given in `flag`. The context's credentials apply only if the context lists that
+    /// endpoint.
     pub(super) fn client_at(&self, flag: &str, endpoint: &str) -> Result<Client, Failure> {
         let (connection, endpoints) = (self.connection()?, [endpoint.to_owned()]);
         match &connection.context {

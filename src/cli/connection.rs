@@ -61,7 +61,8 @@ impl Connection {
         self.build(Client::builder().endpoints(endpoints).retry_writes(true))
     }
 
-    /// A client of one endpoint that tries once. A member's advertised URL cannot downgrade credentials to plaintext.
+    /// A client of one endpoint, without retries. Credentials go to a plaintext URL only if the user gave a plaintext
+    /// endpoint.
     pub(super) fn client_once(&self, endpoint: &str) -> Result<Client, Failure> {
         let builder = Client::builder().endpoints([endpoint]).attempts_max(1);
         if self.is_downgrade(endpoint) && matches!(self.credentials(), Ok(Some(_))) {
@@ -161,7 +162,7 @@ impl Connection {
     }
 }
 
-/// Whether a text has the form of a token of a cluster, or of a JWT.
+/// Whether `text` looks like a Quorate token or a JWT.
 fn is_token(text: &str) -> bool {
     text.len() > 60 && !text.contains('/') && (text.starts_with("quorate_") || text.starts_with("eyJ"))
 }

@@ -10,7 +10,7 @@ use crate::config::{KeyFrom, NodeSettings};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};
 
-/// How to give a key.
+/// The advice in errors about a missing encryption key.
 const GIVE_KEY: &str = "give the key with --encryption-key-from or --config";
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ impl EncryptionArg {
         Ok(from.map(|KeyFrom(source)| source))
     }
 
-    /// Unlocks the encrypted files and directories among those that are `read`, and the directory that is `written`.
+    /// Loads the keys for the encrypted paths in `read`, and prepares the encryption of the directory `written`.
     pub(super) fn unlock<'a>(&self, read: &[&Path], written: Option<&'a Path>) -> Result<Encryption<'a>, Failure> {
         // A plaintext snapshot stays readable wherever it was saved.
         let is_encrypted = |path: &&Path| match path.is_file() {

@@ -135,7 +135,7 @@ impl Export {
         self.format.map(Into::into).or_else(named).unwrap_or(Format::Jsonl)
     }
 
-    /// Writes every key that the format can hold. The inner error lists the other keys.
+    /// Writes every key that the format can hold. The inner error lists the keys that were skipped.
     async fn write<W: Write>(&self, global: &Global, out: W) -> Result<(W, Result<(), Failure>), Failure> {
         if self.never_compress || !is_gzip_name(&self.file.to_string_lossy()) {
             return self.write_plain(global, out).await;

@@ -26,7 +26,7 @@ pub(super) fn reload_until(
     notifier: &Notifier,
 ) -> Result<impl Future<Output = ()>, Failure> {
     let mut hangups = listen()?;
-    // Creating the result file shows the systemd unit that this version reports its reloads.
+    // Create the result file now: its presence shows the systemd unit that this version reports reload results.
     notifier.report_reload(&[]);
     Ok(async move {
         let (mut until, mut is_reloading) = (std::pin::pin!(until), false);

@@ -191,7 +191,7 @@ impl Import {
                 note(&format!("keys that are left unchanged ({}): {}", extra.len(), summarize(&extra)));
             }
         }
-        // Following may take days.
+        // Free the copied keys, because following etcd's changes may run for days.
         drop(entries);
         follow(global, &mut source, &client, &prefix).await
     }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_result_is_passed_through_without_a_signal() {
+    async fn an_interruptible_command_returns_its_result_if_no_signal_arrives() {
         assert!(interruptible(async { Ok(()) }).await.is_ok());
         let failed = interruptible(async { Err(Failure::refused("no")) }).await.unwrap_err();
         assert!(format!("{failed:?}").contains("Refused"), "{failed:?}");

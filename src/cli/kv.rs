@@ -133,7 +133,7 @@ pub(super) struct Del {
     #[arg(long, value_name = "KEY", requires = "end")]
     start: Option<OsString>,
     /// End of the range (exclusive)
-    // The conflicts are explicit, because clap ignores a requirement that conflicts with a given argument.
+    // List the conflicts explicitly: clap ignores `requires` if the required argument conflicts with a given one.
     #[arg(long, value_name = "KEY", requires = "start", conflicts_with_all = ["key", "prefix"])]
     end: Option<OsString>,
     /// Only if the key's mod revision is this one (compare-and-swap)

@@ -103,7 +103,7 @@ pub(super) fn whole_seconds(ttl: Span) -> Result<u64, Failure> {
     }
 }
 
-/// Renews a lease until the cluster rejects that, or the lease may have expired.
+/// Renews a lease until the cluster rejects a renewal, or the lease may have expired.
 async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
     let mut expires_at = None;
     loop {

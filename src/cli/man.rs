@@ -108,7 +108,7 @@ fn environment(roff: &mut Roff, command: &Command) {
     }
 }
 
-/// The text after the help. Its indented lines are commands, which must not be filled.
+/// Renders the examples that follow the help. Indented lines are commands, which troff must not reflow.
 fn examples(roff: &mut Roff, command: &Command) {
     let Some(text) = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string) else {
         return;

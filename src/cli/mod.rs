@@ -227,8 +227,8 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
     done.map(|()| ExitCode::SUCCESS)
 }
 
-/// Sets the umask and SIGHUP handling for the commands that need them. `lock` and `elect` must pass theirs on
-/// unchanged.
+/// Sets the umask and SIGHUP handling for the commands that need them. `lock` and `elect` leave both unchanged, because
+/// their child inherits them.
 fn prepare_process(command: &Command) -> Result<(), Failure> {
     let serves = matches!(command, Command::Serve(_) | Command::Dev(_));
     let creates_node = matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_));

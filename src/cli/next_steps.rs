@@ -1,4 +1,4 @@
-//! The commands that follow `recover` and `restore`, filled in.
+//! The commands that the operator runs after `recover` or `restore`, with the new cluster's values filled in.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Warns on standard error, so that it shows with JSON output too.
+/// Warns if the new revision is ahead of this machine's clock. Uses standard error, so it shows with JSON output too.
 pub(super) fn warn_of_clock(created: &NewCluster) {
     if created.made.as_ref().is_some_and(|made| made.revision > Revision::at_time(clock::wall())) {
         note(
@@ -30,7 +30,7 @@ pub(super) fn warn_of_clock(created: &NewCluster) {
 pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String]) -> String {
     let absolute = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let (member, dir) = (&created.founder.member, quoted(absolute.display().to_string().trim_end_matches('/')));
-    // After an interrupted attempt, only the name is known.
+    // After an interrupted attempt the member's address is unknown, so print a placeholder.
     let (name, address) =
         (&member.name, quoted(if member.peer_addr.is_empty() { "HOST:PORT" } else { &member.peer_addr }));
     let endpoint = match member.client_url.as_str() {

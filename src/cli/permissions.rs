@@ -12,7 +12,7 @@ use rustix::fs::Mode;
 /// The folders of a data directory that hold keys and values.
 const DATA_FOLDERS: [&str; 3] = ["log", "state", "snapshots"];
 
-/// The same for numbered folders with earlier data.
+/// The name prefixes of the numbered folders that hold earlier copies of the data.
 const DATA_FOLDER_PREFIXES: [&str; 2] = ["before-recovery-", "damaged-"];
 
 /// Gives files that this process creates mode 0600, and directories 0700. sled, raft-log and object_store take no mode.

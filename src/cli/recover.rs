@@ -331,7 +331,7 @@ mod tests {
     use crate::types::WallTime;
 
     #[test]
-    fn only_the_cluster_id_confirms() {
+    fn recovery_is_confirmed_only_by_typing_the_cluster_id() {
         let answer = |text: &str| confirmed(ClusterId::new(42), &mut text.as_bytes());
         assert!(answer("42\n").is_ok() && answer(" 42 \r\n").is_ok());
         for other in ["", "\n", "y\n", "yes\n", "4\n", "421\n", "43\n42\n"] {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_aligned_and_members_are_named() {
+    fn the_recovery_report_aligns_its_fields_and_lists_members_by_name() {
         let member = json!({ "id": 2, "name": "n2", "role": "voter", "peer_addr": "h2:7481" });
         let fields = [("id", json!(1)), ("last_write_at", Value::Null), ("cut_off", json!([member]))];
         let lines = "id:             1\nlast_write_at:  -\ncut_off:        n2 (id 2, voter, h2:7481)\n";

@@ -270,14 +270,14 @@ impl Restore {
         Ok(NewNode { data_dir: data_dir.clone(), member })
     }
 
-    /// Raises the plan's highest archived revision to that of the whole repository. Other clusters in it are usually
-    /// successors of this one, with the same clients.
+    /// Raises the plan's highest archived revision to the highest of any cluster in the repository. The other clusters
+    /// are usually successors of this one, so the same clients have seen their revisions.
     async fn include_other_clusters(&self, repository: &Repository, plan: &mut Plan) -> Result<(), Failure> {
         for cluster in archive::clusters(repository).await?.into_iter().filter(|cluster| *cluster != plan.cluster) {
             let name = cluster_name(cluster);
             let highest = match archive::read(repository, cluster).await {
                 Ok(catalogue) => plan::revision_max_of(&catalogue),
-                // Another cluster's archive must not prevent this restore.
+                // An unreadable archive of another cluster must not prevent this restore.
                 Err(error) => {
                     failure::note(&format!("the revisions of cluster {name} are not considered: {error}"));
                     continue;
@@ -332,7 +332,7 @@ impl Restore {
         let state = plan.full.state.map(|state| state.revision);
         let revision = match self.raise(plan) {
             RevisionBump::To(revision) => json!(revision.get()),
-            // The base of the bump is known only after the replay.
+            // The bump is added to a revision that is known only after the log is replayed.
             RevisionBump::By(_) => Value::Null,
         };
         let windows = plan::windows(catalogue);

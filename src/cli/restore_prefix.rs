@@ -71,7 +71,7 @@ impl PrefixArgs {
         let prefix = prefix.map_err(|error| Failure::usage(error.to_string()))?;
         let into = self.into.unwrap_or_default();
         let writer = Writer::new(global.client_at("--into", &into)?);
-        // Before the download, so that a wrong URL or a missing permission is reported at once.
+        // Contact the cluster before the download, so that a wrong URL or a missing permission is reported at once.
         writer.count(&prefix).await?;
 
         let folder = scratch(self.scratch.as_ref())?;
@@ -128,7 +128,8 @@ impl PrefixArgs {
     }
 }
 
-/// Rebuilds the archived state in a folder, with the longer plan if the first one falls short.
+/// Rebuilds the archived state in `folder`. If `plan` ends before the target revision, retries with `longer`, which
+/// replays more of the log.
 async fn build_state(
     repository: &Repository,
     (plan, longer): (&Plan, Option<Plan>),

@@ -70,7 +70,7 @@ async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), F
     let opening = notifier.watch_runtime();
     let signals = hangup::reload_until(signal()?, notifier)?;
     let mut member = member_config_with_secrets(&config)?;
-    // Before the data is opened, which may take longer than a liveness probe waits.
+    // Start the probe listener first: opening the data may take longer than a liveness probe waits.
     let probes = match &config.probe_listen {
         Some(address) => Some(Server::listen_for_probes(&address.to_string()).await.map_err(|error| failure(&error))?),
         None => None,
@@ -225,7 +225,7 @@ async fn run_server(
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
         server.node().serve_admin_recovery(data_dir);
-        // Without waiting for a quorum: the other members may be started only after this one is ready.
+        // Report readiness without a quorum: the other members may be started only after this one is ready.
         notifier.send(Event::Ready);
         while let Err(reason) = server.node().ready(clock::now() + READY_PROBE).await {
             tracing::debug!(reason, "not ready yet");

@@ -18,7 +18,7 @@ pub(super) fn require(flag: &str, path: Option<&Path>) -> Result<(), Failure> {
     }
 }
 
-/// The same for the key for encryption at rest, if it comes from a file.
+/// Like `require`, for the encryption-at-rest key if it comes from a file.
 pub(super) fn require_key(source: Option<&KeySource>) -> Result<(), Failure> {
     match source {
         Some(KeySource::File(path)) => require("--encryption-key-from", Some(path)),

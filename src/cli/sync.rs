@@ -326,7 +326,7 @@ impl Rejoin {
                 "--save can't be standard output, because the file is read again; give a file name",
             ));
         }
-        // The file of an earlier attempt may be the only copy of those keys.
+        // Never overwrite the file: if an earlier attempt saved it, it may hold the only copy of the replaced keys.
         if self.save.exists() {
             return Err(Failure::usage(format!("{} already exists; choose another file name", self.save.display())));
         }
@@ -343,7 +343,7 @@ impl Rejoin {
                 "all previous local keys are saved in {saved}; 'quorate sync list' shows the mirror's progress"
             ))
         };
-        // The nodes compare: only they have the credentials for the other cluster.
+        // The nodes run the comparison, because only they have the credentials for the other cluster.
         note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
         let sync = wait_until_following(global, &self.name).await.map_err(with_hint)?;
         let kept = keep_differing(&client, &self.save).await.map_err(|error| with_hint(error.into()))?;
@@ -410,7 +410,7 @@ pub(super) async fn known_to_leader(global: &Global) -> Result<SyncsReply, Failu
 
 async fn known_to_leader_through(global: &Global, client: &Client) -> Result<SyncsReply, Failure> {
     let reply = client.syncs().await?.value;
-    // The leader may know why a feed is paused.
+    // Ask the leader only if a detail is missing: the source's revision, or the reason why a feed is paused.
     let is_complete = |sync: &SyncInfo| match sync.state {
         SyncState::Paused => sync.sink.is_none() || sync.trouble.is_some(),
         _ => sync.source_revision.is_some(),

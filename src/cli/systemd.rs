@@ -90,7 +90,7 @@ impl Notifier {
         let heartbeat = Arc::new(AtomicBool::new(true));
         let is_alive = {
             let heartbeat = Arc::clone(&heartbeat);
-            // A few small files are written by the runtime's own threads. A restart does not help a slow disk.
+            // Disk waits count as alive: runtime threads write a few small files, and a restart won't fix a slow disk.
             move || heartbeat.swap(false, Ordering::Relaxed) || is_waiting_for_disk()
         };
         let sender =
@@ -246,7 +246,7 @@ impl Sender {
                 self.send(&[NotifyState::Reloading].into_iter().chain(time).collect::<Vec<_>>());
                 self.phase = Phase::Reloading;
             }
-            // A reload during the start must not end it with `READY=1`.
+            // Ignore these events in other phases. For example, a reload during start-up must not send `READY=1`.
             (Event::Ready | Event::Reloading | Event::Reloaded, _) => {}
             (Event::Stopping, _) => {
                 self.send(&[NotifyState::Stopping, NotifyState::Status("Stopping")]);
@@ -268,7 +268,7 @@ impl Sender {
             tracing::warn!(%error, socket = ?self.address, "can't notify the service manager; check NOTIFY_SOCKET");
         }
         self.has_failed = result.is_err();
-        // Otherwise each event that is queued for a manager that reads nothing would delay the exit.
+        // Stop blocking after a failure. If systemd reads nothing, each queued event would otherwise delay the exit.
         let _ = self.socket.set_nonblocking(self.has_failed);
         result.is_ok()
     }

@@ -25,7 +25,7 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the command waits for a member that has stopped answering.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How long it waits for the other members' verdict on a replica that differs.
+/// How long the command waits for the other members' verdict on a replica that differs.
 const VERDICT_TIME: Duration = Duration::from_secs(3);
 
 /// Verify that all replicas are equal, and that their data on disk is intact
@@ -162,7 +162,8 @@ fn print_report(out: &mut Output, name: &str, report: &DifferenceInfo) -> Result
     report.repaired_unix_ms.iter().try_for_each(|at| out.line(&format!("  repaired {}", ago(*at))))
 }
 
-/// The exit code. `before` is the status from before the request; without a request, only the present state counts.
+/// Decides the exit code. `before` is the status before the scrub was requested. It is `None` with `--status`, where
+/// only the current state counts.
 fn conclude(reply: &VerifyReply, before: Option<&VerifyReply>) -> Result<(), Failure> {
     let (mut corrupt, mut unchecked) = (Vec::new(), Vec::new());
     for member in &reply.members {
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_scrub_after_the_request_counts_as_success() {
+    fn verify_succeeds_only_if_a_new_scrub_finished_after_it_was_requested() {
         let before = status(ReplicaState::Ok, Some((1, ScrubResult::Ok)), None);
         assert_eq!(exit(&status(ReplicaState::Ok, Some((2, ScrubResult::Ok)), None), Some(&before)), None);
         assert_eq!(exit(&before, Some(&before)), Some(Exit::Unavailable));

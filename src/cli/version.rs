@@ -16,7 +16,7 @@ pub(super) fn of_this_program() -> &'static str {
     &TEXT
 }
 
-/// The program that a node runs.
+/// The Quorate build that a node runs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Program {
     /// The version, with the commit where it is known.
@@ -27,13 +27,13 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn of(status: &StatusReply) -> Self {
-        // The first release reports no format.
+        // The first release reports no format level.
         let newest = status.format.as_ref().map_or(Level::FIRST.get(), |format| format.newest);
         Self { version: status.version.clone(), newest_level: Some(newest) }
     }
 }
 
-/// One phrase for each program, with the names of the nodes that run it.
+/// One phrase for each build, with the names of the nodes that run it.
 pub(super) fn by_program(nodes: &[(String, Program)]) -> Vec<String> {
     let mut names: BTreeMap<&Program, Vec<&str>> = BTreeMap::new();
     for (name, program) in nodes {

@@ -27,7 +27,7 @@ pub(super) fn of_arguments(definition: &Command, matches: &ArgMatches) -> Vec<St
     {
         warnings.extend(of_arguments(definition, matches));
     }
-    // Global options are seen at every level.
+    // Global options appear at every subcommand level, so remove duplicate warnings.
     warnings.sort();
     warnings.dedup();
     warnings

@@ -38,8 +38,8 @@ fn parameter(name: &str, value: impl AsRef<[u8]>) -> String {
 }
 
 impl Client {
-    /// One page of a level of the key tree: the keys under `prefix` that have no `delimiter` after it, and the prefixes of
-    /// the others. `cursor` is the `next_cursor` of the page before.
+    /// One page of a level of the key tree: the keys under `prefix` that have no `delimiter` after it, and the prefixes
+    /// of the others. `cursor` is the `next_cursor` of the previous page.
     ///
     /// # Errors
     /// As [`Self::list_page`].

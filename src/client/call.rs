@@ -78,7 +78,8 @@ pub(super) struct Call {
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: Bytes,
     pub(super) timeout: Option<Duration>,
-    /// How long a node may work on the request. If this exceeds the timeout, the timeout only limits reaching a node.
+    /// How long a node may work on the request. If this exceeds the call's timeout, that timeout only limits the time
+    /// to reach a node.
     pub(super) work_timeout: Duration,
     /// Whether `key_not_found` is a normal result instead of an error.
     pub(super) may_be_absent: bool,
@@ -86,7 +87,7 @@ pub(super) struct Call {
     pub(super) takes_idempotency_key: bool,
     /// Whether a conflict (409) fails the call at once, even if it is retryable.
     pub(super) fails_on_conflict: bool,
-    /// Whether every endpoint is tried briefly before any is waited for. Only for calls that can be repeated.
+    /// Whether the first round gives each endpoint only a short timeout. Only for calls that are safe to repeat.
     pub(super) is_urgent: bool,
 }
 
@@ -157,8 +158,8 @@ impl AttemptError {
     }
 }
 
-/// Whether this rejection of a write with an idempotency key is the outcome of all its attempts. A failed precondition
-/// or a missing key is, because the cluster stores such responses.
+/// Whether this rejection proves that no earlier attempt with the same idempotency key was applied. That holds for a
+/// failed precondition or a missing key, because the cluster stores those responses.
 fn is_final_outcome(problem: &Problem) -> bool {
     matches!(problem.code, Code::PreconditionFailed | Code::KeyNotFound)
 }
@@ -281,12 +282,13 @@ impl Client {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
             let name = HeaderValue::try_from(name).map_err(|error| Error::Usage(error.to_string()))?;
             let with_key = Call { effect: Effect::Once, ..call.clone() };
-            // An ordinary write, such as one from the command line, must not raise the format level, which would
-            // prevent a downgrade.
+            // `keep-level` stops the idempotency key from raising the cluster's format level, which would prevent a
+            // downgrade.
             let with_key =
                 with_key.header(IDEMPOTENCY_KEY, name).header(PREFER, HeaderValue::from_static("keep-level"));
             match self.retry_loop(&with_key, collect).await {
-                // Nothing was applied, or the error would be `OutcomeUnknown`. It is safe to retry without the key.
+                // Nothing was applied, or the error would be `OutcomeUnknown`. It is safe to retry without the
+                // idempotency key.
                 Err(CallError { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
                     self.inner.retry_writes.store(false, Ordering::Relaxed);
                 }
@@ -324,7 +326,8 @@ impl Client {
             if rejections == endpoints.len() && unknown.is_none() {
                 return Err(unauthenticated(format!("{endpoint}: {failure}")).into());
             }
-            // New credentials may be another user's, whose idempotency key would not find an earlier attempt.
+            // Don't renew credentials after an unknown outcome. Idempotency keys are per user, so a retry as another
+            // user could apply the write twice.
             let may_renew = unknown.is_none() && failure.is_unauthenticated() && attempts < ATTEMPTS_MAX;
             if may_renew
                 && let Some(renewed) = Box::pin(self.renew_authorization(call, authorization.as_ref(), end)).await
@@ -360,7 +363,7 @@ impl Client {
             // Back off only after a whole round over the endpoints: the failure is probably that of a single node.
             let round_is_over = (attempts as usize).is_multiple_of(endpoints.len());
             let wait = if round_is_over { waits.next().unwrap_or(BACKOFF_MAX).max(pause) } else { Duration::ZERO };
-            // A node that responds says more about the cluster than another that is down.
+            // Prefer to report the error of a node that responded over that of a node that is down.
             let is_better = |(other, known): &(&str, AttemptError)| *other != endpoint && known.rank() > failure.rank();
             let best = reported.take().filter(is_better).unwrap_or((endpoint, failure));
             let (endpoint, failure) = reported.insert(best);

@@ -105,7 +105,7 @@ impl Credentials {
         self.was_accepted.store(true, Ordering::Relaxed);
     }
 
-    /// A header that differs from the rejected one, if the file has one.
+    /// Rereads the credentials file, and returns the new header if it differs from `rejected`.
     ///
     /// Credentials that worked before have probably expired, and their renewal may be late, so this waits for it until
     /// `deadline`. Credentials that never worked are reported at once.
@@ -124,7 +124,7 @@ impl Credentials {
     }
 
     async fn reread(&self) -> HeaderValue {
-        // Set first, so that concurrent calls don't read the file too.
+        // Update the read time first, so that concurrent calls don't read the file too.
         self.cached.lock().1 = clock::now();
         let source = self.source.clone();
         let reading = host::blocking(move || {
@@ -155,7 +155,7 @@ impl Client {
         rejected: Option<&HeaderValue>,
         end: Instant,
     ) -> Option<HeaderValue> {
-        // The 401 of a sign-in is about the password in its body.
+        // A 401 from the sign-in route rejects the password in the body, so a new header would not help.
         let credentials = self.inner.credentials.as_ref().filter(|_| call.target != SIGN_IN)?;
         let reserved = RETRY_TIME.min(call.timeout.unwrap_or(self.inner.timeout) / 2);
         let deadline = end.checked_sub(reserved)?.min(clock::now() + self.inner.timeout);

@@ -9,7 +9,8 @@ use super::{Client, Error};
 use crate::clock;
 
 impl Client {
-    /// The body of `GET target`, within the timeout. `admit` gets the length of each piece, and can end the call with a reason.
+    /// The body of `GET target`, within the timeout. `admit` gets the length of each chunk, and can end the call with a
+    /// reason.
     pub(crate) async fn document(
         &self,
         target: &str,

@@ -57,7 +57,7 @@ impl Endpoints {
         self.preferred.store(index % self.urls.len(), Ordering::Relaxed);
     }
 
-    /// Calls go to the next endpoint first, if they went to the one that served `url`.
+    /// If `url` belongs to the preferred endpoint, makes later calls start at the next endpoint.
     pub(super) fn avoid(&self, url: &str) {
         let index = self.preferred();
         if url.strip_prefix(self.at(index)).is_some_and(|path| path.starts_with('/')) {

@@ -75,7 +75,7 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    /// One page of the keys of a range; `cursor` is the `next_cursor` of the page before.
+    /// One page of the keys of a range; `cursor` is the `next_cursor` of the previous page.
     ///
     /// # Errors
     /// [`Error`]; `revision_compacted` if the revision of the first page is gone meanwhile.
@@ -176,7 +176,7 @@ pub(super) fn path_below(base: &str, key: &Key) -> Result<String, Error> {
         // URL normalization removes `.` and `..` from a path, even if they are percent-encoded.
         return Err(Error::Usage(format!("the key '{key}' can't be used in a URL; use a transaction")));
     }
-    // It also removes them between slashes, so encode the slashes to make the key a single segment.
+    // URL normalization also removes `.` and `..` between slashes. Encode the slashes to prevent that.
     let set = if bytes.split(|byte| *byte == b'/').any(is_dots) { SEGMENT } else { PATH };
     Ok(format!("{base}{}", percent_encode(bytes, set)))
 }
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_escaped_so_that_no_url_rule_changes_them() {
+    fn keys_are_escaped_so_that_url_normalization_does_not_change_them() {
         let path = |key: &'static [u8]| path_of(&Key::new(key).unwrap()).unwrap();
         assert_eq!(path(b"config/app.json"), "/v1/kv/config/app.json");
         assert_eq!(path(b"a b?c#d%\xFF"), "/v1/kv/a%20b%3Fc%23d%25%FF");

@@ -148,7 +148,8 @@ impl Client {
         wait_seconds: u64,
     ) -> Result<Response<LockReply>, Error> {
         let target = format!("{base_path}{}", percent_encode(name.as_ref(), SEGMENT));
-        // The request is idempotent, so it is retried like a read. An attempt may get only half of the timeout.
+        // The request is idempotent, so it is retried like a read. A read attempt may get only half of the timeout, so
+        // double the timeout.
         let timeout = 2 * (Duration::from_secs(wait_seconds) + RESPONSE_TIME);
         let call = Call::read(Method::POST, target).timeout(Some(timeout)).fails_on_conflict();
         self.call(json(call, request)?).await?.json()

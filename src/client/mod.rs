@@ -108,7 +108,7 @@ struct ClientState {
     endpoints: Endpoints,
     timeout: Duration,
     attempts_max: u32,
-    /// Whether writes get idempotency keys.
+    /// Whether writes get idempotency keys, which makes them safe to retry.
     retry_writes: AtomicBool,
     credentials: Option<Credentials>,
 }

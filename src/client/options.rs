@@ -12,7 +12,7 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// Proven to be no older than this.
+    /// The data is guaranteed to be no older than `max_staleness`.
     Bounded {
         /// The maximum age of the data.
         max_staleness: Duration,
@@ -37,7 +37,7 @@ pub struct ReadOptions {
 /// The condition of a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Precondition {
-    /// Always.
+    /// Write unconditionally.
     #[default]
     None,
     /// Only if the key was last changed by this revision.

@@ -1,4 +1,4 @@
-//! The client call for the members' series of the last hour, and the round-trip times between them.
+//! The client call for the members' metric time series of the last hour, and the round-trip times between members.
 
 use std::time::Duration;
 

@@ -113,7 +113,7 @@ impl Client {
 
     /// A linearizable read that needs no permission and reads no key. Returns the revision.
     pub(crate) async fn read_barrier(&self) -> Result<Revision, Error> {
-        // Earlier releases refuse a larger id.
+        // List the leases after the largest id that earlier releases accept. Only the response's revision is used.
         let target = format!("/v1/leases?after={JSON_INTEGER_MAX}&limit=1");
         Ok(self.call(Call::read(Method::GET, target)).await?.json::<LeasesReply>()?.revision)
     }
@@ -130,7 +130,7 @@ impl Client {
     pub(crate) async fn lease_ttl(&self, lease: LeaseId, key: &Key) -> Result<u64, Error> {
         let target = format!("/v1/leases/{lease}?key={}", percent_encode(key.as_ref(), SEGMENT));
         match self.call(Call::read(Method::GET, target)).await {
-            // An earlier release does not know the parameter.
+            // Earlier releases reject the `key` parameter, so ask again without it.
             Err(error) if error.code() == Some(Code::BadRequest) => Ok(self.lease(lease).await?.value.ttl_seconds),
             reply => Ok(reply?.json::<LeaseReply>()?.value.ttl_seconds),
         }

@@ -66,7 +66,7 @@ async fn a_rejected_client_certificate_is_a_refusal_with_its_cause() {
 }
 
 #[tokio::test]
-async fn the_next_endpoint_is_tried_and_a_connection_that_breaks_there_leaves_the_outcome_unknown() {
+async fn after_a_certificate_rejection_a_disconnect_at_the_next_endpoint_is_an_unknown_outcome() {
     let (folder, ca) = (tempfile::tempdir().unwrap(), new_ca("prod"));
     let rejecting = serve(folder.path(), &ca, &new_ca("other")).await;
     let accepting = serve(folder.path(), &ca, &ca).await;

@@ -66,7 +66,8 @@ impl Client {
         if self.inner.credentials.is_none() {
             return self.call(as_administrator).await?.json();
         }
-        // This client's token may be the setup secret, which is required before the change and rejected after it.
+        // This client's token may be the setup secret, which is valid only until authentication is enabled. So after an
+        // unknown outcome, retry with the new administrator's token.
         let deadline = clock::now() + self.inner.timeout;
         match self.call(call).await {
             Err(unknown @ Error::OutcomeUnknown { .. }) if clock::now() < deadline => {

@@ -67,7 +67,7 @@ struct WatchState {
     is_first: bool,
     /// The progress notifications since the last message that the caller got.
     skipped: u32,
-    /// How many members in a row were left because they had no leader.
+    /// How many members in a row the watch has disconnected from because they had no leader.
     leaderless_members: usize,
     /// Whether a connection timed out, and no later one has delivered more than its first message.
     was_silent: bool,
@@ -176,7 +176,7 @@ impl WatchState {
 
     /// Acts on a message, and returns whether the caller gets it.
     fn receive(&mut self, message: &WatchMessage) -> bool {
-        // A member without a leader may still have changes to deliver after its first message.
+        // Never disconnect on the first message: a member without a leader may still have changes to deliver.
         let is_first = std::mem::take(&mut self.is_first);
         self.was_silent &= is_first;
         match message {

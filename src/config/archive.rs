@@ -55,8 +55,8 @@ fn offsite(settings: &NodeSettings, targets: &[TargetSettings]) -> Result<Offsit
     Ok(OffsiteRule { min_copies, prefixes })
 }
 
-/// The prefixes that an entry with a `*` or a leading `/` may mean. All of them count: it is safer to make too many
-/// writes wait than too few.
+/// The key prefixes that a configured off-site prefix may mean: the part before any `*`, with and without a leading
+/// `/`. Both apply, because it is safer to make too many writes wait for the archive than too few.
 fn intended_prefixes(text: &str) -> impl Iterator<Item = Bytes> {
     let prefix = text.split('*').next().unwrap_or_default();
     [Some(prefix), prefix.strip_prefix('/')]

@@ -122,7 +122,7 @@ pub(crate) struct BackupBlock {
     pub credentials_env: Option<BTreeMap<String, String>>,
     /// The bandwidth limit.
     pub bandwidth: Option<Rate>,
-    /// Whether it counts for `durability=offsite`.
+    /// Whether this target counts for `durability=offsite`.
     pub durable: Option<bool>,
     /// The cron schedule for verification.
     pub verify: Option<String>,
@@ -245,7 +245,7 @@ fn drill(block: &BackupBlock, encrypted: bool) -> Result<Option<Schedule>, Strin
 /// When references to credentials are resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lookup {
-    /// Now, so that a missing one is reported at start-up.
+    /// Now, so that a missing credential is reported at start-up.
     Now,
     /// When the store is set up.
     Later,

@@ -12,7 +12,8 @@ use crate::backup::settings::TargetSettings;
 use crate::node::DeclarationParser;
 use crate::types::redact_urls;
 
-/// Store options that hold no secret and name no host or file. All three lists omit the cloud prefix.
+/// Store options that hold no secret and name no host or file. These three option lists omit the provider prefix, such
+/// as `aws_`.
 const OPTIONS_OPEN: [&str; 15] = [
     "allow_http",
     "checksum_algorithm",

@@ -55,7 +55,7 @@ impl ResolvedConfig {
         let key = self.encryption_key.as_ref().map(|source| match source {
             KeySource::File(file) => path(file),
             KeySource::Variable(name) => format!("env:{name}").into(),
-            // The line may hold a token, or the key itself.
+            // The command line may contain a token, or the encryption key itself.
             KeySource::Command(_) => format!("command:{MASK}").into(),
         });
         let rules = self.audit.rules.iter().map(|rule| format!("{}:{}", rule.right, rule.prefix.escape_ascii()));
@@ -136,7 +136,7 @@ fn sync(sync: &SyncSettings) -> Value {
 }
 
 fn backup(target: &TargetSettings) -> Value {
-    // These include what `credentials_file` and `credentials_env` hold.
+    // The options include the secrets from `credentials_file` and `credentials_env`, so mask their values.
     let options: BTreeMap<_, _> = target.options.iter().map(|(key, value)| (key, store_option(key, value))).collect();
     let maintenance = &target.care;
     let keep = maintenance.keep.as_ref().map(|keep| {
@@ -213,7 +213,7 @@ mod tests {
         json!(ResolvedConfig::resolve(settings).unwrap().effective_settings())
     }
 
-    /// The keys that the parser offers in place of an unknown one.
+    /// The valid keys after the TOML text `before`, taken from the parser's error for an unknown key.
     fn known_keys(before: &str) -> BTreeSet<String> {
         let error = NodeSettings::from_toml(&format!("{before}unknown = 1"), Path::new("test.toml")).unwrap_err();
         error.to_string().split('`').skip(3).step_by(2).map(str::to_owned).collect()

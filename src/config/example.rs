@@ -21,7 +21,7 @@ const HEADER: &str = "\
 # override this file. A change takes effect when the node is restarted.
 ";
 
-/// The settings that are TOML tables. They come last, because a table extends to the next one.
+/// The settings that are TOML tables. They come last, because every key after a table header belongs to that table.
 const BLOCKS: [(&str, &str); 2] = [("sync", SYNC_BLOCKS), ("backup", BACKUP_BLOCK)];
 
 const SYNC_BLOCKS: &str = r#"# A mirror of another cluster; docs/operate/syncs.md has all keys
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_blocks_are_accepted_when_they_are_uncommented() {
+    fn the_example_sync_and_backup_blocks_are_valid_when_uncommented() {
         let settings = parse(&[uncommented(SYNC_BLOCKS), uncommented(BACKUP_BLOCK)].concat().join("\n")).unwrap();
         assert_eq!((settings.sync.unwrap().len(), settings.backup.unwrap().len()), (2, 1));
     }

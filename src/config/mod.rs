@@ -58,7 +58,7 @@ pub const RTT_DEFAULT: Duration = Duration::from_millis(10);
 /// The least round-trip time that can be set.
 const RTT_MIN: Duration = Duration::from_millis(1);
 
-/// The greatest round-trip time that can be set: the greatest for which there are timers.
+/// The greatest round-trip time that can be set. Raft's timers are not defined for a greater one.
 pub const RTT_MAX: Duration = crate::raft::RTT_MAX;
 
 /// The most nodes `dev` runs in one process.
@@ -76,7 +76,7 @@ const SNAPSHOT_LOG_BYTES_MIN: Size = Size(64 * 1024);
 /// The default rate limit for sending snapshots: about half of a gigabit link.
 const CATCHUP_LIMIT_DEFAULT: Rate = Rate(Size::mib(50));
 
-/// The lowest limit: one snapshot chunk of the minimum size per second.
+/// The lowest rate limit for sending snapshots: one snapshot chunk of the minimum size per second.
 const CATCHUP_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
 
 /// How many log files make up `snapshot_log_bytes`.
@@ -165,9 +165,9 @@ pub(crate) struct ResolvedConfig {
     pub peer_addr: HostPort,
     /// The address of the probe listener, if there is one.
     pub probe_listen: Option<HostPort>,
-    /// The URL under which clients reach it.
+    /// The URL under which clients reach this node.
     pub advertise_client_url: BaseUrl,
-    /// Where members reach it; the same as its entry in `initial_cluster` during bootstrap.
+    /// Where members reach this node; the same as its entry in `initial_cluster` during bootstrap.
     pub advertise_peer_addr: HostPort,
     /// The advertised addresses and zone that were configured explicitly.
     pub advertised: AdvertisedLocation,
@@ -175,13 +175,13 @@ pub(crate) struct ResolvedConfig {
     pub zone: String,
     /// The initial members; this node is one of them if it bootstraps the cluster.
     pub initial_cluster: Option<InitialCluster>,
-    /// Members of the cluster it joins, if its directory has no identity. Then it does not bootstrap.
+    /// The members to contact for joining a cluster, if the data directory has no identity. Disables bootstrap.
     pub join: Option<Addresses>,
-    /// Whether it joins without a vote.
+    /// Whether this node joins as a learner.
     pub learner: bool,
-    /// The member that it replaces when it joins.
+    /// The member that this node replaces when it joins.
     pub replaces: Option<Name>,
-    /// Whether it rejoins as a new member if its data is corrupt or missing.
+    /// Whether this node rejoins as a new member if its data is corrupt or missing.
     pub rejoins: bool,
     /// The leader removes a member that has been silent for this long; `None`: never.
     pub remove_silent_after: Option<Duration>,
@@ -191,15 +191,15 @@ pub(crate) struct ResolvedConfig {
     pub rtt: Duration,
     /// Whether the leader serves linearizable reads under a lease.
     pub read_leases: bool,
-    /// Its certificates, if it speaks TLS.
+    /// The certificate files, if TLS is enabled.
     pub tls: Option<TlsFiles>,
-    /// Whether it also accepts plaintext connections.
+    /// Whether the node also accepts plaintext connections while TLS is enabled.
     pub tls_is_optional: bool,
     /// JWT authentication, if it is enabled.
     pub jwt: Option<JwtSettings>,
     /// The file with the secret that admin requests need while authentication is disabled.
     pub setup_secret_file: Option<PathBuf>,
-    /// Where the key comes from, if its directory is encrypted.
+    /// The source of the encryption key, if the data directory is encrypted.
     pub encryption_key: Option<KeySource>,
     /// The origins of the console, other than the node's own.
     pub console_origins: Vec<BaseUrl>,
@@ -219,7 +219,7 @@ pub(crate) struct ResolvedConfig {
     pub verify: VerifyConfig,
     /// How much history automatic compaction keeps.
     pub history: History,
-    /// Syncs that it declares to the cluster.
+    /// The mirrors and feeds that this node's configuration declares.
     pub syncs: Vec<SyncSettings>,
     /// The directory with the files that syncs refer to; by default in the data directory.
     pub sync_files: Option<PathBuf>,
@@ -382,10 +382,10 @@ fn jwt(settings: &NodeSettings) -> Result<Option<JwtSettings>, ConfigError> {
     }
 }
 
-/// Below this, a restart could get a member removed.
+/// The lower bound of `remove_silent_after`. With less, a mere restart could get a member removed.
 const REMOVE_SILENT_AFTER_MIN: Duration = Duration::from_secs(60);
 
-/// A longer delay would have no practical use.
+/// The upper bound of `remove_silent_after`. A longer delay would have no practical use.
 const REMOVE_SILENT_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<Duration>, ConfigError> {

@@ -432,7 +432,7 @@ impl NodeSettings {
         if size > FILE_BYTES_MAX {
             return Err(unreadable(format!("it has {size} bytes; the maximum is {FILE_BYTES_MAX}")));
         }
-        // A pipe or a device reports no size.
+        // Limit the read itself, because a pipe or a device reports no size.
         let mut bytes = Vec::new();
         let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
         if read.map_err(|error| unreadable(error.to_string()))? as u64 > FILE_BYTES_MAX {

@@ -228,7 +228,7 @@ fn invalid_settings_are_rejected_with_a_remedy() {
 }
 
 #[test]
-fn history_is_a_nonzero_age_size_or_count() {
+fn history_retention_is_a_nonzero_age_size_or_revision_count() {
     assert_eq!(resolve("").unwrap().history, History::Share);
     for (value, kept) in [
         ("'all'", History::All),

@@ -165,7 +165,7 @@ impl FromStr for Size {
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Exact for whole units, because it must read back as the same number.
+        // Use a unit only if it divides the size exactly, because the text must parse back to the same number.
         let unit = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")]
             .into_iter()
             .find(|(unit, _)| self.0 >= *unit && self.0.is_multiple_of(*unit));
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn history_accepts_every_spelling_that_is_not_ambiguous() {
+    fn history_retention_accepts_only_unambiguous_units() {
         for (text, history) in [
             ("10G", History::Bytes(10_000_000_000)),
             ("10Gi", History::Bytes(10 << 30)),

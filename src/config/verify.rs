@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_out_of_bounds_names_its_flag_and_the_way_to_turn_it_off() {
+    fn the_error_for_an_out_of_range_setting_names_its_flag_and_how_to_disable_the_check() {
         let error = resolved("scrub_interval = '0s'").unwrap_err();
         assert!(error.contains("--scrub-interval is 0s") && error.contains("'off'"), "{error}");
         assert!(resolved("scrub_limit = '1KiB/s'").unwrap_err().contains("--scrub-limit is"));

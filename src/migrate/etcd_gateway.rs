@@ -24,7 +24,7 @@ use crate::types::redact_url;
 /// Keys per page. By default, each of etcd's values can have 1.5 MiB.
 const PAGE_KEYS: u64 = 200;
 
-/// To etcd, this is the first key at the start of a range, and no limit at its end.
+/// etcd's `\0`: the start of the key space as `key`, and no upper bound as `range_end`.
 const OPEN: &[u8] = &[0];
 
 /// The timeout for a response, and for each further chunk of it.
@@ -100,7 +100,7 @@ pub struct EtcdChanges {
     /// All changes up to this revision have been returned.
     pub given: u64,
     response: Option<(reqwest::Response, BytesMut)>,
-    /// The keys that the latest changes delete only because they got a lease.
+    /// The keys that the latest changes report as deleted only because a lease was attached to them.
     pub(super) newly_leased: Vec<Bytes>,
 }
 
@@ -193,7 +193,7 @@ fn bytes(text: &str) -> Result<Bytes, Error> {
 
 impl KeyValue {
     fn is_leased(&self) -> Result<bool, Error> {
-        // A client can choose a negative id.
+        // An etcd client can choose a negative lease id.
         Ok(number(self.lease.strip_prefix('-').unwrap_or(&self.lease))? != 0)
     }
 
@@ -305,7 +305,7 @@ impl Etcd {
             loop {
                 let body = json!({ "key": from, "range_end": end, "limit": limit, "revision": revision });
                 match self.fetch_body("/v3/kv/range", &body).await {
-                    // Older gateways pass on 4 MiB at most.
+                    // Older gateways limit a response to 4 MiB, so retry with a smaller page.
                     Err(RequestError::Refused(StatusCode::TOO_MANY_REQUESTS, _)) if limit > 1 => limit /= 4,
                     done => return done,
                 }

@@ -40,7 +40,7 @@ const IS_BUCKET: u32 = 1;
 /// The part of a meta page that its checksum covers. The checksum follows it.
 const META_BYTES: usize = 56;
 
-/// No tree that fits on a disk is deeper.
+/// The depth limit of a bbolt tree. A valid tree that fits on a disk is never deeper.
 const DEPTH_MAX: usize = 64;
 
 /// The length of an encoded revision: the main and the sub revision, with a separator between them.
@@ -119,7 +119,7 @@ impl<'a> Database<'a> {
     /// Opens a file, which is then read page by page.
     pub(super) fn open_file(file: &'a impl FileExt, len: u64) -> Result<Self, Error> {
         let len = usize::try_from(len).map_err(|_| corrupt())?;
-        // The hash of a file that was cut or extended would go unchecked.
+        // Any other length means a truncated or extended file, whose trailing hash would go unchecked.
         if ![0, HASH_BYTES].contains(&(len % BLOCK_BYTES)) {
             return Err(corrupt());
         }
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_values_are_read_and_leases_left_out() {
+    fn the_newest_values_are_read_and_keys_with_leases_are_skipped() {
         let file = snapshot();
         assert!(is_snapshot(&file) && !is_snapshot(b"{\"key\":1}"));
         let expected = [("a", "new"), ("c", "")].map(|(key, value)| (key.to_owned(), value.to_owned()));

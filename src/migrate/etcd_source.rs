@@ -291,7 +291,7 @@ impl Replication<'_> {
             changes.retain(|(EtcdChange::Put(key, _) | EtcdChange::Delete(key))| key.starts_with(self.source_prefix));
             newly_leased.retain(|key| key.starts_with(self.source_prefix));
             let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
-            // Reported first, so that an interruption can't leave a deletion unreported.
+            // Report these keys before deleting them, so that an interruption can't leave a deletion unreported.
             self.leased.set(self.leased.get() + newly_leased.len());
             for key in newly_leased {
                 report(FollowEvent::Leased([self.prefix, &key].concat().into()));
@@ -303,7 +303,7 @@ impl Replication<'_> {
 
     async fn measure_lag(&self, etcd: &Transport, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
-            // Read before the request: the watch can pass the revision in a response that is still on its way.
+            // Read `applied` first. Read later, it could exceed the response's revision, as if etcd had gone back.
             let applied = self.applied.get();
             match etcd.revision().await {
                 Ok(newest) => {

@@ -30,7 +30,7 @@ struct Walk {
     root: PathBuf,
     parsed: Parsed,
     skipped: Vec<String>,
-    /// The links to folders that were followed. Following each only once ends every cycle.
+    /// The symlinks to folders that were followed. Each is followed only once, which breaks cycles.
     followed: BTreeSet<PathBuf>,
 }
 

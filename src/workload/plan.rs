@@ -13,8 +13,8 @@ use crate::types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 /// The characters to percent-encode in a path.
 pub(super) const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// Values are slices of a random text that is this many bytes longer than one value. No value has to be built, and a
-/// store's compressed pages rarely hold two that overlap.
+/// Values are slices of a random text that is this many bytes longer than one value. No value has to be built, and
+/// values rarely overlap within a storage page, so compression does not skew the results.
 const VALUE_POOL_BYTES: usize = 8 * 1024 * 1024;
 
 /// The digits of a key after its prefix.
@@ -74,7 +74,7 @@ impl Plan {
         }
         let endpoints = config.endpoints.iter().map(|text| endpoint(text, access)).collect::<Result<_, _>>()?;
         let mut random = SmallRng::seed_from_u64(config.seed);
-        // Text, because it must also fit into JSON.
+        // The values are ASCII, because some requests carry them in JSON strings.
         let pool: Vec<u8> = (0..config.value_size + VALUE_POOL_BYTES)
             .map(|_| b"abcdefghijklmnopqrstuvwxyz0123456789"[random.random_range(0..36)])
             .collect();

@@ -82,7 +82,7 @@ fn every_workload_counts_its_reads_and_writes() {
 }
 
 #[test]
-fn a_fixed_rate_is_kept() {
+fn an_open_loop_run_sends_requests_at_the_target_rate() {
     let server = server(|_| Some(ok()));
     let runs = (0..20).map(|_| load(&LoadConfig { rate: Some(100), ..config(server.clone(), Kind::Put) }).operations);
     // No run may exceed the rate. A busy machine may fall short of it, but not in every run.

@@ -36,7 +36,7 @@ const PRELOAD_KEYS: u64 = 100;
 /// The most bytes of values in one preload request. A request always has at least one value.
 const PRELOAD_BYTES: usize = 512 * 1024;
 
-/// How often a request of a preload is repeated.
+/// The most attempts of one preload request.
 const PRELOAD_ATTEMPTS: u32 = 600;
 
 /// How long to wait before a request of a preload is repeated.
@@ -64,11 +64,11 @@ pub(super) async fn run(
 struct Client {
     plan: Arc<Plan>,
     index: usize,
-    /// The endpoint that it uses. It advances when a connection is lost.
+    /// The index of the client's endpoint. It advances when a connection is lost.
     endpoint_index: usize,
     connection: Option<Connection>,
     random: SmallRng,
-    /// When its request began, since the start of the run.
+    /// The start time of the current request, relative to the start of the run.
     moment: Duration,
 }
 
@@ -174,7 +174,7 @@ impl Client {
     }
 }
 
-/// Waits until the next request is due and says from when its latency counts; `None` when the time is up.
+/// Waits until the next request is due. Returns the instant to measure its latency from; `None` when the run is over.
 async fn due(schedule: &mut Option<Schedule>, end: Instant) -> Option<Instant> {
     let now = clock::now();
     let Some(schedule) = schedule else { return (now < end).then_some(now) };

@@ -56,7 +56,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The author that the report records.
 const AUTHOR: &str = "quorate backup drill";
 
-/// The node's name, in a cluster of its own.
+/// The name of the only node in the drill's cluster.
 const NAME: &str = "drill";
 
 /// Test a restore: restore a random point in a temporary directory, start it and read from it
@@ -196,7 +196,7 @@ fn random_point(catalogue: &Catalogue) -> RestorePoint {
     // Indexes in manifests are untrusted, so the sum saturates.
     let size = |window: &Window| window.to.index.get().saturating_sub(window.from.index.get()).saturating_add(1);
     let mut drawn = match windows.iter().map(size).fold(0, u64::saturating_add) {
-        // Nothing is restorable. Planning reports why.
+        // Nothing is restorable. The restore planner reports the reason later.
         0 => 0,
         all => rand::rng().random_range(0..all),
     };
@@ -253,7 +253,8 @@ fn mismatch(what: &str) -> Failure {
     Failure::integrity(format!("the restored cluster {what}"))
 }
 
-/// Starts the restored node and checks its state. Returns when it became ready, and how many keys were read.
+/// Starts the restored node and checks its state. Returns the time at which it became ready, and how many keys were
+/// read.
 async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128) -> Result<(Instant, usize), Failure> {
     // The state was already verified, so a failure here points to this machine's ports, disk or speed.
     let local_failure = |what: String| {
@@ -280,7 +281,7 @@ async fn start_and_check(server: &Server, restored: &RestoredCluster, hash: u128
     Ok((served_at, read_keys))
 }
 
-/// Compares the state that the node has loaded with the one that was built, which replay has compared with the archive.
+/// Compares the started node's state hash with that of the rebuilt state, which was checked against the archive.
 ///
 /// Called right after the start, before the node expires leases, counts quotas or raises the format level: each changes
 /// the hash.
@@ -296,7 +297,7 @@ fn check_hash(status: &NodeStatus, made: &Recovered, hash: u128) -> Result<(), F
 
 /// Counts the keys and reads a sample one by one. Returns the size of the sample.
 async fn check_reads(client: &Client, made: &Recovered) -> Result<usize, Failure> {
-    // At the restored revision, because leases may expire meanwhile.
+    // Read at the restored revision, because expiring leases may have deleted keys since the node started.
     let read = || ReadOptions { revision: Some(made.revision), ..ReadOptions::default() };
     let options = ListOptions { read: read(), page_records: Some(SAMPLE_MAX), ..ListOptions::default() };
     let page = client.list_page(&KeyRange::all(), None, options).await?.value;
@@ -325,7 +326,7 @@ async fn check_write(client: &Client, made: &Recovered) -> Result<(), Failure> {
             Err(mismatch(&format!("reuses revision {}", written.value.mod_revision)))
         }
         Ok(_) => Ok(()),
-        // A mirror owns the key, or its quota is full: the original cluster refused such a write as well.
+        // A mirror owns the key, or its quota is full. The original cluster would have rejected this write too.
         Err(error) if matches!(error.code(), Some(Code::Conflict | Code::QuotaExceeded)) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -14,7 +14,7 @@ use crate::cli::connect::Global;
 use crate::types::ClusterId;
 use crate::wire::BackupInfo;
 
-/// Endings of the store options that choose a node's own credentials. They mean nothing on another machine.
+/// Name suffixes of the store options that choose a node's own credentials. They mean nothing on another machine.
 const NODE_CREDENTIALS: [&str; 5] = ["_file", "_credentials", "service_account", "service_account_path", "role_arn"];
 
 /// A repository, and how to reach it.
@@ -62,7 +62,7 @@ impl Location {
     }
 }
 
-/// The target with this name. A target in use takes precedence over an idle declaration.
+/// The backup target with this name. If several have the name, the one in use takes precedence.
 fn select<'a>(targets: &'a [BackupInfo], name: &str) -> Result<&'a BackupInfo, Failure> {
     let mut named: Vec<_> = targets.iter().filter(|target| target.name == name).collect();
     if named.iter().any(|target| target.idle.is_none()) {

@@ -28,7 +28,7 @@ use crate::cli::{Failure, secret_file};
 use crate::clock;
 use crate::config::Span;
 
-/// The authors that manifests and reports record.
+/// The values of the author field in the manifests and reports that these commands write.
 const PRUNER: &str = "quorate backup prune";
 const COPIER: &str = "quorate backup copy";
 

@@ -20,7 +20,7 @@ const COPIES: u64 = 3;
 /// The disk space for logs and for an empty node, in bytes.
 const OVERHEAD_BYTES: u64 = 64 * 1024 * 1024;
 
-/// A drill started by a node leaves the disk's size divided by this free.
+/// A drill started by a node leaves at least `disk size / DISK_RESERVE_DIVISOR` free.
 const DISK_RESERVE_DIVISOR: u64 = 10;
 
 /// A drill started by a node needs this many bytes of available memory: more than twice the size of its caches.
@@ -68,7 +68,7 @@ pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
     {
         let end = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
         end.map_err(|error| Failure::unavailable(format!("can't arrange to exit with the parent node: {error}")))?;
-        // The parent may have exited before the signal was set up.
+        // The parent may have exited before the parent-death signal was set up.
         let now = rustix::process::getppid().map(|now| now.as_raw_nonzero().get().unsigned_abs());
         if now != Some(parent) {
             return Err(Failure::unavailable("the node that started this drill has exited"));
@@ -87,7 +87,8 @@ pub(super) fn yield_to_node(parent: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Exits before the OOM killer runs: with cgroup v2, Kubernetes has it kill the whole container.
+/// Exits before the OOM killer runs. On Kubernetes with cgroup v2, an OOM kill would also end the node in this
+/// container.
 #[expect(clippy::exit, reason = "other threads would go on allocating; the node removes the drill's folder")]
 fn exit_when_memory_is_low() {
     while let Some(bytes) = memory::available_bytes() {
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drill_needs_disk_space_for_its_copies_and_the_reserve() {
+    fn a_drill_needs_disk_space_for_three_copies_of_the_data_plus_a_reserve() {
         const MIB: u64 = 1024 * 1024;
         assert_eq!(check_space(10 * MIB, 94 * MIB, 0), Ok(()));
         assert_eq!(check_space(10 * MIB, 93 * MIB, 0), Err(MIB));

@@ -166,7 +166,7 @@ async fn latest_reports(repository: &Repository, cluster: ClusterId) -> Result<V
     Ok(found)
 }
 
-/// The first and the last entry of each gap.
+/// The first and the last log index of each gap in the archived log.
 fn gaps(catalogue: &Catalogue) -> Vec<(u64, u64)> {
     let windows = plan::windows(catalogue);
     let between = windows.windows(2).map(|pair| (pair[0].to.index.get() + 1, pair[1].from.index.get()));

@@ -12,7 +12,7 @@ use crate::clock;
 use crate::config::{Span, wait};
 use crate::wire::{ArchivingFailureInfo, BackupInfo};
 
-/// After this time, the contacted node's status shows that the archiver has accepted the request.
+/// How long `--wait` allows for a requested backup to show as running in the contacted node's status.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often `--wait` checks whether the snapshot is archived.
@@ -104,7 +104,7 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         let age = clock::wall().get().saturating_sub(at) / 1_000;
         format!("{} ago", humantime::format_duration(Duration::from_secs(age)))
     };
-    // Show a failed check of this kind if it is newer than the last one that passed.
+    // Show FAILED if the last failed verification or drill is newer than the last successful one of the same kind.
     let proofs = backup.proofs.as_ref();
     let last_check = |kind: &str, at: Option<u64>| match (at, proofs.and_then(|proofs| proofs.failed.as_ref())) {
         (at, Some(failed)) if at < Some(failed.time_unix_ms) && failed.finding.starts_with(kind) => "FAILED".to_owned(),
@@ -152,7 +152,7 @@ impl Run {
         loop {
             client.leave_leaderless_member().await;
             let (full, under_way) = snapshot_status().await?;
-            // Without new writes, the same snapshot is uploaded again, so its time does not change.
+            // Without new writes the snapshot keeps its timestamp, so an idle archiver also counts as done.
             let done = |at: u64| Some(at) > before || !under_way && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
                 match out.format {

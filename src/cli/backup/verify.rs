@@ -54,7 +54,7 @@ impl Verify {
         let (repository, cluster) = self.check.open(global).await?;
         let catalogue = match archive::read(&repository, cluster).await {
             Ok(catalogue) => Some(catalogue),
-            // A chain that can't be read is a finding of its own, with advice.
+            // Continue if the manifest chain is corrupt: the verification reports that as a finding, with advice.
             Err(Failure::Line(Exit::Integrity, _)) => None,
             Err(error) => return Err(error),
         };

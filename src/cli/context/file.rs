@@ -25,8 +25,8 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const HEADER: &str =
     "# Written by 'quorate context'. You can edit this file, but the command does not keep comments.\n";
 
-/// The path of the file; `None` without a configuration directory. Only variables count, so an empty environment has
-/// none.
+/// The path of the contexts file; `None` without a configuration directory. The directory is found through environment
+/// variables only.
 pub(super) fn locate(variables: &Variables) -> Option<PathBuf> {
     // The XDG specification says to ignore a relative path.
     let directory =
@@ -147,7 +147,7 @@ impl Contexts {
 
     /// Reads the file, changes its content and replaces it. Nothing is changed if `change` fails.
     pub(super) fn update<T>(path: &Path, change: impl Fn(&mut Self) -> Result<T, Failure>) -> Result<T, Failure> {
-        // Tried first, so that an error creates no directory.
+        // Try the change before creating the directory, so that a rejected change leaves nothing behind.
         change(&mut Self::read(path)?)?;
         let unwritable = |error: io::Error| {
             Failure::usage(format!(
@@ -174,7 +174,7 @@ impl Contexts {
     }
 
     fn to_toml(&self) -> String {
-        // A JSON string, or a list of them, is valid TOML, except for this character.
+        // A JSON string, or a list of them, is valid TOML, except that DEL (0x7F) must be escaped.
         let toml = |value: &Value| value.to_string().replace('\u{7f}', "\\u007f");
         let mut text = HEADER.to_owned();
         if let Some(current) = &self.current {

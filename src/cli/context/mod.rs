@@ -146,7 +146,7 @@ impl Setting {
     }
 }
 
-/// The global options of the command line. Variables don't count: they may have been set for another cluster.
+/// Builds a context from the global flags. Environment variables are ignored: they may be meant for another cluster.
 fn of_flags(global: &Global) -> Result<Context, Failure> {
     let is_flag = |option| global.sources().of(option) == Source::Flag;
     let given = global.sources().without_variables(global.given());
@@ -163,8 +163,8 @@ fn of_flags(global: &Global) -> Result<Context, Failure> {
     })
 }
 
-/// The absolute path of a file. The file must exist, so that a secret given in its place is never saved. Links are not
-/// resolved, because a mounted secret is renewed by changing one.
+/// The absolute path of a file. The file must exist, so that a secret given in its place is never saved. Symlinks are
+/// not resolved, because a mounted secret is rotated by repointing its symlink.
 fn saved_path(flag: &str, path: Option<&Path>) -> Result<Option<String>, Failure> {
     secret_file::require(flag, path)?;
     let Some(path) = path else { return Ok(None) };
@@ -175,7 +175,7 @@ fn saved_path(flag: &str, path: Option<&Path>) -> Result<Option<String>, Failure
     })
 }
 
-/// The new settings over the old ones. A token replaces a login, and a login replaces a token.
+/// Merges the new settings over the old ones. A token replaces a login, and a login replaces a token.
 fn merged(new: Context, mut old: Context) -> Context {
     if new.token_file.is_some() {
         Setting::Login.remove_from(&mut old);

@@ -36,7 +36,8 @@ pub(in crate::cli) struct Sources {
 }
 
 impl Sources {
-    /// The parser can't say which variables were set: `environment::normalized` turns some of them into defaults.
+    /// Finds the source of each global option. `variables` is needed because `environment::normalized` makes clap
+    /// report some environment values as defaults.
     pub(in crate::cli) fn new(definition: &Command, matches: &ArgMatches, variables: &Variables) -> Self {
         let source = |option: &Arg| {
             let variable = option.get_env().and_then(|name| variables.get(name));
@@ -100,17 +101,18 @@ pub(in crate::cli) fn resolve(
     let all = Contexts::read(path)?;
     let Some(name) = named.map(Name::as_str).or(all.current.as_deref()) else { return Ok(given) };
     let context = all.get(name, path)?;
-    // The other variables were set for the cluster of QUORATE_CONTEXT.
+    // If `--context` overrides QUORATE_CONTEXT, the credential and TLS variables are meant for another cluster.
     let is_overridden =
         of_context == Source::Flag && sources.context_variable.as_ref().is_some_and(|other| other != name);
     let given = if is_overridden { sources.without_variables(given) } else { given };
     let mut connection = match (of_endpoint, of_context) {
         (Source::Default, _) => Connection { endpoints: context.endpoints.clone(), ..given },
-        // The other variables were set for the cluster at QUORATE_ENDPOINT.
+        // `--context` overrides QUORATE_ENDPOINT, so ignore the credential and TLS variables set for that endpoint.
         (Source::Variable, Source::Flag) => {
             Connection { endpoints: context.endpoints.clone(), ..sources.without_variables(given) }
         }
-        // Both were given in the same way, which selects some of the context's endpoints.
+        // The endpoints and the context are both flags or both variables. The endpoints must then belong to the
+        // context.
         _ => match given.endpoints.iter().find(|endpoint| !has_endpoint(&context.endpoints, endpoint)) {
             Some(other) if of_endpoint == Source::Flag => {
                 return Err(foreign_endpoint("--endpoint", other, "--context", name));
@@ -129,7 +131,7 @@ fn complete(connection: &mut Connection, context: &Context, sources: &Sources, f
     let path = |text: Option<&str>| -> Result<Option<PathBuf>, String> {
         let path = text.map(|text| paths::expand_home(text.into())).transpose();
         let path = path.map_err(|error: InvalidValue| error.to_string())?;
-        // A relative path starts at the file's directory, and `with_file_name` leaves an absolute one unchanged.
+        // A relative path is relative to the contexts file. `with_file_name` leaves an absolute path unchanged.
         Ok(path.map(|path| file.with_file_name(path)))
     };
     if let (Source::Default, Some(timeout)) = (sources.of("timeout"), &context.timeout) {
@@ -152,7 +154,7 @@ fn complete(connection: &mut Connection, context: &Context, sources: &Sources, f
     Ok(())
 }
 
-/// Whether the URL is among these, however it is spelled.
+/// Whether `url` is one of `endpoints`, ignoring differences in spelling.
 pub(in crate::cli) fn has_endpoint(endpoints: &[String], url: &str) -> bool {
     let parse = |url: &str| url::Url::parse(url.trim()).ok();
     parse(url).is_some_and(|url| endpoints.iter().any(|endpoint| parse(endpoint).as_ref() == Some(&url)))

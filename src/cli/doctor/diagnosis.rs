@@ -40,19 +40,19 @@ pub(super) struct Diagnosis {
     pub(super) members: Vec<MemberDiagnosis>,
     /// Round-trip times in milliseconds: a row for each member that measures, in the order of `members`.
     pub(super) rtt_ms: Vec<Vec<Option<f64>>>,
-    /// The timers, if all that answered have the same.
+    /// The Raft timers, if all members that responded use the same ones.
     pub(super) timers: Option<Timers>,
     pub(super) warnings: Vec<Warning>,
 }
 
-/// One member.
+/// The diagnosis of one member.
 #[derive(Debug, Serialize)]
 pub(super) struct MemberDiagnosis {
     id: u64,
     pub(super) name: String,
     pub(super) role: &'static str,
     pub(super) zone: String,
-    /// Whether it answered.
+    /// Whether the member responded.
     answers: bool,
     pub(super) version: Option<String>,
     pub(super) fsync_ms: Option<f64>,
@@ -153,7 +153,7 @@ fn rtt_between(reports: &BTreeMap<u64, MemberReport>, one: u64, other: u64) -> O
     measured_rtt(reports, one, other).or_else(|| measured_rtt(reports, other, one))
 }
 
-/// How long a write takes if this voter leads: until it is on its own disk, and on as many others as make a majority.
+/// Estimates the commit latency with this voter as leader: the time until a majority, including it, has fsynced.
 fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, leader: &MemberInfo) -> Option<f64> {
     if leader.role != MemberRole::Voter {
         return None;

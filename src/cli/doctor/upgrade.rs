@@ -8,13 +8,13 @@ use super::diagnosis::{MemberReport, Warning};
 use crate::cli::version::{self, Program};
 use crate::wire::{ClusterReply, MemberInfo};
 
-/// The program of a member: from its own status, or else from the cluster's view of it.
+/// The version that a member runs: from its own status, or else from the cluster's member list.
 pub(super) fn program(member: &MemberInfo, report: Option<&MemberReport>) -> Option<Program> {
     let second_hand = || member.version.clone().map(|version| Program { version, newest_level: None });
     report.map(|report| Program::of(&report.status)).or_else(second_hand)
 }
 
-/// The warning, if the members are known to run different programs.
+/// The warning, if the members are known to run different versions.
 pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
     let named = |member: &MemberInfo| Some((member.name.clone(), program(member, reports.get(&member.id))?));
     let members: Vec<_> = cluster.members.iter().filter_map(named).collect();

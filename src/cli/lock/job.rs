@@ -25,14 +25,14 @@ use crate::latest_value::Receiver;
 /// How often remaining processes are listed. Only the exit of a direct child is signalled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The exit codes with which a shell reports that a signal has ended its step.
+/// The exit codes with which a shell reports that a signal has killed its child.
 const SIGNAL_EXIT_CODES: RangeInclusive<i32> = 129..=159;
 
 /// How a job ended.
 pub(super) enum Outcome {
     /// The command's exit code.
     Exited(i32),
-    /// It was stopped because the lease was about to expire, or the lock was lost.
+    /// The job was stopped because the lease was about to expire, or the lock was lost.
     Stopped,
 }
 
@@ -125,8 +125,7 @@ impl Job {
     }
 
     fn arm_timer(&mut self, lease: Deadlines, now: Instant) {
-        // The timer fires twice, because a command that uses the terminal while it shuts down suspends the whole group
-        // again.
+        // Wake up at both deadlines: a command that uses the terminal during shutdown suspends the process group again.
         let first = lease.terminate_at.max(now);
         self.timer = WakeUpTimer::spawn([first - now, lease.kill_at.saturating_duration_since(first)]);
     }
@@ -154,7 +153,8 @@ impl Job {
         self.exit_code.is_none().then(|| Pid::from_child(&self.command))
     }
 
-    /// The command comes first, so that a shell does not start its next step when the running one ends.
+    /// The pids of the command and of `others`. The command is first, so that a shell script gets the signal before its
+    /// child exits, and does not run its next line.
     fn with_command(&self, others: &[Process]) -> Vec<Pid> {
         self.running_command().into_iter().chain(others.iter().map(|process| process.pid)).collect()
     }
@@ -197,7 +197,8 @@ impl Job {
 
     /// Sends SIGTERM or SIGKILL to the remaining processes. Returns whether there were any.
     fn end_remaining(&mut self, must_kill: bool) -> bool {
-        // A listing is not atomic: it misses a child whose parent exits meanwhile. The second listing finds that child.
+        // Listing processes is not atomic: it misses a child whose parent exits meanwhile. The second listing finds
+        // that child.
         let others = Some(self.others()).filter(|found| !found.is_empty()).unwrap_or_else(|| self.others());
         // Children that a process starts after its SIGTERM are doing its cleanup, and may finish.
         let mut spared = self.terminated.clone();

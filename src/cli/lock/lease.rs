@@ -1,4 +1,4 @@
-//! Renews the lease of a lock, and publishes by when the work under the lock must have stopped.
+//! Renews the lease of a lock, and publishes the deadlines for stopping the command that runs under the lock.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::wire::{Code, Compare, CompareOperator, CompareTarget, TxnRequest};
 /// The lease is renewed this many times per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// The command gets SIGTERM, and then SIGKILL, when the TTL divided by these numbers is left.
+/// The command gets SIGTERM when `TTL / TERMINATE_DIVISOR` of the lease is left. The next divisor is for SIGKILL.
 const TERMINATE_DIVISOR: u32 = 4;
 const KILL_DIVISOR: u32 = 12;
 
@@ -55,7 +55,7 @@ impl LockLease {
         let mut granted_at = clock::now();
         let id = LeaseId::new(client.grant_lease(seconds).await?.value.id);
         if clock::now() > granted_at + ttl / RENEWALS_PER_TTL {
-            // The grant waited, for example for an election, so little of the TTL is known to be left.
+            // The grant was slow, for example because of an election. Much of the TTL may have passed, so renew now.
             granted_at = clock::now();
             client.keep_lease_alive(id, None).await?;
         }
@@ -69,7 +69,7 @@ impl LockLease {
 
     /// From now on, each renewal also checks that this lock is still held.
     pub(super) fn monitor(&self, name: &Key, fencing_token: u64) {
-        // Not the key in the response, which is inexact for a name that is not UTF-8.
+        // Rebuild the lock's key: the key in the lock response is lossy if the name is not UTF-8.
         let key = [name.as_ref(), format!("/{}", self.id.to_hex()).as_bytes()].concat().into();
         let compare = Compare { key, target: CompareTarget::CreateRevision(fencing_token), op: CompareOperator::Equal };
         self.held_check.get_or_init(|| TxnRequest { compare: vec![compare], success: Vec::new(), failure: Vec::new() });
@@ -109,7 +109,7 @@ impl LockLease {
         )
     }
 
-    /// Retries until the lease is renewed or the cluster refuses for good. Returns when the last request was sent.
+    /// Retries until the lease is renewed or the error is permanent. Returns the send time of the last request.
     async fn renew(&self, deadline: Instant) -> Result<Instant, String> {
         loop {
             let sent_at = clock::now();

@@ -94,7 +94,7 @@ impl GroupProbe {
             return now < exited_at + SAME_SIGNAL_WITHIN;
         }
         let _ = kill_process(self.pid(), Signal::CONT);
-        // `wait` closes its input first.
+        // `wait` first closes the probe's standard input, so a probe that got no signal exits with 0.
         self.shell.wait().is_ok_and(|status| !status.success())
     }
 }
@@ -118,7 +118,7 @@ impl WakeUpTimer {
         shell(WAKE_UP_SCRIPT).arg(getpid().to_string()).args(pauses).process_group(0).spawn().ok().map(Self)
     }
 
-    /// Also the id of its process group.
+    /// The timer's pid, which is also the id of its process group.
     pub(super) fn pid(&self) -> Pid {
         Pid::from_child(&self.0)
     }
@@ -128,7 +128,7 @@ impl Drop for WakeUpTimer {
     fn drop(&mut self) {
         let _ = kill_process_group(self.pid(), Signal::KILL);
         let _ = self.0.wait();
-        // Its `sleep` is now a child of this process. In a container, nothing else might reap it.
+        // Reap the timer's orphaned `sleep`, which this process has inherited. A container may have no init to do so.
         while waitpgid(self.pid(), WaitOptions::empty()).is_ok() {}
     }
 }

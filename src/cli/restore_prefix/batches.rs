@@ -11,7 +11,7 @@ use crate::storage::{self, Order};
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 use crate::types::{KeyRange, LeaseId};
 
-/// The most keys in one transaction. One more operation is the delete of `--replace`.
+/// The most keys in one transaction. One operation is reserved for the range delete of `--replace`.
 const KEYS_MAX: usize = TXN_OPERATIONS_MAX - 1;
 
 /// The size of a batch if several are needed. Small batches delay other writes less, and stay within the request size

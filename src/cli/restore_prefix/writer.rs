@@ -18,7 +18,8 @@ use crate::wire::{Code, Compare, CompareOperator, CompareTarget, Selector, TxnDe
 /// How many leases are granted concurrently.
 const CONCURRENT_GRANTS: usize = 32;
 
-/// The minimum TTL in seconds for each attempt: a short lease may expire before the transaction arrives.
+/// The minimum lease TTL, in seconds, for each attempt to write a batch. It grows, because a short lease may expire
+/// before the transaction arrives.
 const MINIMUM_TTLS: [u64; 3] = [1, 10, 120];
 
 /// The destination of a restore, and the leases granted there so far.
@@ -107,7 +108,7 @@ impl Writer {
         Err(Failure::unavailable("the new leases expired before their keys were written"))
     }
 
-    /// Grants the leases of a batch that have no counterpart yet. A lease that stays unused expires.
+    /// Grants a new lease for each archived lease of the batch that has none yet. An unused lease just expires.
     async fn grant_leases(&mut self, batch: &Batch, minimum_ttl: u64) -> Result<(), client::Error> {
         let missing = batch.ttls.iter().filter(|(archived, _)| !self.leases.contains_key(*archived));
         let grants: Vec<_> = missing.map(|(id, ttl)| grant(&self.client, *id, minimum_ttl.max(*ttl))).collect();

@@ -84,7 +84,7 @@ fn the_documented_defaults_are_the_real_ones() {
     let resolved = |line: &str| {
         let text = format!("name = 'n1'\ndata_dir = '/data'\n{line}");
         let settings = NodeSettings::from_toml(&text, Path::new("node.toml")).ok()?;
-        // Ignore `said`: it records an explicit value even if that equals the default.
+        // Ignore `advertised`: it records an explicit value even if that equals the default.
         Some(ResolvedConfig { advertised: AdvertisedLocation::default(), ..ResolvedConfig::resolve(settings).ok()? })
     };
     let mut compared = 0;

@@ -56,7 +56,7 @@ impl Switch {
                     let why = why.unwrap_or_else(|| "it was rolled back or paused; see 'quorate alarms'".to_owned());
                     return Err(Failure::refused(format!("{name} is not switched, and is still a mirror: {why}")));
                 }
-                // The switchover survives a failover.
+                // Keep polling: the switchover continues after a leader failover.
                 Err(client::Error::Unavailable { .. }) => {}
                 Err(error) => return Err(unfinished(name, &error.to_string())),
             }

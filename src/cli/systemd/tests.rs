@@ -33,7 +33,7 @@ impl Manager {
         }
     }
 
-    /// The first assignment of each message that these events cause.
+    /// The first `NAME=value` line of each notification that these events cause.
     fn messages_for(events: impl IntoIterator<Item = Event>) -> Vec<String> {
         let manager = Self::new();
         let notifier = manager.notifier(None, || false);

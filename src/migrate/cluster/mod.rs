@@ -23,7 +23,8 @@ use crate::state::Change;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Member, Revision};
 
-/// The TTL of a lease that expired in etcd while its keys were copied. They are deleted soon after the node starts.
+/// The TTL of a lease that expired in etcd while its keys were copied. Those keys are deleted soon after the node
+/// starts.
 const EXPIRED_LEASE_TTL_MS: u64 = 1_000;
 
 /// The result of a migration.

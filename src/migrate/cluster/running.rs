@@ -68,7 +68,7 @@ pub(crate) struct LiveMigration<R> {
     migration: Migration,
     spool: Spool,
     report: R,
-    /// The changes so far, except deletes of keys with leases: leases expire without a client.
+    /// The number of client writes so far. Deletes of leased keys don't count, because a lease expiry causes them too.
     writes: u64,
 }
 
@@ -133,7 +133,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         loop {
             let (started, mut measured) = (clock::now(), self.tracker.poll_newest().await);
             loop {
-                // Only between steps, because a step is not cancel safe.
+                // Check `stop` only between calls to the tracker, because those calls are not cancel safe.
                 if stop.as_mut().now_or_never().is_some() {
                     return Ok(());
                 }
@@ -171,7 +171,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
             if !retry_while_unavailable(async || self.tracker.check_count().await).await? {
                 continue;
             }
-            // Read after the keys, so every lease of a key is listed unless it has expired.
+            // Read the leases after the keys, so that every key's lease is listed unless it has expired.
             let pause = tokio::time::sleep(if until_quiet { QUIET_PERIOD } else { Duration::ZERO });
             let metadata = Metadata { leases: self.read_leases().await?, auth: self.read_auth().await? };
             pause.await;
@@ -209,7 +209,7 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         let ids = retry_while_unavailable(async || list_leases(connection).await).await?;
         let mut leases: BTreeMap<i64, i64> =
             stream::iter(ids).map(&read).buffer_unordered(LEASES_AT_ONCE).try_collect().await?;
-        // These have expired since the listing.
+        // Drop the leases that have expired since they were listed.
         leases.retain(|_, ttl| *ttl > 0);
         Ok(leases)
     }

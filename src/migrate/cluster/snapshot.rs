@@ -32,9 +32,9 @@ struct StoredLease {
 
 /// A file that begins like an etcd snapshot.
 pub(crate) enum SnapshotInput {
-    /// It can be read in place.
+    /// An uncompressed file, which is read in place.
     File(File),
-    /// It is compressed, or a pipe.
+    /// A compressed file or a pipe, which is first copied to a temporary file.
     Stream(Box<dyn Read>),
 }
 
@@ -53,7 +53,7 @@ pub(super) fn decode<T: Message + Default>(bytes: &[u8]) -> Result<T, Error> {
     T::decode(bytes).map_err(|error| Error::Corrupt(format!("the etcd snapshot is corrupt: {error}")))
 }
 
-/// The first number of a revision as etcd stores it.
+/// Decodes the main revision from etcd's on-disk pair of main and sub revision.
 fn main_revision(bytes: &[u8]) -> i64 {
     bytes.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }
@@ -107,7 +107,7 @@ async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8
         Ok(())
     })?;
     let has_keys = database.visit("key", |revision, value| {
-        // A tombstone has its revision only in its name, which ends with a marker.
+        // Take the revision from the bbolt key, because a tombstone's value has none. Its key ends with a marker.
         let kv = KeyValue { mod_revision: main_revision(&revision), ..decode(&value)? };
         last = kv.mod_revision.max(last);
         if is_revision_bump(&kv) || !kv.key.starts_with(prefix) {

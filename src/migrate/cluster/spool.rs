@@ -48,7 +48,7 @@ impl Spool {
         let Self { file, written, buffer, mut index, .. } = std::mem::replace(self, Self::new(self.path.clone()));
         index.sort_unstable();
         if file.is_some() {
-            // Frees the space when the file is closed. Otherwise it is removed with its folder.
+            // Unlink the open file, so that closing it frees the space. If that fails, it is removed with its folder.
             let _ = std::fs::remove_file(&self.path);
         }
         index.into_iter().map(move |(_, offset, len)| {

@@ -69,7 +69,7 @@ fn format_of_content(text: &str) -> Result<Format, String> {
     if first == "---" || first.starts_with("apiVersion:") || is_nested_yaml(text) {
         return Ok(Format::Yaml);
     }
-    // Last, because a value in any other format can contain a table.
+    // Try CSV last, because a value in any other format can contain CSV text.
     if table::has_header(text) {
         return Ok(Format::Csv);
     }

@@ -199,7 +199,7 @@ struct Reader {
     etcd_leases: usize,
     /// The names of the records' other fields, as messages quote them.
     ignored_fields: BTreeSet<String>,
-    /// How many keys the listings say they matched, and how many they contain. Pages repeat the first number.
+    /// The total key count that the listings report, and the number of keys they contain. Each page repeats the total.
     matched_keys: usize,
     listed_keys: usize,
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{Format, ItemError, Parsed, excerpt, offset};
 
-/// The most that references may add to a file. Each line can double a value.
+/// The most bytes that expanding `${NAME}` references may add to a file. Each line can double a value's size.
 const EXPANSION_BYTES_MAX: usize = 64 << 20;
 
 /// The longest reference that is recognized, default included. It bounds the search for the closing brace.
@@ -112,7 +112,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Whether the next backtick ends a value. If not, Node's dotenv keeps the first one, as all other readers do.
+    /// Whether an opening backtick is closed at the end of the value. If not, it is a literal character, as in Node's
+    /// dotenv and all other parsers.
     fn is_backtick_closed(&self, rest: &'a str) -> bool {
         let mut lines = std::iter::once(rest).chain(self.lines.clone());
         lines.find_map(|line| line.split_once('`')).is_some_and(|(_, after)| is_end(after))
@@ -222,7 +223,7 @@ fn unescape(text: &str, quote: char) -> Option<char> {
         ('"', 'r') => Some('\r'),
         ('"', 't') => Some('\t'),
         ('"', other @ ('"' | '\\' | '$' | '`')) => Some(other),
-        // As in Python, unless the quote can end the value: a shell reads 'C:\' with its backslash.
+        // `\'` is an escape as in Python's dotenv, unless the quote ends the value: a shell reads 'C:\' literally.
         ('\'', '\'') if !is_end(&text[1..]) => Some('\''),
         _ => None,
     }

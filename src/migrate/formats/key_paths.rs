@@ -40,7 +40,7 @@ impl KeyPaths {
     }
 
     fn child(&mut self, node: &Node<'_>, path: String) {
-        // Checked here, because every child would copy the path.
+        // Check the length before descending, because every child would copy an oversized path.
         if path.len() > KEY_BYTES_MAX {
             let reason = format!("the key '{}' has more than {KEY_BYTES_MAX} bytes", excerpt(&path));
             return self.errors.push(TreeError::new(node.at, reason));

@@ -132,7 +132,7 @@ impl ItemError {
         Self { place: format!("line {line}"), reason: reason.to_string() }
     }
 
-    /// Both count from 1. The columns of a table are its cells.
+    /// An error at a line and column, both counted from 1. In a CSV file, the column is the cell's number.
     fn at(line: usize, column: usize, reason: impl ToString) -> Self {
         Self { place: format!("line {line}: column {column}"), reason: reason.to_string() }
     }

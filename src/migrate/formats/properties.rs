@@ -2,7 +2,7 @@
 
 use super::{Format, ItemError, Parsed, excerpt, offset};
 
-/// Java knows no other whitespace.
+/// The only characters that `java.util.Properties` treats as whitespace.
 const SPACES: [char; 3] = [' ', '\t', '\u{c}'];
 
 fn trim_start(text: &str) -> &str {
@@ -16,7 +16,8 @@ fn first_column(line: &str) -> usize {
 
 /// Decodes ISO 8859-1, the format's own encoding. `None` if the bytes show that they are in another one.
 pub(super) fn decode_latin1(bytes: &[u8]) -> Option<String> {
-    // These are control characters in ISO 8859-1, but letters and signs in Windows code pages and in UTF-8.
+    // The bytes 0x80 to 0x9F are control characters in ISO 8859-1, but letters and signs in Windows code pages and in
+    // UTF-8.
     let has_controls = |line: &[u8]| line.iter().any(|byte| (0x80..=0x9f).contains(byte));
     // Text in ISO 8859-1 is hardly ever valid UTF-8, so such a line means that the file mixes both.
     let is_utf8 = |line: &[u8]| !line.is_ascii() && str::from_utf8(line).is_ok();
@@ -37,7 +38,8 @@ pub(super) fn read(text: &str) -> Parsed {
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
-        // An odd number of trailing backslashes continues the line. Only the last piece counts, or time would be quadratic.
+        // An odd number of trailing backslashes continues the line. Scan only the last joined line, to avoid quadratic
+        // time.
         let mut last = 0;
         while (line.len() - last - line[last..].trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::table::EXPORT_HEADER;
 use super::{Format, ItemError, env, properties};
 
-/// YAML needs `?` before a longer key.
+/// The longest YAML key that is written without the explicit key indicator `?`.
 const YAML_KEY_BYTES_MAX: usize = 1000;
 
 /// Writes one file.
@@ -113,7 +113,7 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// The encoding applies to both cells, which is how every version reads it.
+    /// Writes a CSV row. If either cell needs base64, both get it: every release applies `encoding` to key and value.
     fn put_row(&mut self, key: &[u8], value: &[u8], separator: u8) -> io::Result<()> {
         let mut row = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
         match [key, value].map(|cell| str::from_utf8(cell).ok().filter(|cell| is_safe_in_spreadsheet(cell))) {

@@ -152,7 +152,7 @@ fn map<'a>(children: &[Node<'a>], merges: &BTreeSet<usize>) -> Result<Value<'a>,
         entries.push((Cow::<str>::Owned(key.text().ok_or_else(invalid)?.to_owned()), value.clone()));
     }
     if !inherited.is_empty() {
-        // The map's own keys win, then those of the earlier source.
+        // The map's own keys override merged keys, and an earlier merged map overrides a later one.
         let mut names: BTreeSet<Cow<'a, str>> = entries.iter().map(|(name, _)| name.clone()).collect();
         entries.extend(inherited.into_iter().filter(|(name, _)| names.insert(name.clone())).cloned());
     }

@@ -157,7 +157,7 @@ impl Connection {
             endpoint.connect_with_connector_lazy(tower::service_fn(move |_| connect(address.clone(), tls.clone())))
         };
         let mut client = Client::new(channel.borrow_mut().get_or_insert_with(connect).clone());
-        // A member without a leader then ends a watch, instead of leaving it silent.
+        // With `hasleader`, an etcd member that has no leader cancels a watch instead of leaving it silent.
         client.metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = self.0.token.borrow().clone() {
             client.metadata.insert("token", token);
@@ -191,7 +191,7 @@ impl Connection {
 
     async fn authenticate(&self) -> Result<(), SourceError> {
         let Some((name, password)) = self.0.options.user.clone() else { return Ok(()) };
-        // etcd rejects even this request if it carries an expired token.
+        // etcd rejects even an authentication request if it carries an expired token.
         self.0.token.take();
         let (client, request) = (self.client(), AuthenticateRequest { name, password });
         let response = client.unary::<_, AuthenticateResponse>("/etcdserverpb.Auth/Authenticate", request);

@@ -14,10 +14,10 @@ const REQUEST_COST_KEYS: u64 = 2_000;
 /// A range is narrowed if it has more than this many further keys.
 const KEYS_LEFT_MAX: u64 = 2 * REQUEST_COST_KEYS;
 
-/// After this many short pages in a row, a request covers several siblings, up to those of one byte.
+/// After this many partly filled pages in a row, a request covers several sibling subtrees, up to 8 trie levels.
 const SINGLE_SIBLINGS: u64 = 4;
 
-/// To etcd, this is the first key at the start of a range, and no limit at its end.
+/// etcd's `\0`: the start of the key space as `key`, and no upper bound as `range_end`.
 pub(super) const OPEN: Bytes = Bytes::from_static(&[0]);
 
 /// The position of one pass over a range of keys.
@@ -36,7 +36,7 @@ pub(crate) struct Pager {
 struct OpenRange {
     /// `None` is the end of the key space.
     end: Option<Bytes>,
-    /// An estimate of `keys_read` at its end.
+    /// The estimated value of `keys_read` once this range has been read.
     keys_at_end: u64,
 }
 
@@ -69,7 +69,8 @@ impl Pager {
             }
         } else if let Some(end) = self.ranges.pop().and_then(|range| range.end) {
             self.short_pages += 1;
-            // Long keys have many empty siblings. Stop visiting them once that costs more than counting the outer range.
+            // Long keys have many empty sibling subtrees. Stop requesting them one by one once that costs etcd more
+            // than counting the enclosing range.
             if self.keys_left() > self.short_pages * REQUEST_COST_KEYS {
                 let unused_bits = end.last().map_or(0, |byte| byte.trailing_zeros() as usize);
                 let skipped_bits: usize = match self.short_pages.saturating_sub(SINGLE_SIBLINGS) {
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_times_the_keys_cost_about_ten_times_as_much() {
+    fn etcds_work_for_paging_grows_about_linearly_with_the_key_count() {
         let shapes: [fn(u64) -> Vec<u8>; 3] = [
             |at| format!("/app/key-{at:09}").into(),
             |at| at.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes().into(),
@@ -150,7 +151,7 @@ mod tests {
         for shape in shapes {
             let cost = |keys| cost_of_reading((0..keys).map(shape).collect(), &KeyRange::all(), 200);
             let (small, large) = (cost(20_000), cost(200_000));
-            // With open ends, the factor is 85.
+            // If every page had an unbounded `range_end`, the cost would grow 85-fold.
             assert!(large < 25 * small, "{small} and {large}");
         }
     }

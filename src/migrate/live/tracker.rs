@@ -20,7 +20,7 @@ use crate::etcd_proto::mvccpb::{Event, KeyValue};
 use crate::migrate::Error;
 use crate::types::KeyRange;
 
-/// The keys of the first page and of the largest, and the size that pages are adjusted to.
+/// The key limits of the first page and of the largest page, and the target size of a page in bytes.
 const PAGE_KEYS_FIRST: usize = 100;
 const PAGE_KEYS_MAX: usize = 1_000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -49,7 +49,7 @@ pub(crate) struct Tracker {
     unfinished_passes: u32,
     /// `None` if the user is not authorized to watch all keys.
     watch: Option<Watch>,
-    /// `None` if the keys were copied earlier, so that they can't be compared.
+    /// The newest returned version of each key. `None` if an earlier run copied the keys, so no pass can compare them.
     known: Option<BTreeMap<Box<[u8]>, KnownVersion>>,
 }
 
@@ -76,13 +76,13 @@ impl Tracker {
             unfinished_passes: 0,
         };
         if after.is_none() {
-            // The last revision is left to the watch, so that its deletes are returned, too.
+            // List at the previous revision, so that the watch delivers the newest one, including its deletes.
             tracker.start_pass((newest - 1).max(1));
         }
         Ok(tracker)
     }
 
-    /// The revision that the returned changes add up to; `None` during a pass.
+    /// The etcd revision that the copy equals once all returned changes are applied; `None` during a pass.
     pub(crate) fn revision(&self) -> Option<i64> {
         self.pager.is_none().then_some(self.position)
     }
@@ -115,7 +115,7 @@ impl Tracker {
         if self.known.as_ref().is_none_or(|known| known.len() as i64 == count) {
             return Ok(true);
         }
-        // The differences need a revision that has not been returned yet.
+        // A new pass needs a revision after `position`, because the changes up to there were already returned.
         let newest = self.poll_newest().await?;
         if newest == self.position {
             let message = format!("etcd has {count} keys at revision {newest}, but the copy differs; start again");
@@ -198,7 +198,7 @@ impl Tracker {
             Err(error) => return Err(error),
         };
         self.position = events.last().map_or(self.position, revision_of);
-        // The pass reads the keys from its cursor on at a later revision.
+        // Drop events for keys at or after the cursor: the pass has yet to read those keys, and will see the changes.
         let cursor = self.pager.as_ref().and_then(Pager::cursor);
         let is_read = |kv: &KeyValue| self.range.contains(&kv.key) && cursor.is_none_or(|cursor| kv.key < *cursor);
         events.retain(|event| event.kv.as_ref().is_some_and(is_read));
@@ -211,7 +211,7 @@ impl Tracker {
         let (limit, revision) = (self.page_keys as i64, self.position);
         let request = RangeRequest { key: key.clone(), range_end, limit, revision, ..RangeRequest::default() };
         let (page, newest) = match self.connection.range(request, RESPONSE_TIMEOUT).await {
-            // The watch can still get to a revision that is not compacted.
+            // The page's revision was compacted. Advance the watch, so that the page can be read at a newer one.
             Err(SourceError::Compacted(_)) if self.watch.is_some() && key > *self.range.start() && key[..] != [0] => {
                 let newest = self.poll_newest().await?;
                 return self.watch_up_to(newest).await;
@@ -241,7 +241,7 @@ impl Tracker {
         let event = |kind: EventType, kv| Event { r#type: kind.into(), kv: Some(kv), prev_kv: None };
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
         let is_gone = |key: &&[u8]| found.binary_search_by(|kv| kv.key[..].cmp(key)).is_err();
-        // The revision of such a delete is unknown. It was at or before this one.
+        // The exact revision at which a missing key was deleted is unknown, so use its upper bound, `position`.
         let tombstone =
             |key| KeyValue { key: Bytes::copy_from_slice(key), mod_revision: self.position, ..KeyValue::default() };
         let gone = known.range::<[u8], _>(bounds).map(|(key, _)| &key[..]).filter(is_gone);

@@ -22,7 +22,7 @@ pub(super) const QUIET_INTERVAL: Duration = Duration::from_millis(500);
 /// A watch that is silent for this many intervals although etcd is ahead is created again. The number doubles each time.
 const QUIET_INTERVALS_MAX: u32 = 6;
 
-/// After this many such watches in a row, the next revision counts as lost.
+/// After this many silent watches in a row, the next revision is treated as compacted.
 const STALLS_MAX: u32 = 3;
 
 /// A watch on all keys that reconnects, and detects missing revisions.
@@ -62,7 +62,7 @@ impl Watch {
                 self.stream = Some(stream);
                 return Ok(None);
             };
-            // The next watch reports an error that persists.
+            // Treat any stream error as temporary. A permanent one is reported when the watch is created again.
             let response = message.map_err(|status| self.connection.fail(self.reason(&status)))?;
             self.receive(response.ok_or_else(|| self.connection.fail("the watch has ended"))?)?;
             self.stream = Some(stream);
@@ -123,7 +123,8 @@ impl Watch {
             created = self.connection.call(PROBE_TIMEOUT, &create).await;
         }
         let stream = created?.ok_or_else(|| self.lost())?;
-        // Older versions accept a watch that starts at the compacted revision, and leave out that revision's deletes.
+        // Older etcd versions accept a watch that starts at the compacted revision, and leave out that revision's
+        // deletes.
         match self.connection.probe(self.received).await {
             Err(SourceError::Compacted(_)) => Err(self.lost()),
             Err(error @ SourceError::Unavailable(_)) => Err(error),
@@ -148,7 +149,8 @@ impl Watch {
         }
         let mut last = self.received;
         for revision in self.fragments.iter().map(revision_of) {
-            // In older versions, a compaction removes the deletes of its own revision without cancelling the watch.
+            // In older etcd versions, a compaction removes the deletes of its own revision without cancelling the
+            // watch.
             if revision <= self.received || !(last..=last + 1).contains(&revision) {
                 return Err(self.lost());
             }

@@ -29,7 +29,7 @@ pub enum Action {
 pub struct Put {
     /// The key.
     pub key: String,
-    /// A value that is written to this key once in the whole history.
+    /// The value. No other operation in the history writes the same value to this key.
     pub value: String,
     /// Only if the key is at this mod revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -91,7 +91,7 @@ pub struct List {
     pub prefix: String,
     /// The most records of the page.
     pub limit: u64,
-    /// The operation that read the page before; `None` for the first one.
+    /// The id of the operation that read the previous page; `None` for the first page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub continues: Option<u64>,
     /// As in [`Get`].
@@ -203,7 +203,7 @@ pub enum Operand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TxnOp {
-    /// Write a value that is written to this key once in the whole history.
+    /// Write a value. No other operation in the history writes the same value to this key.
     Put {
         /// The key.
         key: String,

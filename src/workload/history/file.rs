@@ -181,7 +181,7 @@ pub fn read(input: impl BufRead, progress: &mut dyn FnMut(u64)) -> Result<Histor
     let head = head_of(first)?;
     lines.add_to_checksum();
     let mut operations: Vec<Operation> = Vec::new();
-    // The first line of each id.
+    // The line on which each operation id first appears.
     let mut ids: HashMap<u64, u64> = HashMap::new();
     loop {
         let number = lines.number + 1;

@@ -45,7 +45,8 @@ const PAGES_MAX: usize = 16;
 pub(super) struct Client {
     shared: Arc<RecordingContext>,
     number: u32,
-    /// The node that it usually uses, even if that is partitioned: a stale read would come from there.
+    /// The client's usual node. The client stays there during a partition, because that is where stale reads would
+    /// occur.
     home: usize,
     /// The open HTTP connections, by node.
     connections: Vec<Option<Connection>>,
@@ -229,7 +230,8 @@ impl Client {
                 self.channels.insert(node, client);
                 answered
             }
-            // The next operation connects first, so that a node that is down does not leave its outcome unknown.
+            // Drop the connection. If the node is down, the next operation then fails to connect, and counts as refused
+            // instead of unknown.
             Ok(Err(status)) => (etcd_exchange::failure(&status), None),
             Err(_) => (unknown("timeout"), None),
         }

@@ -50,7 +50,7 @@ pub(super) fn failure(status: &Status) -> Outcome {
         | Code::PermissionDenied
         | Code::Unauthenticated
         | Code::Unimplemented => true,
-        // The transport has this code too, for a connection that the server closed.
+        // The gRPC transport also returns this code when the server closes the connection.
         Code::ResourceExhausted => is_from_server,
         Code::Unavailable => ["etcdserver: no leader", "etcdserver: leader changed"].contains(&status.message()),
         _ => false,
@@ -106,7 +106,7 @@ pub(super) async fn send(
     Ok((response.map_or_else(|| unknown(MALFORMED_ANSWER), Outcome::Done), next_page))
 }
 
-/// A write if the key has this mod revision, and a read otherwise, as Kubernetes sends it.
+/// A transaction that writes if the key has this mod revision, and reads the key otherwise, as Kubernetes does.
 async fn conditional(client: &Client, write: TxnOp, mod_revision: u64) -> Result<Option<Response>, Status> {
     let (key, value) = (write.key().to_owned(), Operand::Number(mod_revision));
     let compare = vec![Compare { key: key.clone(), target: Target::ModRevision, op: Comparison::Equal, value }];

@@ -21,7 +21,7 @@ use super::super::history::{
 use super::super::plan::{Endpoint, PATH};
 use crate::wire::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnReply};
 
-/// The request of an operation. `cursor` is that of the page before, for a page that continues one.
+/// The request of an operation. `cursor` is the previous page's cursor when a listing continues.
 pub(super) fn request(
     action: &Action,
     cursor: Option<&str>,
@@ -67,7 +67,7 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-/// The query parameters of a read's options, starting with `first`.
+/// The query string for a read's options. `first` is its leading separator, `?` or `&`.
 fn query(action: &Action, first: char) -> String {
     let Some(freshness) = action.freshness() else { return String::new() };
     let Freshness { consistency, max_staleness_ms, min_revision, at_revision } = freshness;

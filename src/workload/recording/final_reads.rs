@@ -44,7 +44,7 @@ pub(super) async fn read_all(
     is_read.iter().filter(|is_read| !**is_read).count() as u64
 }
 
-/// Reads every fourth key at one node. It gives up on a dead node once other nodes have returned all its keys.
+/// Reads this reader's share of the keys at one node. Gives up on a dead node once other nodes have returned them.
 async fn read(
     mut client: Client,
     node: usize,

@@ -65,7 +65,7 @@ pub(super) struct ActionGenerator {
     /// Keys with a mod revision they had.
     records: VecDeque<(String, u64)>,
     revisions: VecDeque<u64>,
-    /// The newest revision that it has seen.
+    /// The newest revision that the client has seen.
     newest: u64,
 }
 
@@ -165,7 +165,7 @@ impl ActionGenerator {
         format!("{own}{}", ".".repeat(size.saturating_sub(own.len())))
     }
 
-    /// A key with a revision that it had, of this group if possible.
+    /// A key and a mod revision that the client has seen for it. Keys of `key_group` are preferred.
     fn remembered(&self, key_group: &KeyGroup, random: &mut impl Rng) -> (String, u64) {
         let of_group = |record: &&(String, u64)| record.0.starts_with(&key_group.prefix);
         self.records.iter().rev().find(of_group).cloned().unwrap_or_else(|| (key_group.one(random), self.newest.max(1)))

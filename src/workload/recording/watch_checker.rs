@@ -99,7 +99,7 @@ impl From<&Event> for ChangeDigest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PreviousValues {
     Required,
-    /// They may lack it, because the revisions before them were compacted.
+    /// Events may lack `prev_kv`, because the preceding revisions were compacted.
     Compacted,
     NotRequested,
 }
@@ -121,9 +121,9 @@ pub(super) struct WatchChecker {
     /// The watcher has every change up to this revision.
     position: i64,
     replica: HashMap<Bytes, RecordDigest>,
-    /// In the order of revisions.
+    /// The revisions that the watcher has received, in ascending order.
     received: Vec<RevisionDigest>,
-    /// The revisions that a listing replaced: at the start, and after a compaction.
+    /// The revision ranges that the watcher skipped by listing all keys: at the start, and after a compaction.
     listed: Vec<RangeInclusive<i64>>,
     /// The changes after `recent_after`, each with its previous record from the replica.
     recent: Vec<ChangeDigest>,
@@ -139,7 +139,7 @@ impl WatchChecker {
         &self.received
     }
 
-    /// The revision after which the changes are known, up to [`Self::position`], and those changes.
+    /// The revision after which the recent changes start, and those changes up to [`Self::position`].
     pub(super) fn recent(&self) -> (i64, &[ChangeDigest]) {
         (self.recent_after, &self.recent)
     }
@@ -214,7 +214,7 @@ impl WatchChecker {
         ))
     }
 
-    /// Checks that the watcher received each of these revisions that it has passed.
+    /// Checks that the watcher received every `expected` revision up to its position, unless a listing covered it.
     pub(super) fn check_complete(&self, expected: &[RevisionDigest]) -> Result<(), String> {
         for digest in expected {
             let revision = digest.revision;
@@ -275,7 +275,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn each_planted_violation_is_reported() {
+    fn duplicate_reordered_missing_and_altered_watch_events_are_reported() {
         type Change = fn(&mut Vec<WatchResponse>);
         let correct = run(&responses()).unwrap();
         assert_eq!(correct.check_complete(correct.received()), Ok(()));

@@ -1,4 +1,4 @@
-//! Short watches that come and go on a watcher's stream, on keys, prefixes and ranges that overlap.
+//! Short-lived watches that are created and canceled on a watcher's stream, on overlapping keys, prefixes and ranges.
 //!
 //! Each must receive exactly its part of the changes that the watcher itself received. Its `prev_kv` is compared with the
 //! watcher's replica, which does not depend on any `prev_kv`.
@@ -22,7 +22,7 @@ pub(super) const ALL_WATCHES: i64 = -1;
 /// The most short watches of a stream that are not canceled.
 const OPEN_MAX: usize = 3;
 
-/// A short watch is for keys of this many newest changes, and replays at most this many revisions.
+/// A short watch picks its keys from the last `NEWEST_CHANGES` changes, and replays at most `REPLAY_MAX` revisions.
 const NEWEST_CHANGES: usize = 32;
 const REPLAY_MAX: i64 = 32;
 
@@ -36,7 +36,7 @@ enum Received {
 #[derive(Debug)]
 struct ShortWatch {
     request: WatchCreateRequest,
-    /// The revision after which it starts, once it is created.
+    /// The revision after which the watch starts; `None` until the server has created the watch.
     after: Option<i64>,
     /// The index of the next recent change to compare.
     next: usize,
@@ -58,7 +58,7 @@ impl ShortWatch {
         has_key && !filters.contains(&filter.into())
     }
 
-    /// Compares what it has received up to `position` with the changes. Returns the number of events.
+    /// Compares this watch's events up to `position` with the main watch's `changes`. Returns the number of events.
     fn check(&mut self, changes: &[ChangeDigest], after: i64, position: i64) -> Result<u64, String> {
         let mut events = 0;
         while let Some(received) = self.unchecked.front() {
@@ -204,7 +204,8 @@ mod tests {
         Event { kv: Some(record(version)), prev_kv: previous.map(record), ..Event::default() }
     }
 
-    /// The history has four versions. A watch from the third receives these events, and then progress up to the fourth.
+    /// Checks a short watch that starts at the third of a key's four versions. It receives `events`, and then a
+    /// progress notification for the fourth version's revision.
     fn check(events: Vec<Event>) -> Result<u64, String> {
         let history = (1..=4).map(|version| put(version, (version > 1).then_some(version - 1))).collect();
         let checker = run(&[response(5, history)]).unwrap();

@@ -45,8 +45,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which short watches are created and canceled.
 const CHURN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// One stream in this many asks for the previous values of all keys. The others leave that to the short watches, so that
-/// the keys whose previous values a node reads keep changing.
+/// The main watch requests `prev_kv` on one stream in this many. On the others only short watches do, so the set of
+/// keys for which a node must read `prev_kv` keeps changing.
 const STREAMS_PER_PREVIOUS: u64 = 4;
 
 /// The changes from earlier streams that a short watch can replay.
@@ -67,7 +67,7 @@ const RANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The records in one page of a listing.
 const PAGE_RECORDS: i64 = 100;
 
-/// The client number of events in the history.
+/// The client number under which watch events are recorded in the history.
 const WATCHER_CLIENT: u32 = u32::MAX - 1;
 
 /// The result of the watch check.
@@ -286,7 +286,7 @@ impl Watcher {
         });
         let short = stream::poll_fn(move |cx| unsent.poll_recv(cx));
         let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(stream::select(progress, short));
-        // The requests end with the watcher's time at this node, so that the stream closes.
+        // Stop sending requests once the watcher has moved to the next node, so that the stream closes.
         let requests = requests.take_until(sleep(2 * STREAM_DURATION));
         let requests = requests.map(|request| WatchRequest { request_union: Some(request) });
         client.stream("/etcdserverpb.Watch/Watch", requests).await

@@ -20,7 +20,7 @@ use crate::clock;
 use crate::types::Name;
 use crate::wire::{ClusterReply, Code, StatusReply, ViewSource};
 
-/// The most bytes of one response, and of all together.
+/// The size limits of one response and of all responses together, in bytes.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -84,7 +84,7 @@ struct Node {
     view: Option<ClusterReply>,
 }
 
-/// The bytes that responses may still take.
+/// The bytes left of the total size limit for responses.
 struct Budget(Cell<usize>);
 
 impl Budget {
@@ -133,7 +133,7 @@ impl Node {
         (status.cluster_id, status.id, &status.name)
     }
 
-    /// Higher for a node that knows more about the cluster.
+    /// Ranks the node as a source of cluster-wide documents. A higher rank is preferred.
     fn rank(&self) -> Option<(bool, u64, bool)> {
         let view = self.view.as_ref()?;
         Some((view.view == ViewSource::Leader, view.term, view.leader == Some(self.report.status.id)))
@@ -158,13 +158,13 @@ impl Collection {
     fn add_member(&mut self, name: &str) {
         let name = if name.parse::<Name>().is_ok() && !name.starts_with('.') { name } else { "member" };
         let number = self.members.len() + 1;
-        // A member's own name has no '+'.
+        // Member names can't contain '+', so the suffixed name can't collide with a real one.
         let is_taken = self.members.iter().any(|other| other == name);
         self.members.push(if is_taken { format!("{name}+{number}") } else { name.to_owned() });
     }
 }
 
-/// Fails only if the options are wrong.
+/// Collects the bundle's documents. Failed requests are recorded; only invalid options are an error.
 pub(super) async fn collect(global: &Global) -> Result<Collection, Failure> {
     // Building a client validates the endpoints and the timeout.
     global.client()?;

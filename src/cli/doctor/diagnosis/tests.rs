@@ -58,8 +58,8 @@ fn the_commit_estimate_adds_the_round_trip_and_fsync_of_a_majority() {
     let (cluster, reports) = three_zones();
     let diagnosis = diagnose(&cluster, &reports);
     let commit: Vec<_> = diagnosis.members.iter().map(|member| member.commit_ms.unwrap()).collect();
-    // A leader in a waits for its neighbour and b1, one in b for its neighbour and a node in a, and the one in c for
-    // two of the four equally distant others.
+    // A leader in zone a waits for the other voter in a and for b1. A leader in b waits for the other voter in b and
+    // for one in a. The leader in c waits for two of the four equally distant voters.
     assert_eq!(commit, [32.0, 32.0, 31.0, 31.0, 71.0]);
     assert_eq!(diagnosis.rtt_ms[0], [None, Some(1.0), Some(30.0), Some(30.0), Some(70.0)]);
     assert_eq!(codes(&diagnosis), Vec::<&str>::new());
@@ -136,7 +136,7 @@ fn differing_clocks_and_versions_cause_warnings() {
     let rows = |offset| [("n1", "a", true, 1.0, -3), ("n2", "b", true, 1.0, offset), ("n3", "c", true, 1.0, 0)];
     let (cluster, reports) = cluster_of(&rows(500), |_, _| 1.0);
     let diagnosis = diagnose(&cluster, &reports);
-    // 503 ms apart, but either may be wrong by 3.
+    // The clocks are 503 ms apart, but each measurement has an error of up to 3 ms.
     assert_eq!(codes(&diagnosis), Vec::<&str>::new());
     assert_eq!((diagnosis.members[1].clock_offset_ms, diagnosis.members[1].clock_error_ms), (Some(500.0), Some(3.0)));
     let (cluster, mut reports) = cluster_of(&rows(510), |_, _| 1.0);

@@ -84,7 +84,7 @@ fn etcdctl_listings_report_leases_and_missing_data() {
 }
 
 #[test]
-fn only_an_array_with_flags_is_taken_for_a_consul_export() {
+fn a_json_array_is_detected_as_a_consul_export_only_if_entries_have_a_flags_field() {
     let plain = r#"[{"key":"port","value":"8080"},{"key":"debug","value":"true"}]"#;
     assert_reads("a.json", plain, &["port=8080", "debug=true"], "");
     let binary = r#"[{"key":"logo","value_base64":"AP8B"}]"#;
@@ -165,7 +165,7 @@ fn yaml_aliases_and_merge_keys_are_resolved() {
 }
 
 #[test]
-fn expansion_and_nesting_are_bounded() {
+fn yaml_alias_expansion_env_references_and_nesting_depth_are_limited() {
     let chain = |first: &str, next: fn(usize) -> String| first.to_owned() + &(1..100).map(next).collect::<String>();
     assert_rejects(
         "a.yaml",
@@ -251,9 +251,9 @@ fn invalid_quoting_in_a_table_never_changes_a_value() {
 }
 
 #[test]
-fn the_encoding_of_a_row_applies_to_its_key_too() {
+fn the_csv_encoding_column_applies_to_both_key_and_value() {
     let header = "key,value,encoding\n";
-    // An export of the key 71 EA ED is the same file, so it can't be rejected.
+    // `cert` is valid base64 for the bytes 71 EA ED. An export of that key looks the same, so the row is accepted.
     assert_reads("a.csv", format!("{header}cert,MQ==,base64\n"), &["q\\xea\\xed=1"], "the key must be base64 too");
     assert_rejects("a.csv", format!("{header}tls.crt,MQ==,base64\n"), "the key must be base64 too");
 }
@@ -345,20 +345,20 @@ fn errors_name_code_fences_no_break_spaces_and_nan() {
 }
 
 #[test]
-fn a_table_inside_a_value_does_not_decide_the_format() {
+fn a_yaml_file_with_csv_inside_a_value_is_not_detected_as_csv() {
     let text = "kind: ConfigMap\ndata:\n  t.csv: |\n    key,value\n    a,1\n";
     assert_reads("-", text, &["t.csv=key,value\na,1\n"], "");
 }
 
 #[test]
-fn other_fields_of_a_record_are_reported() {
+fn json_record_fields_that_are_not_imported_cause_a_warning() {
     assert_reads("a.json", r#"{"key":"a","value":"1","port":80}"#, &["a=1"], "fields that are not imported: 'port'");
     let records = r#"[{"name":"x","key":"a","value":"MQ","encoding":"base64"}]"#;
     assert_reads("a.json", records, &["a=MQ"], "not imported: 'encoding', 'name'");
 }
 
 #[test]
-fn a_partial_listing_is_reported() {
+fn importing_a_key_listing_with_missing_pages_causes_a_warning() {
     let page =
         |key: &str| format!("{{\"revision\":1,\"count\":2,\"items\":[{{\"key\":\"{key}\",\"value\":\"1\"}}]}}\n");
     assert_reads("-", page("a"), &["a=1"], "only 1 of 2 keys");
@@ -366,7 +366,7 @@ fn a_partial_listing_is_reported() {
 }
 
 #[test]
-fn entries_cut_out_of_an_etcdctl_listing_are_not_taken_for_plain_text() {
+fn etcdctl_entries_without_the_enclosing_response_are_rejected_unless_a_format_is_given() {
     let entry = r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}"#;
     for text in [format!("[{entry}]"), format!("{entry}\n{entry}\n")] {
         assert_rejects("-", &text, "import the whole output of 'etcdctl get -w json'");
@@ -383,7 +383,7 @@ fn invisible_characters_around_the_key_of_a_row_are_dropped_or_reported() {
 }
 
 #[test]
-fn a_backtick_that_encloses_no_value_is_kept() {
+fn a_backtick_in_an_env_file_is_literal_unless_it_quotes_the_whole_value() {
     assert_reads(".env", "A=`x\nB=a`b\nC=`x`y\nD=`z\n", &["A=`x", "B=a`b", "C=`x`y", "D=`z"], "");
     assert_reads(".env", "A=`x\ny` # two lines\n", &["A=x\ny"], "no command is run");
 }

@@ -70,8 +70,8 @@ pub(super) fn state_at<'a>(versions: &Versions<'a>, position: Position) -> State
     versions.get(count.checked_sub(1)?)?.1
 }
 
-/// Finds transactions that reported a failed comparison although all their comparisons hold. `versions` has the keys
-/// whose history follows from positions alone.
+/// Finds transactions that reported a failed comparison although all their comparisons hold. `versions` has the states
+/// of the keys that could be replayed without a search.
 pub(super) fn compares(index: &Index<'_>, versions: &[Option<Versions<'_>>]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (at, operation) in index.operations.iter().enumerate() {

@@ -114,7 +114,7 @@ pub fn check_history(operations: &[Operation]) -> CheckResult {
     }
     let mut index = Index::new(operations);
     let mut violations = std::mem::take(&mut index.violations);
-    // Consequences of these violations are not reported again.
+    // The keys that already have a violation. Follow-on violations on them are not reported.
     let broken: BTreeSet<String> = violations.iter().filter_map(|violation| violation.key.clone()).collect();
     let acknowledged = AcknowledgedPositions::new(&index);
     violations.extend(order::check(&index, &acknowledged));

@@ -1,7 +1,7 @@
 //! Checks real-time order: an operation must not take effect before anything that was acknowledged before it was sent.
 //!
 //! One pass over the responses gives the newest acknowledged position at each moment. Each operation is compared with
-//! the position at its send time; a bounded read, with the position as much earlier as its bound allows. Equal times
+//! the position at its send time; for a bounded read, the staleness bound is subtracted from that time. Equal times
 //! count as concurrent. The check is exact for operations with a known position, and takes O(n log n).
 
 use super::super::operation::seconds;

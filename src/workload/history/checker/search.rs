@@ -27,7 +27,7 @@ pub(super) const TRIED_MAX: usize = if cfg!(test) { 50_000 } else { 1_000_000 };
 /// The most steps examined for one key, per search state that may be tried.
 const EXAMINED_MAX: usize = 64;
 
-/// The most lists that are searched for equivalent steps.
+/// The most groups of interchangeable steps that a step is compared with before it starts a new group.
 const LISTS_MAX: usize = 64;
 
 /// The most search states with the same [`Reached`] that are kept to prune later ones.
@@ -124,7 +124,7 @@ struct Search<'s, 'a> {
     interchangeable: Vec<Vec<usize>>,
 }
 
-/// Searches. The steps must be sorted.
+/// Searches for a valid order of one key's steps, which must be sorted.
 pub(super) fn search<'a>(
     index: &Index<'a>,
     acknowledged: &AcknowledgedPositions,
@@ -160,9 +160,10 @@ fn other_branch(unknown: &[Step<'_>], at: usize) -> Option<usize> {
     [at.checked_sub(1), Some(at + 1)].into_iter().flatten().find(is_other)
 }
 
-/// Groups interchangeable steps with unknown outcome. A step that may happen at some time may also happen later. For
-/// deletes with the same condition, only the number taken thus matters. The same holds for puts whose values look the
-/// same to every step that does not identify the writer. A step that excludes another is not grouped.
+/// Groups steps with unknown outcome that are interchangeable, so that the search tries only one order of them. Such
+/// steps have no deadline, so among deletes with the same condition only the number applied matters. The same holds for
+/// puts whose values no comparison, and no read without a revision, can distinguish. The two branches of a transaction
+/// exclude each other, and are not grouped.
 fn interchangeable(steps: &KeySteps<'_>, other_branches: &[Option<usize>]) -> Vec<Vec<usize>> {
     let KeySteps { positioned, unpositioned, unknown } = steps;
     let seen = positioned.iter().chain(unpositioned).chain(unknown).flat_map(|step| &step.before);

@@ -78,7 +78,7 @@ impl<'a> From<&'a ListedRecord> for ObservedRecord<'a> {
 pub(super) enum Observation<'a> {
     /// This record, or no such key.
     Is(Option<ObservedRecord<'a>>),
-    /// Before a put: what the put's response reported about the record that it created.
+    /// The create revision and version in a put's response, which constrain the key's state before the put.
     Before { create_revision: Option<u64>, version: Option<u64> },
     /// This mod revision, or no such key.
     At(Option<u64>),

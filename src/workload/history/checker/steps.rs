@@ -125,7 +125,7 @@ fn condition<'a>(if_revision: Option<u64>, if_absent: bool, result: Option<&Resp
         let revision = if_revision.filter(|_| !if_absent).map(|revision| Observation::At(Some(revision)));
         return if_absent.then_some(Observation::Exists(false)).into_iter().chain(revision).collect();
     };
-    // The reported revision comes first: it may settle an unknown revision, which the failed condition is checked against.
+    // Check the response's mod revision first: it may fix an unknown revision that the failed condition depends on.
     let refused = if if_absent { Some(Observation::Exists(true)) } else { if_revision.map(Observation::NotAt) };
     revision.map(|_| Observation::At(*mod_revision)).into_iter().chain(refused).collect()
 }

@@ -208,7 +208,7 @@ fn a_rejected_write_that_is_visible_is_found() {
 }
 
 #[test]
-fn a_delete_that_is_undone_is_found() {
+fn a_deleted_key_that_reappears_is_a_violation() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1)).delete((20, 30), "k", 2, true);
     assert_detects(
         base().get((40, 50), "k", 2, None),
@@ -368,7 +368,7 @@ fn page_answer(revision: u64, count: u64, records: Vec<ListedRecord>, more: bool
 }
 
 #[test]
-fn pages_of_two_revisions_are_found() {
+fn a_listing_whose_pages_mix_revisions_is_a_violation() {
     let base = || {
         let script = Script::default().put((0, 10), "p1", "vp1", (1, 1, 1)).put((11, 20), "p2", "vp2", (2, 2, 1));
         script.put((60, 70), "p3", "vp3", (3, 3, 1))

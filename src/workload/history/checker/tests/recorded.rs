@@ -108,7 +108,7 @@ impl Client {
 enum Event {
     /// A client sends its next operation.
     Send(usize),
-    /// The store executes an operation. A later page of a listing has its position.
+    /// The store executes an operation. `NextPage` is set if the operation continues a listing.
     Done(usize, Option<NextPage>),
 }
 

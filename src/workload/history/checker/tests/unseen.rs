@@ -83,7 +83,7 @@ fn an_unobserved_transaction_runs_at_most_one_branch() {
 }
 
 #[test]
-fn a_condition_cannot_fail_on_an_unobserved_write_at_the_revision_it_asked_for() {
+fn a_failed_conditional_put_that_reports_the_expected_mod_revision_is_a_violation() {
     let verdict = |if_revision| {
         let put_if = Put { key: "k".into(), value: "b".into(), if_revision: Some(if_revision), if_absent: false };
         let failed = Response::Failed(FailedResponse { revision: Some(3), mod_revision: Some(3) });

@@ -11,7 +11,7 @@ pub enum ChainError {
     /// The line does not match its hash.
     #[error("this record was changed")]
     Changed,
-    /// Records are missing before it.
+    /// Records are missing before this line.
     #[error("{count} records are missing before this one: {first} to {last}")]
     Missing {
         /// The number of missing records.

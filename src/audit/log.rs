@@ -53,7 +53,7 @@ struct WriteRequest {
     record: Option<Box<Record>>,
     /// Notified once the record is on disk.
     done: Option<oneshot::Sender<()>>,
-    /// Its slot in the queue.
+    /// The request's slot in the queue, released on drop.
     _slot: OwnedSemaphorePermit,
 }
 
@@ -92,7 +92,7 @@ struct Writer {
     unsynced: Option<Instant>,
     /// Whether the newest file was removed or changed, so that the next record starts a new one.
     needs_new_file: bool,
-    /// Records about such files that are not written yet.
+    /// Records that report removed or changed log files, and are not written yet.
     notices: Vec<Record>,
 }
 
@@ -309,7 +309,7 @@ impl Writer {
         }
     }
 
-    /// Notices files that another program has removed, renamed or truncated: the newest, or `all`.
+    /// Detects log files that another program has removed, renamed or truncated. Checks only the newest unless `all`.
     fn check_files(&mut self, all: bool) {
         let parts = self.writer_status.parts.lock().clone();
         let from = if all { 0 } else { parts.len().saturating_sub(1) };
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_chain_continues_after_a_crash_truncates_a_record() {
+    async fn the_hash_chain_continues_after_a_crash_truncates_a_record() {
         let dir = tempfile::tempdir().unwrap();
         let open = || AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let log = open();
@@ -503,7 +503,7 @@ mod tests {
             |file| fs::remove_file(file).unwrap(),
             |file| fs::remove_dir_all(file.parent().unwrap()).unwrap(),
             |file| fs::rename(file, file.with_extension("jsonl.1")).unwrap(),
-            // logrotate's `create`, and its `copytruncate`.
+            // Simulate logrotate in its `create` mode, and then in its `copytruncate` mode.
             |file| fs::rename(file, file.with_extension("jsonl.1")).and_then(|()| fs::write(file, "")).unwrap(),
             |file| fs::write(file, "").unwrap(),
         ];

@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 use super::files::LogFile;
 use super::record::Record;
 
-/// The bytes that are read at a time, and about the most that one step reads. Tests use tiny limits.
+/// The size of one read, in bytes. Tests use tiny limits.
 const BLOCK_BYTES: u64 = if cfg!(test) { 64 } else { 256 * 1024 };
+/// A search step ends after it has examined about this many bytes.
 const EXAMINED_BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 4 * 1024 * 1024 };
 
 /// A step ends once its matches have this many bytes.
 pub(crate) const MATCHED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A search goes on this far beyond its earliest time, in milliseconds, because the clock may have been set back.
+/// A search reads back this many milliseconds past `since_ms`, because the clock may have been set back.
 const CLOCK_STEP_MS: u64 = 60 * 60 * 1_000;
 
 /// The last millisecond of the year 9999, which is the latest time that RFC 3339 can express.
@@ -31,9 +32,9 @@ pub(crate) struct AuditFilter {
     pub(crate) user: Option<String>,
     /// A key that was accessed, alone or in a range.
     pub(crate) key: Option<Vec<u8>>,
-    /// A part of the method and path.
+    /// A substring of the request's method and path.
     pub(crate) request: Option<String>,
-    /// Only the statuses 401 and 403.
+    /// Whether to return only requests that got HTTP status 401 or 403.
     pub(crate) refused: bool,
     /// The earliest and the latest time, inclusive, in milliseconds since the Unix epoch.
     pub(crate) since_ms: Option<u64>,
@@ -74,7 +75,7 @@ fn timestamp(unix_ms: u64) -> String {
 }
 
 impl AuditFilter {
-    /// Checks all conditions but the times.
+    /// Whether the record meets all conditions other than `since_ms` and `until_ms`.
     fn accepts(&self, record: &Record) -> bool {
         (self.user.is_none() || self.user == record.user)
             && self.key.as_ref().is_none_or(|key| record.keys.iter().any(|access| access.contains(key)))
@@ -117,7 +118,7 @@ pub(super) fn search(
         let mut end =
             from.filter(|from| from.file == part.first).map_or(part.bytes, |from| from.offset.min(part.bytes));
         let mut file = match File::open(part.path(folder)) {
-            // It was rotated out during the search.
+            // Log rotation removed the file during the search.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_inside_a_line_or_in_a_removed_file_is_harmless() {
+    fn a_search_resumed_inside_a_line_or_in_a_removed_file_does_not_fail() {
         let (folder, parts) = log();
         let first_match = |file, offset| {
             let from = Some(SearchPosition { file, offset });

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_without_a_key_is_an_error_only_if_it_was_named() {
+    fn an_aws_profile_without_an_access_key_is_an_error_only_if_explicitly_selected() {
         assert_eq!(chosen(&[], "", CONFIG).unwrap(), Options::new());
         for (name, expected) in [("login", "export-credentials"), ("bakcup", "no such profile")] {
             let error = chosen(&[("AWS_PROFILE", name)], CREDENTIALS, CONFIG).unwrap_err();
@@ -150,7 +150,7 @@ mod tests {
         let error = chosen(&[("AWS_PROFILE", "x")], open, "").unwrap_err();
         assert!(error.contains("credentials:3: the value of aws_secret") && !error.contains("hunter2"), "{error}");
         assert_eq!(chosen(&[], &open.replace('x', "default"), "").unwrap(), Options::new());
-        // This key belongs to an identity that may only be allowed to assume the role.
+        // A profile with `role_arn` is rejected although it has a key: that key may only be allowed to assume the role.
         let assumed = "[x]\naws_access_key_id=a\naws_secret_access_key=b\nrole_arn=c\nsource_profile=default\n";
         assert!(chosen(&[("AWS_PROFILE", "x")], assumed, "").is_err());
     }

@@ -31,7 +31,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many times a request is retried after a transient error.
 const RETRIES_MAX: usize = 5;
 
-/// The time limit for those retries. After it, the caller reports the failure and retries later.
+/// The time limit for all retries of one request. After it, the caller reports the failure and retries later.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for a Google key file, in bytes.

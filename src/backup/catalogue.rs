@@ -35,11 +35,11 @@ const READS_AT_ONCE: usize = 32;
 /// Every manifest whose number is a multiple of this is a base manifest: it lists all objects of the archive.
 pub const BASE_EVERY: u64 = 256;
 
-/// A walk reads at most this many of the newest manifests. At one manifest per second, that covers more than the time
-/// for which superseded ones are kept. `trim` checked the older ones before they were superseded.
+/// `Catalogue::walk` reads at most this many of the newest manifests. At one manifest per second, that is longer than
+/// the grace period for superseded manifests. `trim` checks older manifests before it deletes them.
 pub const WALK_MAX: u64 = 32 * BASE_EVERY;
 
-/// The last manifest that is known.
+/// The newest manifest that a catalogue has read or written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     /// Its number.
@@ -235,7 +235,7 @@ impl Catalogue {
         }
         let mut read = match read_all(repository, self.cluster, seqs).await {
             Err(CatalogueError::Store(StoreError::Missing { .. })) => {
-                // Trimmed since the listing: this catalogue is so old that its manifests are superseded.
+                // A listed manifest was trimmed before it could be read, so start again from the newest base manifest.
                 self.reload(repository).await?;
                 return Ok(0);
             }
@@ -397,7 +397,7 @@ impl Catalogue {
         if self.began.is_some() || self.head.is_none() {
             return Ok(self.began);
         }
-        // The chain records no start time, so this is the best estimate.
+        // The chain records no start time, so estimate it from the upload time of manifest `begin`.
         stored_at(repository, &Layout::new(self.cluster).manifest(self.begin)).await
     }
 
@@ -620,8 +620,8 @@ fn numbers(stored: &[(u64, WallTime)]) -> Vec<u64> {
     stored.iter().map(|(seq, _)| *seq).collect()
 }
 
-/// The number of a manifest that is missing before the start of a walk while older ones exist. Trimming can't explain
-/// that, because it deletes the oldest first.
+/// The number of a missing manifest that lies between older stored manifests and the first one that `Catalogue::walk`
+/// reads. Trimming can't cause such a gap, because it deletes the oldest manifests first.
 ///
 /// A manifest that a paused writer stored under a trimmed number is ignored: it is newer than those after the gap.
 /// `stored` is a fresh listing of all manifests.
@@ -769,7 +769,7 @@ mod tests {
         assert_eq!(new.manifests(), 2 * BASE_EVERY..=2 * BASE_EVERY + 1);
         assert_eq!(Catalogue::read(&repository, CLUSTER).await.unwrap(), new);
         assert_eq!(Catalogue::walk(&repository, CLUSTER, |_, _| ()).await.unwrap(), new, "nothing is missing");
-        // Another node that resumed at the same time.
+        // A second node that resumed at the same time loses the race to append.
         let lost = late.append(&repository, "n3", vec![full(20)], vec![]).await;
         assert!(matches!(lost, Err(CatalogueError::Overtaken)) && late == new);
     }
@@ -858,7 +858,7 @@ mod tests {
         let walk =
             async || Catalogue::walk(&repository, CLUSTER, |_, _| ()).await.map(|walked| walked.head.unwrap().seq);
         let end = catalogue.head.unwrap().seq;
-        // The state during a trim, or after an interrupted one.
+        // Delete the oldest manifests, as a running or interrupted trim does.
         for seq in 1..=60 {
             repository.delete(&layout.manifest(seq)).await.unwrap();
         }
@@ -898,7 +898,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_walk_is_bounded_and_starts_at_a_base_manifest() {
+    async fn a_chain_check_reads_a_limited_number_of_manifests_starting_at_a_base_manifest() {
         let repository = repository();
         let mut catalogue = Catalogue::empty(CLUSTER);
         for _ in 0..WALK_MAX + BASE_EVERY + 7 {

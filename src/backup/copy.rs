@@ -60,7 +60,7 @@ pub struct CopySummary {
     pub objects: u64,
     /// Their bytes, as they were stored.
     pub bytes: u64,
-    /// Objects that were there already.
+    /// The number of objects that the destination already had.
     pub present: u64,
 }
 
@@ -134,7 +134,7 @@ pub async fn copy(
     for (left, object) in (0..missing.len()).rev().zip(missing) {
         let is_large = object.bytes > PART_BYTES as u64;
         if is_large && !batch.is_empty() {
-            // List the batch first: the large upload may take arbitrarily long.
+            // Add the objects copied so far to a manifest first: the large upload may take arbitrarily long.
             copier.list_in_manifest(&mut target, &source, std::mem::take(&mut batch)).await?;
         }
         batch.push(copier.store(object, false).await?);

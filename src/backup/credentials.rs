@@ -92,7 +92,7 @@ impl Credentials {
         if plain && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             return Ok(());
         }
-        // Not quoted: the usual mistake is to give the secret itself.
+        // The error omits `name`, because a common mistake is to give the secret instead of the variable's name.
         Err(format!(
             "a value is not a valid variable name; a name must have capital letters, digits and _, and begin with {}",
             VARIABLE_PREFIXES.join(", ")

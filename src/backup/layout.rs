@@ -17,7 +17,7 @@ use std::fmt;
 
 use crate::types::ClusterId;
 
-/// Marks a repository.
+/// The name of the marker object that identifies a repository.
 pub const REPOSITORY: &str = "quorate-repository.json";
 
 /// The end of the name of an encrypted object.
@@ -115,7 +115,7 @@ impl Layout {
         format!("{}/{kind}", self.folder())
     }
 
-    /// A new name for entries of the log; `random` keeps two writers apart.
+    /// A new name for a log segment. `random` prevents name collisions between concurrent writers.
     #[must_use]
     pub fn log(&self, first: u64, last: u64, random: u64, encrypted: bool) -> String {
         format!("{}/{first:020}-{last:020}-{random:016x}.log.zst{}", self.data(Kind::Log), age(encrypted))

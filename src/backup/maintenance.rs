@@ -80,7 +80,7 @@ pub struct ArchiveHealth {
 }
 
 impl ArchiveHealth {
-    /// Derives it from the stored reports.
+    /// Derives the archive's health from the reports in the repository.
     pub(crate) async fn read(repository: &Repository, cluster: ClusterId) -> Result<Self, StoreError> {
         Ok(MaintenanceState::default().read_health(repository, cluster).await?.0)
     }
@@ -156,7 +156,7 @@ impl Maintainer {
         now: WallTime,
     ) -> Result<(), MaintenanceError> {
         if !*active.borrow() {
-            // The archiving node reports these failures.
+            // This node is on standby. Only the archiving node reports pruning and trimming failures.
             (state.active_since, state.unpruned, state.untrimmed) = (None, None, None);
             return self.read(state).await.map(drop);
         }
@@ -165,7 +165,7 @@ impl Maintainer {
         let last = |kind: ReportKind, tried: WallTime| {
             let reported_at =
                 summaries.iter().rfind(|summary| summary.kind == kind).map_or(state.since, |summary| summary.at);
-            // An unfinished run also waits for the next scheduled time, because levels 3 and 4 are expensive.
+            // Count a run that left no report too, so that an expensive verification is not retried at every poll.
             reported_at.max(tried)
         };
         let verify = is_due(&self.care.verify, last(ReportKind::Verify, state.verified), began, now);
@@ -328,14 +328,14 @@ impl MaintenanceState {
         self.since = since;
         let unpruned = self.unpruned.clone().or_else(|| self.untrimmed.clone());
         let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
-        // The highest level that has passed since the current report.
+        // Reports are read newest first. This is the highest verification level that passed in those read so far.
         let mut passed = 0;
         let checks: Vec<&ReportSummary> =
             summaries.iter().rev().filter(|summary| summary.kind != ReportKind::Prune).collect();
         let failed = checks.iter().rposition(|summary| !summary.passed).map_or(0, |at| at + 1);
         for (at, summary) in checks.into_iter().take(failed.clamp(REPORTS_MIN, REPORTS_MAX)).enumerate() {
             if at >= REPORTS_MIN && passed >= Level::Replay.number() {
-                // Nothing older can still matter.
+                // A passed verification at the highest level clears all older failures.
                 break;
             }
             let level = self.level(repository, summary).await?;
@@ -361,7 +361,7 @@ impl MaintenanceState {
         Ok((health, summaries))
     }
 
-    /// How deep the reported check went. A drill reads and replays what it restores.
+    /// The verification level of a report. A restore drill counts as level 4, because it replays the log.
     async fn level(&mut self, repository: &Repository, summary: &ReportSummary) -> Result<u8, StoreError> {
         if summary.kind == ReportKind::Drill {
             return Ok(Level::Replay.number());

@@ -49,7 +49,7 @@ impl std::fmt::Debug for Sha {
 pub struct ManifestPosition {
     /// Term of the leader that made the entry.
     pub term: u64,
-    /// That leader.
+    /// The member id of the leader that made the entry.
     pub leader: u64,
     /// Index of the entry.
     pub index: u64,
@@ -121,7 +121,7 @@ pub struct Object {
     pub times: Option<(u64, u64)>,
 }
 
-/// One link of the chain.
+/// One manifest of the chain: the objects that it adds to the archive and drops from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// [`FORMAT_VERSION`].

@@ -24,7 +24,7 @@ const FOREIGN_NAMES_MAX: usize = 5;
 /// The most cluster folders that are searched for an archive when the marker is missing.
 const CLUSTERS_SEARCHED_MAX: usize = 16;
 
-/// For people who look into the bucket.
+/// An explanation stored in the marker, for operators who browse the bucket.
 const ABOUT: &str = "An archive of Quorate clusters. Nothing here is changed once it was written. To read it: quorate backup list, \
                      quorate restore; or zstd, and age with one of the private keys.";
 
@@ -103,7 +103,7 @@ pub(super) async fn read(repository: &Repository) -> Result<Option<Bytes>, Store
     }
 }
 
-/// Makes sure that this is a repository this program reads.
+/// Checks that the location is a repository in a format that this release can read.
 ///
 /// # Errors
 /// [`MarkerError`].

@@ -1,7 +1,7 @@
 //! The archived state hashes that a replay did not reproduce.
 //!
-//! The log is the truth, and a hash only a check on it: a member with a corrupt replica archives the right log with
-//! wrong hashes. Different states never get the same hash again, so a later hash that matches confirms the replay.
+//! The archived log is authoritative: a member with a corrupt replica archives correct entries with wrong state hashes.
+//! States that have diverged never get the same hash again, so a later hash that matches confirms the replay.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ pub(crate) struct HashMismatches {
 }
 
 impl HashMismatches {
-    /// Records the comparison after an entry.
+    /// Records whether the replayed state matched the archived hash after entry `index`.
     pub(super) fn record(&mut self, index: LogIndex, compared: Result<(), RebuildError>) {
         let Err(mismatch) = compared else {
             self.unresolved = None;

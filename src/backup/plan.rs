@@ -198,7 +198,8 @@ impl Plan {
         Revision::new(self.revision_archived_max.get().saturating_add(skipped))
     }
 
-    /// The same restore from the newest snapshot that ends before a log index; `None` if the log after it has a gap.
+    /// Changes the plan to start from a snapshot that ends before `index`. `None` if there is no such snapshot, or if
+    /// the log after it has a gap.
     pub(crate) fn starting_before(self, catalogue: &Catalogue, index: u64) -> Option<Self> {
         if self.full.last.index < index {
             return Some(self);
@@ -209,8 +210,8 @@ impl Plan {
         (end.index.get() >= *self.index.end()).then(|| Self { full: full.clone(), segments, ..self })
     }
 
-    /// The same restore of a revision with all the log up to the next snapshot, for an archive whose recorded revisions
-    /// are too high; `None` if there is no more log.
+    /// Extends a plan for a revision with all log segments up to the next snapshot. This is needed if the manifests
+    /// record revisions that are too high. `None` if there are no further segments.
     pub(crate) fn with_later_log(&self, catalogue: &Catalogue) -> Option<Self> {
         let RestorePoint::Revision(wanted) = self.target else { return None };
         let next = catalogue.fulls().into_iter().find(|full| revision(full) > Some(wanted));
@@ -220,8 +221,8 @@ impl Plan {
             .then(|| Self { segments: segments.into_iter().cloned().collect(), ..self.clone() })
     }
 
-    /// The revision at which a restore continues. Unlike [`Self::revision_unseen`], it is also above those of clusters
-    /// that have succeeded the archived one.
+    /// The revision at which the restored cluster continues. Unlike [`Self::revision_unseen`], it is also above the
+    /// revisions of any cluster that has replaced the archived one since.
     pub(crate) fn new_revision(&self, now: WallTime) -> Revision {
         let revision = self.revision_archived_max.above_unseen(now.max(self.archived_until));
         let is_ahead_of_clock = self.revision_archived_max >= Revision::at_time(now);
@@ -316,7 +317,8 @@ pub fn plan(catalogue: &Catalogue, target: RestorePoint) -> Result<Plan, PlanErr
         RestorePoint::Index(index) => index.get()..=index.get(),
         RestorePoint::Latest => end.index.get()..=end.index.get(),
         RestorePoint::Time(time) => {
-            // Timestamps may go back after this segment.
+            // Timestamps can go backwards, so the restore may stop anywhere from the first segment that ends after
+            // `time`.
             let later = point_in_time::first_ending_after(&segments, time).filter(|at| at + 1 < segments.len());
             let start = later.map_or(before, |at| at.checked_sub(1).map_or(full, |before| segments[before]));
             start.last.index..=reached.last.index
@@ -400,7 +402,8 @@ fn needed_segments<'a>(full: &'a Object, path: Vec<&'a Object>, target: RestoreP
     if let RestorePoint::Time(time) = target {
         return point_in_time::segments_until(full, path, time);
     }
-    // A corrupt member may have recorded revisions that were too high, which shows where they fall again.
+    // A corrupt member may have recorded revisions that were too high. Trust recorded revisions only from their last
+    // decrease on.
     let marked: Vec<&Object> = path.iter().copied().filter(|object| object.state.is_some()).collect();
     let fallen = marked.windows(2).rfind(|pair| revision(pair[0]) > revision(pair[1]));
     let trusted_from = fallen.map_or(0, |pair| pair[1].last.index);

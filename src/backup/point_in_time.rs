@@ -115,7 +115,7 @@ impl ClockAnomaly {
 /// Scans log entries in order, and finds the last one that counts as written before a given time.
 pub(super) struct TimeLocator {
     time: u64,
-    /// Seconds of writes stamped after the time, minus those stamped before it.
+    /// The number of seconds so far with writes stamped after the requested time, minus those with writes before it.
     balance: i64,
     balance_min: i64,
     /// The last second that was counted.

@@ -12,7 +12,7 @@ use super::repository::{Repository, StoreError};
 use crate::clock;
 use crate::types::ClusterId;
 
-/// A name that no object has.
+/// The name of a nonexistent object, which the probe deletes to test the delete permission.
 const ABSENT_OBJECT: &str = "quorate-probe-of-delete";
 
 /// Clock skew between this machine and a store is reported above this many milliseconds.
@@ -56,7 +56,7 @@ pub enum ProbeError {
         /// The URL of the backup target.
         url: String,
     },
-    /// It is not a repository, or a newer one.
+    /// The location is not a repository, or has a newer format.
     #[error(transparent)]
     Marker(MarkerError),
     /// The store does not answer, or refuses for another reason.
@@ -85,7 +85,7 @@ pub async fn probe(repository: &Repository) -> Result<ProbeResult, ProbeError> {
     try_to_replace(repository, &found.unwrap_or_else(marker::content)).await?;
     Ok(ProbeResult {
         made,
-        // Only once: in a versioned bucket, every delete leaves a delete marker.
+        // Test deletes only in a new repository: in a versioned bucket, every delete leaves a delete marker.
         can_delete: if made { Some(try_to_delete(repository).await?) } else { None },
         skew_millis: if made { skew(repository).await } else { None },
         clusters: folders.iter().filter_map(|folder| layout::cluster_of(folder)).collect(),

@@ -88,7 +88,7 @@ pub enum PruneError {
     /// Superseded manifests can't be removed.
     #[error(transparent)]
     Trim(#[from] TrimError),
-    /// It is not a repository that this program reads.
+    /// The location is not a repository, or has a newer format.
     #[error(transparent)]
     Marker(#[from] MarkerError),
     /// A request to the store failed.
@@ -210,7 +210,7 @@ async fn drop_objects(
         report::write(repository, catalogue.cluster(), &note).await?;
         match catalogue.append(repository, options.by, Vec::new(), drops).await {
             Ok(()) => return Ok(plan),
-            // A listing must be newer than the catalogue it is compared with.
+            // The catalogue now has another writer's objects. List the store again, or they would look missing.
             Err(CatalogueError::Overtaken) => *listed = verify::listed(repository, catalogue.cluster()).await?,
             Err(error) => return Err(error.into()),
         }
@@ -261,8 +261,8 @@ async fn old_reports(
     let mut old = Vec::new();
     let summaries = report::list(repository, cluster).await?;
     for kind in [ReportKind::Verify, ReportKind::Drill, ReportKind::Prune] {
-        // Counted separately: a failure matters until a check at its level passes, however many lower-level checks
-        // pass.
+        // Passed and failed reports have separate limits, so that many low-level passes can't evict a failure at a
+        // higher verification level.
         for passed in [true, false] {
             let alike = summaries.iter().rev().filter(|summary| summary.kind == kind && summary.passed == passed);
             let over = alike.skip(REPORTS_MAX).filter(|summary| is_older(summary.at, grace, now));

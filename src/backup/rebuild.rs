@@ -117,7 +117,7 @@ pub enum RebuildError {
         /// The revision that the cluster had.
         expected_revision: Revision,
     },
-    /// The archive ends before the point, or a promotion skips it.
+    /// The archive ends before the restore point, or the promotion of a standby skipped the requested revision.
     #[error("{target} is not reached: {}", why_not_reached(*.target, *.revision, *.index))]
     Short {
         /// The requested restore point.
@@ -321,11 +321,11 @@ fn decoded(step: Step) -> Result<DecodedStep, RebuildError> {
 /// The progress of a replay towards its restore point.
 struct Replay {
     target: RestorePoint,
-    /// Timestamps up to this entry are ignored.
+    /// Entries up to this index count as before the requested time, whatever their timestamps.
     before: LogIndex,
     reached: ReplaySummary,
     mismatches: HashMismatches,
-    /// Whether the next command skips the wanted revision, which therefore has the keys of the current one.
+    /// Whether the next command jumps past the requested revision, so that the current state is the one to restore.
     is_skipped: bool,
 }
 
@@ -420,7 +420,7 @@ impl Replay {
             machine.apply_blank(position);
             return Ok(0);
         }
-        // One command can make or skip many revisions.
+        // To stop at a revision, apply the commands one by one: a single command can create or skip many revisions.
         let RestorePoint::Revision(wanted) = self.target else {
             machine.apply_entry(position, commands)?;
             return Ok(commands.len());
@@ -473,7 +473,7 @@ impl Replay {
             RestorePoint::Revision(wanted) => revision == wanted || self.is_skipped,
         };
         if !is_reached {
-            // A mismatch explains the shortfall: the plan relied on a wrong revision.
+            // Report a hash mismatch first: a wrong archived revision explains why the restore point was not reached.
             self.mismatches.check()?;
             return Err(RebuildError::Short { target: self.target, revision, index: position.index.get() });
         }

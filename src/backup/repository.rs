@@ -286,8 +286,8 @@ const FORBIDDEN: [&str; 7] = [
 /// Error texts for a full disk or an exceeded quota.
 const NO_ROOM: [&str; 4] = ["No space left on device", "Disk quota exceeded", "QuotaExceeded", "InsufficientStorage"];
 
-/// Whether S3 reports that two concurrent requests for one name conflicted and neither was applied. The status is the
-/// same as for an existing object.
+/// Whether S3 reports that two concurrent requests for one name conflicted and neither was applied. The HTTP status
+/// alone does not distinguish this from an existing object.
 fn is_conflict(message: &str) -> bool {
     ["ConditionalRequestConflict", "OperationAborted"].iter().any(|code| message.contains(code))
 }
@@ -583,7 +583,8 @@ impl Upload {
     /// [`StoreError`].
     pub async fn part(&mut self, content: Bytes) -> Result<(), StoreError> {
         let upload = self.upload.as_mut().expect("ending an upload consumes it");
-        // The client sends a hanging part again after its own timeout, which saves the parts before it.
+        // After the first part, wait long enough for the store client to time out and resend a hanging part. Failing
+        // sooner would discard the parts already uploaded.
         let retried_after = if self.sent > 0 { REQUEST_TIMEOUT + ANSWER_TIMEOUT } else { Duration::ZERO };
         let limit = upload_timeout(content.len()).max(retried_after);
         self.sent += content.len() as u64;
@@ -594,7 +595,7 @@ impl Upload {
     /// Completes the upload, which makes the object visible.
     ///
     /// # Errors
-    /// [`StoreError`]; it may have appeared all the same, if the answer was lost.
+    /// [`StoreError`]. The object may exist anyway, if only the response was lost.
     pub async fn complete(mut self) -> Result<(), StoreError> {
         let upload = self.upload.as_mut().expect("ending an upload consumes it");
         let limit = JOINING_TIMEOUT + Duration::from_secs(self.sent / JOINING_RATE_MIN);
@@ -652,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn store_errors_are_classified_by_their_remedy() {
+    fn store_errors_are_classified_by_what_the_operator_must_fix() {
         let of = |text: &str| StoreError::of("x", &error(text));
         assert!(matches!(of("<Code>NoSuchBucket</Code>"), StoreError::NoBucket { .. }));
         assert!(matches!(
@@ -792,7 +793,7 @@ mod tests {
         let begun = clock::now();
         silent(upload.part(vec![0; PART_BYTES].into()).await);
         assert!(begun.elapsed() > limit && begun.elapsed() < Duration::from_secs(180), "{:?}", begun.elapsed());
-        // A later part outlasts the client's own timeout, so that the client sends it again.
+        // Parts after the first get a longer timeout than the store client's, so that the client can resend them.
         let begun = clock::now();
         silent(upload.part(vec![0; PART_BYTES].into()).await);
         assert!((REQUEST_TIMEOUT + ANSWER_TIMEOUT..REQUEST_TIMEOUT * 2).contains(&begun.elapsed()));

@@ -17,7 +17,7 @@ pub(super) struct RequiredObjects {
     cluster: ClusterId,
     manifests: RangeInclusive<u64>,
     full: Option<String>,
-    /// The names of the log segments after that snapshot, sorted.
+    /// The names of the log segments after the newest snapshot, sorted.
     log: Vec<String>,
 }
 

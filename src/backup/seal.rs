@@ -298,7 +298,7 @@ pub enum OpenError {
          be right, its first bytes are corrupt"
     )]
     WrongIdentity,
-    /// It is not what its name says, or corrupt.
+    /// The object is corrupt, or is not in the format that its name indicates.
     #[error("corrupt: {0}")]
     Damaged(String),
     /// It can't be read.

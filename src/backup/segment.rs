@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_does_not_follow_is_refused_by_writer_and_reader() {
+    fn a_non_consecutive_log_entry_is_rejected_by_the_segment_writer_and_reader() {
         let mut writer = SegmentWriter::new(Vec::new(), &header()).unwrap();
         for wrong in [position(9), position(11)] {
             assert!(writer.push(&LogEntry { position: wrong, content: LogContent::Blank }).is_err());

@@ -153,8 +153,8 @@ impl Stage {
         self.fill_and_share(repository, plan, identities, None, on_progress).await
     }
 
-    /// Like [`Self::fill`], and shares the snapshot through `snapshot` while it is downloaded. That is aborted if the
-    /// first attempt fails, or if the snapshot is already here.
+    /// Like [`Self::fill`], but lets another thread read the snapshot through `snapshot` during its download. That
+    /// reader is aborted if the first download attempt fails, or if the snapshot is already staged.
     pub(crate) async fn fill_and_share(
         &self,
         repository: &Repository,

@@ -343,7 +343,7 @@ pub(super) async fn fetch_to(
     // A dropped receiver means that unpacking has failed. Its error is returned below.
     let _ = hashed.send(Sha(hash.finalize()));
     let unpacked = unpacking.await.map_err(|error| local(&path)(io::Error::other(error)));
-    // A store error comes first, because it explains a truncated file.
+    // Return a store error before an unpacking error, because a failed download also truncates the file.
     received?;
     unpacked?
 }

@@ -1,11 +1,12 @@
-//! Removes manifests that are superseded by a later full list of the archive's objects.
+//! Removes manifests that are superseded by a later base manifest, which lists all objects of the archive.
 //!
-//! Each log segment adds a manifest, so a busy archive would collect tens of millions a year. The newest full list that
-//! is at least [`GRACE`] old is kept with all later manifests, so concurrent readers find what they have listed.
+//! Each log segment adds a manifest, so a busy archive would collect tens of millions a year. The newest base manifest
+//! that is at least [`GRACE`] old is kept with all later manifests, so concurrent readers find what they have listed.
 //!
-//! The chain is first checked from the oldest list on. Nothing is removed if it has a gap (`catalogue::hole`) or does
-//! not add up to the retained list. Manifests are deleted oldest first, one at a time, so no manifest outlives its
-//! successor. A paused writer relies on this to detect that it is stale (`catalogue`). Concurrent runs are safe.
+//! The chain is first checked from the oldest base manifest on. Nothing is removed if it has a gap (`catalogue::hole`)
+//! or disagrees with the retained base manifest. Manifests are deleted oldest first, one at a time, so no manifest
+//! outlives its successor. A paused writer relies on this to detect that it is stale (`catalogue`). Concurrent runs are
+//! safe.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub enum TrimError {
     /// The chain is unreadable or broken.
     #[error("superseded manifests were not removed: {0}")]
     Chain(#[source] CatalogueError),
-    /// The store refused to remove them.
+    /// The store refused to delete a superseded manifest.
     #[error("{left} manifests are in the chain, of which {superseded} are superseded and can't be removed: {source}")]
     Refused {
         /// The number of remaining manifests.
@@ -59,7 +60,7 @@ struct Chain {
     manifests: Vec<(u64, String)>,
     /// The consecutive numbers up to the base manifest that is kept; empty if no base manifest is old enough.
     walked: Vec<u64>,
-    /// A manifest that is missing before them.
+    /// The number of a manifest that is missing before `walked`.
     hole: Option<u64>,
 }
 
@@ -166,7 +167,7 @@ async fn trim_chain(
         let mut lists_all = false;
         let seen = |_: &Catalogue, manifest: &Manifest| lists_all = manifest.base.is_some();
         match Catalogue::walk_over(repository, cluster, step.to_vec(), seen).await {
-            // Another node has removed them meanwhile.
+            // Another node has trimmed these manifests meanwhile.
             Err(CatalogueError::Store(StoreError::Missing { .. })) => break,
             walked => drop(walked.map_err(TrimError::Chain)?),
         }

@@ -55,7 +55,7 @@ pub struct Keyring(ArcSwap<Keys>);
 struct Keys {
     /// The fingerprint of the master key.
     master: [u8; 8],
-    /// Never empty; the last one encrypts.
+    /// The data keys, oldest first; never empty. New data is encrypted with the last one.
     data: Vec<Key>,
 }
 

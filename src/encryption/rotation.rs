@@ -39,7 +39,7 @@ impl Rotation {
         Self { dir, keyring, source, initial_keys: Some(masters), available: Family::default() }
     }
 
-    /// Registers its metric.
+    /// Registers the key rotation metric.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Whether the last attempt to read the active master key succeeded";
         registry.register("encryption_key_available", help, self.available.clone());

@@ -95,7 +95,7 @@ fn fuzzed_keyrings_are_refused_whatever_their_checksum() {
 }
 
 #[test]
-fn a_key_is_the_same_however_it_was_saved_and_no_error_shows_one() {
+fn a_master_key_parses_the_same_in_every_encoding_and_never_appears_in_errors() {
     let (hex, base64) = ("fb".repeat(32), format!("{}+/s=", "+/v7".repeat(10)));
     let utf16: Vec<u8> = format!("\u{feff}{hex}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts =

@@ -27,11 +27,11 @@ pub trait Medium {
     fn open(&self) -> Result<Self::Engine, Error>;
 }
 
-/// Keys in the check of pinned scans; each gets a new version in every round.
+/// The number of keys in the test of scans at a pinned revision. Each gets a new version in every round.
 const PINNED_KEYS: u64 = 300;
 /// The rounds of the writer thread in the concurrent checks.
 const PINNED_ROUNDS: u64 = 40;
-/// Pairs per page in those checks: few enough that many pages start within the same leaf.
+/// Pairs per scan page in the concurrent checks: few enough that many pages start within the same leaf.
 const PINNED_PAGE: usize = 37;
 
 /// Runs every part, each on a fresh medium.
@@ -344,7 +344,7 @@ pub fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
     });
 }
 
-/// While whole ranges between them are filled and emptied, keys that stay are seen by every scan and every look-up.
+/// Every scan and lookup sees the unchanged keys, while the key ranges between them are filled and emptied.
 ///
 /// # Panics
 /// If the engine breaks the contract.

@@ -22,7 +22,7 @@ struct WriteProgress {
 
 #[derive(Default)]
 struct Progress {
-    /// `None` before the first bytes.
+    /// The file being written; `None` until its first bytes are available.
     file: Option<Arc<DataFile>>,
     /// The length of the part that no longer changes.
     bytes: u64,

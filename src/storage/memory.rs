@@ -163,7 +163,7 @@ impl MemoryEngine {
         *self.state.write().faults.slot(point) = Some(nth);
     }
 
-    /// Counts a read; only the rare armed fault takes the write lock.
+    /// Counts a read, and fails it if an injected fault is due. Takes the write lock only while a read fault is set.
     fn count_read(&self) -> Result<(), Error> {
         let armed = {
             let state = self.state.read();

@@ -102,10 +102,11 @@ const METADATA_BYTES_PER_TIMEOUT: u64 = 32 * 1024 * 1024;
 /// The pause between attempts to lock a directory that an exiting process still holds.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The size of the slots in which sled may truncate a leaf (see above), the affected length, and the offset of the
-/// length in a slot.
+/// The size of the slab slots in which sled may truncate a leaf (see the top of the file).
 const CUT_SLOT_BYTES: u64 = 65_536;
+/// The compressed length of a leaf that sled truncates.
 const CUT_LENGTH: u32 = 65_529;
+/// The offset of the leaf's length within its slot.
 const CUT_LENGTH_AT: u64 = CUT_SLOT_BYTES - 8;
 
 /// The unit of `st_blocks`, whatever the block size of the file system.
@@ -236,7 +237,7 @@ pub struct SledEngine {
     broken: Arc<OnceLock<FirstFailure>>,
     /// Watches the reads and commits in progress.
     calls: Watchdog,
-    /// Synced before each flush, because the flushed rows may refer to them.
+    /// The files of large values. They are synced before each flush, because the flushed rows may refer to them.
     values: ValueFiles,
     path: PathBuf,
     config: SledConfig,
@@ -310,7 +311,7 @@ impl SledEngine {
         self.call(action, work)
     }
 
-    /// Records the file stamps with `how`, unless the engine is broken.
+    /// Calls `how` to record the sizes and modification times of sled's files, unless the engine is broken.
     fn stamp(&self, how: fn(&Path) -> io::Result<()>) -> Result<(), Error> {
         if let Some(failure) = self.broken.get() {
             return Err(failure.repeat_error());
@@ -640,8 +641,8 @@ impl Engine for SledEngine {
         let mut flushed = self.writer.lock();
         let stats = self.flush_checked()?;
         flushed.add(&stats);
-        // The totals count a leaf once per flush, so the estimate from the leaves' size on disk must exceed the limit
-        // too.
+        // The flush totals overestimate, because they count a leaf again each time it is rewritten. So reopen only if
+        // the estimate from the size on disk exceeds the limit too.
         let limit = self.config.pinned_bytes;
         if flushed.memory_bytes(flushed.compressed_bytes) > limit
             && flushed.memory_bytes(self.bytes_below("slabs")?) > limit

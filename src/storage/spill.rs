@@ -38,8 +38,9 @@ const BLOCK_BYTES: usize = 64 * 1024;
 /// No entries are accepted while this many bytes wait to be written.
 const WAITING_BYTES_MAX: usize = 64 * BLOCK_BYTES;
 
-/// The number of slots that a key can use, and the bytes of capacity per slot.
+/// The associativity of the hash table: the number of slots that a key can use.
 const WAYS: usize = 16;
+/// The hash table has one slot per this many bytes of capacity.
 const BYTES_PER_SLOT: u64 = 256;
 
 /// The largest capacity in bytes, and the first position that a slot can't encode.
@@ -229,12 +230,12 @@ impl Spill {
         })
     }
 
-    /// Starts a new file if little of it is live, or the disk has failed or is nearly full. Call it periodically.
-    /// Blocks on the disk.
+    /// Discards the cache file if little of it is live, or if the disk has failed or is nearly full. Call it
+    /// periodically. Blocks on the disk.
     pub fn maintain(&self) {
         let file = self.ring.lock().file.clone();
-        // Not for durability: without a seccomp filter, sled syncs all file systems when it reopens, and reads wait for
-        // that.
+        // This fsync only keeps dirty pages few. Without a seccomp filter, sled syncs all file systems when it reopens,
+        // and reads wait for that.
         let has_failed = file.is_some_and(|file| file.sync_data().is_err());
         let _writing = self.writing.lock();
         let ring = self.ring.lock();
@@ -242,7 +243,7 @@ impl Spill {
         let is_spent = has_failed || ring.is_stopped || ring.live < taken / LIVE_DIVISOR;
         drop(ring);
         if is_spent || (taken > 0 && !self.has_free_space(taken)) {
-            // Freed after the lock is released, because that is slow.
+            // Drop the old ring after its lock is released, because freeing it is slow.
             let spent = std::mem::take(&mut *self.ring.lock());
             drop(spent);
         }

@@ -105,7 +105,7 @@ struct Stamps {
     /// The modification time of the stamps file, in seconds.
     #[serde(skip)]
     written: i64,
-    /// Encoded after the rest, where older releases write zeros and read nothing.
+    /// The file checksums. They are encoded in the padding after the other fields, which older releases ignore.
     #[serde(skip)]
     checksums: Vec<Checksum>,
 }
@@ -169,7 +169,7 @@ fn close_within(store: &Path, time: Duration) -> io::Result<()> {
     write(store, &stamps)
 }
 
-/// `None` if the deadline passes.
+/// The checksum of a file; `None` if the deadline passes first.
 fn checksum(path: &Path, deadline: Option<Instant>) -> io::Result<Option<Checksum>> {
     let (mut file, mut hasher, mut buffer) = (File::open(path)?, Xxh3::new(), vec![0; CHECKSUM_BUFFER_BYTES]);
     while deadline.is_none_or(|deadline| clock::now() < deadline) {
@@ -192,7 +192,7 @@ fn accept_exact_copies(store: &Path, stamps: &mut Stamps) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether there are stamps.
+/// Whether the store has a `stamps` file.
 pub(super) fn exist(store: &Path) -> bool {
     store.join(NAME).exists()
 }
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn during_a_flush_files_may_be_slightly_newer_but_not_older() {
+    fn after_an_interrupted_flush_files_may_be_slightly_newer_than_recorded_but_not_older() {
         let (soon, long_after, before) = (Duration::from_secs(5), Duration::from_secs(100), Duration::from_secs(1));
         for (name, bytes, time, fine) in [
             ("slabs/64", 64, NOON + soon, true),
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_folded_into_a_snapshot_may_be_missing() {
+    fn a_missing_sled_metadata_log_is_accepted_if_a_metadata_snapshot_replaced_it() {
         let (_dir, store) = stamped(record);
         std::fs::remove_file(store.join(log_name(7))).unwrap();
         check(&store).unwrap_err();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_a_closed_store_may_have_another_time_only_with_the_same_contents() {
+    fn a_changed_mtime_in_a_closed_store_is_accepted_only_if_the_file_checksum_matches() {
         for name in ["slabs/64", "metadata/log_0000000000000007"] {
             let (_dir, store) = stamped(|store| close_within(store, Duration::from_secs(3_600)));
             let path = store.join(name);

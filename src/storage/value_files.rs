@@ -57,12 +57,12 @@ pub(super) struct ValueFiles {
 struct OpenFile {
     number: u64,
     file: File,
-    /// The file of value heads, for a linked chunk.
+    /// The `.heads` file with the value headers, if this file is a hard link to a Raft log chunk.
     heads: Option<File>,
 }
 
 impl OpenFile {
-    /// Reads a head and its value.
+    /// Reads a value together with its header.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(into, offset)?;
         self.heads.as_ref().map_or(Ok(()), |heads| linked::read_head(heads, offset + HEAD_BYTES, &mut into[..HEAD]))
@@ -135,8 +135,8 @@ impl ValueFiles {
     fn opened(&self, number: u64) -> io::Result<Option<Arc<OpenFile>>> {
         let mut last = self.last_read.lock();
         if last.as_ref().is_none_or(|last| last.number != number) {
-            // The heads are opened first because they are removed last. So a linked file is never mistaken for a plain
-            // one.
+            // Open the `.heads` file first, because it is removed last. A linked log chunk is then never mistaken for a
+            // plain value file.
             let heads = none_if_missing(File::open(linked::heads_of(&self.path(number))))?;
             let Some(file) = none_if_missing(File::open(self.path(number)))? else { return Ok(None) };
             *last = Some(Arc::new(OpenFile { number, file, heads }));
@@ -216,7 +216,7 @@ fn head(owner: &ValueOwner, len: u32, value: &[u8]) -> ValueHead {
     head
 }
 
-/// The owner and length in a head; `None` if it is invalid.
+/// The owner and length in a value header; `None` if the header is invalid.
 fn decode_head(head: &ValueHead) -> Option<(ValueOwner, u32)> {
     let (fields, sum) = head.split_last_chunk::<4>()?;
     let (len, rest) = fields.split_first_chunk::<4>()?;
@@ -323,7 +323,8 @@ impl Values for ValueFiles {
         self.writing.lock().close(file);
         let paths = [self.path(file), linked::heads_of(&self.path(file))];
         let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
-        // No reader can open it again now. It is closed after the lock is released, because freeing its space is slow.
+        // Close the cached handle of the removed file only after the lock is released, because freeing its space is
+        // slow.
         let _open = self.last_read.lock().take_if(|last| last.number == file);
         removed.map_err(|source| self.error("remove", file, source))
     }

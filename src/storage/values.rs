@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::engine::Error;
 
-/// The bytes before each value.
+/// The length of the header before each value, in bytes.
 pub(super) const HEAD_BYTES: u64 = 24;
 
 /// The length of a value file's header, in bytes.
@@ -32,14 +32,14 @@ pub type ValueOwner = [u8; 12];
 pub struct Location {
     /// The number of the file. Numbers rise with time.
     pub file: u64,
-    /// Where in the file the head of the value begins.
+    /// The offset of the value's header in the file.
     pub offset: u64,
     /// The length of the value plus [`Values::overhead_bytes`].
     pub len: u32,
 }
 
 impl Location {
-    /// The bytes that the value and its head take in the file.
+    /// The bytes that the value and its header take in the file.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         HEAD_BYTES + u64::from(self.len)
@@ -57,9 +57,9 @@ impl Location {
 pub struct LogChunk {
     /// Its path, until it is purged.
     pub path: PathBuf,
-    /// Where it begins in the stream of all chunks.
+    /// The offset of this chunk in the whole log, with all chunks counted as one byte stream.
     pub start: u64,
-    /// The offset in that stream up to which the log is fsynced.
+    /// The offset in the whole log up to which it is fsynced.
     pub synced: Arc<AtomicU64>,
 }
 

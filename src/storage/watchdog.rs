@@ -86,8 +86,8 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// `running` holds, by thread, the calls that were running at the last check, with the thread's CPU time when each was
-/// first seen.
+/// Whether any call has exceeded the CPU limit. `running` holds, by thread, the calls that were running at the last
+/// check, with the thread's CPU time when each was first seen.
 fn any_stuck(
     threads: &ThreadLocal<ThreadActivity>,
     running: &mut HashMap<u32, (u64, Duration)>,

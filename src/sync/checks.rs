@@ -26,10 +26,10 @@ const SETTLE_POLL: Duration = Duration::from_millis(50);
 /// How often every node checks the files of all syncs.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The keys in one page of the search for leases.
+/// The page size, in keys, when the source is searched for keys with leases.
 const PAGE_KEYS: u32 = 10_000;
 
-/// Lets the node run checks with these files.
+/// Registers the sync checks with the node. They read tokens and certificates from `files`.
 pub(super) fn install(node: &Node, files: SyncFiles) {
     node.set_sync_checker(Box::new(move |node, check| {
         let checked = run(node, files.clone(), check);
@@ -37,7 +37,7 @@ pub(super) fn install(node: &Node, files: SyncFiles) {
     }));
 }
 
-/// Keeps the node's list of unusable files current. Never returns.
+/// Periodically checks the token and certificate files of all syncs, and reports unusable ones. Never returns.
 pub(super) async fn watch_files(node: Node, files: SyncFiles) {
     loop {
         let (mirrors, files) = (node.mirrors(), files.clone());
@@ -81,7 +81,7 @@ fn check_files(files: &SyncFiles, declaration: &SyncDeclaration) -> Result<(), I
     files.check(declaration).map_err(|problem| Interrupt::Failed(format!("{problem}; {remedy}")))
 }
 
-/// Connects to a source that must be the one of `progress`, and returns its newest revision.
+/// Connects to the source, checks that it is the cluster recorded in `progress`, and returns its newest revision.
 async fn connect(
     node: &Node,
     files: &SyncFiles,
@@ -110,9 +110,9 @@ async fn check_source(node: &Node, files: &SyncFiles, declaration: &SyncDeclarat
     Ok(())
 }
 
-/// Checks both directions of a switchover.
+/// Checks before a switchover that this mirror works, and that the source could run the reverse mirror.
 async fn check_switch(node: &Node, files: &SyncFiles, name: &str, force: bool) -> Result<(), Interrupt> {
-    // The command reports an unknown sync, and repeating it during a switchover changes nothing.
+    // Skip the checks if the sync is unknown or already switching. The switchover command then fails or is a no-op.
     let Some(mirror) = wait_until_healthy(node, name).await?.filter(|mirror| !mirror.is_switching) else {
         return Ok(());
     };
@@ -179,7 +179,7 @@ async fn wait_until_healthy(node: &Node, name: &str) -> Result<Option<Mirror>, I
     }
 }
 
-/// Checks that no sync of the source is in the way of the reverse mirror.
+/// Checks that no sync at the source conflicts with the reverse mirror.
 fn check_no_conflict(reverse: &ReverseMirror, syncs: &[SyncInfo]) -> Result<(), String> {
     if reverse.phase(syncs) == Phase::NameTaken {
         return Err(reverse.name_taken());
@@ -199,7 +199,8 @@ fn check_no_conflict(reverse: &ReverseMirror, syncs: &[SyncInfo]) -> Result<(), 
     }
 }
 
-/// Opposite switchovers would each take the other's mirror for their own commit, and both clusters would become writable.
+/// Fails while the source is itself switching this sync over. With two opposite switchovers, each cluster would mistake
+/// the other's mirror for its own committed reverse mirror, and both would become writable.
 fn check_source_not_switching(name: &str, syncs: &[SyncInfo]) -> Result<(), String> {
     if syncs.iter().any(|sync| sync.name == name && sync.state == SyncState::Switching) {
         return Err(format!("the source is still switching its sync {name}; wait until that is complete"));

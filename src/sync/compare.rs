@@ -128,10 +128,11 @@ impl SyncRunner {
         }
         let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
         let remote = range(&part.from, comparing.behind.as_ref())?;
-        // Confirmed, because the local keys may have come from the same wrong replica.
+        // Ask for a digest that a majority of the source confirms: this member may be the corrupt replica that the
+        // local keys were copied from.
         let remote =
             match source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS as usize), revision.get()).await {
-                // An earlier release can't confirm it.
+                // A source on an earlier release can't confirm digests, so use one member's digest.
                 Err(error) if error.code() == Some(Code::BadRequest) => source
                     .digest(&remote, part.from.len(), DIGEST_KEYS, read)
                     .await
@@ -141,7 +142,7 @@ impl SyncRunner {
         let (remote, confirmed) = match remote {
             Ok(remote) => remote,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
-            // An earlier release has no digests.
+            // A source on an earlier release has no digest API, so compare key by key.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),
             Err(error) => return Err(error.into()),
         };
@@ -157,14 +158,14 @@ impl SyncRunner {
         if let Some(last) = &last {
             match KeyRange::new(own.start().clone(), Some(bound_after(&part.into, last))) {
                 Ok(range) => own = range,
-                // Both bounds are too long to be keys here.
+                // Under the local prefix both bounds exceed the key length limit, so compare this range key by key.
                 Err(_) => return Ok(DigestComparison::Differs(Some(last.clone()))),
             }
         }
         let (view, skip) = (self.view(None).await?, part.into.len());
         let local = host::blocking(move || view.digest(&own, skip, remote.keys as usize + 1, usize::MAX)).await;
         let local = local.map_err(|error| local_read_failed(&error))?.map_err(|error| local_read_failed(&error))?;
-        // A local key with a lease must be written again.
+        // A local key with a lease would expire, so it counts as different and is written again.
         if local.is_leased || local.keys != remote.keys || local.to_hex() != remote.digest {
             return Ok(DigestComparison::Differs(last));
         }

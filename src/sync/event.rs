@@ -35,7 +35,7 @@ pub(super) struct Event {
     reference: Option<Box<Reference>>,
 }
 
-/// The parts of a put's `dataref` form.
+/// The data needed to rebuild a put event with a `dataref` URL in place of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Reference {
     /// The record with its key at the destination, and without its value.
@@ -191,13 +191,14 @@ impl EventBuilder {
             WatchEvent::Delete { key, mod_revision, .. } => (DELETE, key, *mod_revision),
         };
         let local_key = std::mem::replace(slot, key.clone());
-        // Two keys of one revision may have the same name at the destination.
+        // The event id hashes the local key too, because two keys of one revision may map to the same destination key.
         let names = [&local_key[..], &[0], &key].concat();
         let run = listed_at.map(|_| format!("/{:016x}", self.run)).unwrap_or_default();
         let id = format!("{}/{revision}/{:016x}{run}", self.cluster, xxh3_64(&names));
         let mut event = self.event(id, kind, Some(key), &change);
         if let WatchEvent::Put { record, .. } = change {
-            // The revision that wrote a listed key may have been compacted long ago. Only the other forms allow that.
+            // A listed key's mod revision may be compacted already. A `ValueInHistory` URL can't read a compacted
+            // revision, so it uses the revision of the listing.
             let listed_at = listed_at.filter(|_| server.form == DatarefForm::ValueInHistory);
             let revision = listed_at.map_or(revision, Revision::get);
             let record = Record { value: None, ..record };
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_its_lease_also_as_a_string() {
+    fn an_event_also_carries_its_lease_id_as_a_signed_decimal_string() {
         let change = WatchEvent::Put { record: Record { lease: u64::MAX, ..record("k", Vec::new()) }, prev: None };
         let events =
             EventBuilder::new(ClusterId::new(7), vec![part("", "")]).change(&change, &server(DatarefForm::Value));
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_becomes_a_cloud_event_under_its_new_name() {
+    fn a_change_becomes_a_cloud_event_with_its_key_under_the_destination_prefix() {
         let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
         let server = server(DatarefForm::Value);
         let events = builder.change(&put("a/k", "1"), &server);
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_no_valid_subject_is_only_in_the_data() {
+    fn a_key_that_is_not_a_valid_cloud_event_subject_appears_only_in_the_event_data() {
         let (builder, server) = (builder("a/", ""), server(DatarefForm::Value));
         for key in ["a/", "a/x\n", "a/\0", "a/\u{7f}", "a/\u{85}", "a/\u{fdd0}", "a/\u{ffff}", "a/\u{1fffe}"] {
             let event = read(&builder.change(&put(key, "1"), &server)[0]);

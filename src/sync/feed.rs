@@ -37,7 +37,7 @@ struct SinkConnection {
     /// Receives the events in place of `sink`.
     replacement: Option<EventSink>,
     builder: EventBuilder,
-    /// This node's client URL, for `dataref`. Another member may be down.
+    /// This node's client URL. `dataref` URLs point to this node, because another member may be down.
     own_url: String,
     client: Option<SinkClient>,
 }
@@ -64,7 +64,7 @@ impl SinkConnection {
         events
     }
 
-    /// Sends events, and leaves those that may not have been delivered.
+    /// Sends events. After a failure, `events` holds those that may not have been delivered.
     async fn send(&mut self, events: &mut Vec<Event>) -> Result<(), DeliveryError> {
         let sent = self.connect().await?.send(events).await;
         if sent.is_err() {
@@ -97,7 +97,8 @@ impl SyncRunner {
         connection.connect().await.map_err(Interrupt::Failed)?;
         let (mut at, mut has_delivered) = (mirror.progress, true);
         if at.source != Some(own) {
-            // A replica had corrupt data. The backlog is intact, but any earlier event may be wrong.
+            // A zero cluster id means that a replica was corrupt. Undelivered changes are intact, but any event already
+            // delivered may be wrong.
             if at.source == Some(ClusterId::ZERO) {
                 let to = at.revision.min(self.node.mirrors().fault_revision());
                 return self.report_gap_after(&mut connection, at, Revision::ZERO, to).await;
@@ -353,7 +354,7 @@ impl SyncRunner {
         };
         if self.node.mirrors().get(&self.name).is_some_and(has_same_sink) {
             tracing::warn!(sync = self.name, reason = %cause, "pausing a feed");
-            // Recorded first, because the pause cancels this runner.
+            // Record the reason before pausing, because the pause cancels this runner.
             self.node.set_pause_reason(&self.name, Some(format!("the feed is paused because {cause}")));
             let pause = MirrorChange::Pause { name: self.name.clone(), is_paused: true };
             let paused = self.node.change_mirrors(pause, clock::now() + COMMAND_TIMEOUT).await;

@@ -10,7 +10,7 @@ use crate::codec::secret;
 use crate::tls::ClientTls;
 use crate::wire::SyncDeclaration;
 
-/// The directory with the files of syncs.
+/// The directory with the tokens, secrets and certificates that syncs use.
 #[derive(Debug, Clone)]
 pub(super) struct SyncFiles(pub(super) PathBuf);
 
@@ -38,7 +38,7 @@ impl SyncFiles {
         self.tls(declaration).map(drop)
     }
 
-    /// The token or password for a sink. Quotes are kept: they may be part of a password that works today.
+    /// The token or password for a sink. Surrounding quotes are kept, because they may be part of the password.
     pub(super) fn sink_token(&self, declaration: &SyncDeclaration) -> Result<Option<String>, String> {
         declaration.token_file.as_deref().map(|name| self.read(name)).transpose()
     }

@@ -156,8 +156,8 @@ async fn look_up_ttls(source: &Client, parts: &[SyncPart], steps: &mut [LeasedSt
     Ok(())
 }
 
-/// The TTL of a lease: 0 if the source does not reveal it, `None` if its keys do not expire there. The source answers for a key that
-/// has the lease now, and some of these keys may have changed since.
+/// The TTL of a lease: 0 if the source does not reveal it, `None` if its keys do not expire there. The lookup must name
+/// a key that is still attached to the lease, so several of `keys` are tried.
 async fn ttl_ms(source: &Client, id: LeaseId, keys: Vec<(Key, SourceLease)>) -> Result<(LeaseId, Option<u64>), Error> {
     let mut deleted = 0;
     for (key, lease) in keys.iter().take(KEYS_TRIED) {

@@ -52,7 +52,8 @@ impl SyncRunner {
         let compared_at = mirror.compared.map_or(WallTime::ZERO, |compared| compared.at);
         let verify_at = WallTime::new(compared_at.get().saturating_add(declaration.verify_ms.unwrap_or(VERIFY_MS)));
         if clock::wall() >= verify_at {
-            // At the mirror's own revision: newer changes are not differences, and still arrive one by one.
+            // Compare at the mirror's own revision, so that newer changes at the source don't count as differences. The
+            // watch replicates them afterwards.
             return self.begin_comparing(&progress, progress.revision).await.map(drop);
         }
         let Some(period) = declaration.period_ms.map(Duration::from_millis) else {
@@ -90,8 +91,8 @@ impl SyncRunner {
         Ok(newest)
     }
 
-    /// Does what must precede following: the first copy, a comparison, or the scan for leases. Returns [`Interrupt::Changed`] if the
-    /// progress has changed.
+    /// Completes the first copy, a comparison, or the scan for leases, before the mirror watches for changes. Returns
+    /// [`Interrupt::Changed`] if the progress has changed.
     pub(super) async fn finish_copy(
         &mut self,
         source: &Source,

@@ -43,7 +43,7 @@ use crate::wire::SyncDeclaration;
 /// How often leadership is checked while there are syncs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The default directory for the files of syncs, inside the data directory.
+/// The default directory for the secrets and certificates of syncs, inside the data directory.
 pub(crate) const FILES: &str = "sync-files";
 
 /// How many bytes of undelivered history a feed protects from compaction.
@@ -65,7 +65,7 @@ pub(crate) type EventSink = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), S
 struct Context {
     node: Node,
     files: SyncFiles,
-    /// The base of every client of a source.
+    /// The builder from which all clients of source clusters are made.
     client: Builder,
     sink: Option<EventSink>,
     tasks: TaskTracker,
@@ -110,7 +110,7 @@ async fn supervise(context: Context) {
             }
             is_current
         });
-        // A running feed records its reason before its pause is applied.
+        // Keep the pause reasons of running feeds too: a feed records the reason before its pause is applied.
         node.retain_pause_reasons(|name| {
             running.contains_key(name) || mirrors.get(name).is_some_and(|mirror| mirror.is_paused)
         });

@@ -1,6 +1,7 @@
 //! Reads pages of keys from a mirror's source, over a link of any speed.
 //!
-//! A page that the link can't carry in time would fail forever. So it first gets more time, and then fewer keys.
+//! A page that is too large for a slow link would time out on every retry. So the first failure raises the timeout, and
+//! further failures shrink the page.
 
 use std::time::Duration;
 
@@ -10,18 +11,19 @@ use crate::clock;
 use crate::types::KeyRange;
 use crate::wire::{Code, Listing};
 
-/// The time for a page, which can have 24 MiB of JSON: at first, and after a failure. One member gets half of it.
+/// The timeout for a page, which can have 24 MiB of JSON. An attempt on one source member gets half of it.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a page after a failure.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Each further failure divides the keys of a page by this.
+/// Each failure after the first divides the page size by this.
 const SHRINK_DIVISOR: u32 = 8;
 const FAILURES_MAX: u32 = 4;
 
-/// Adapts the pages of one mirror to its link.
+/// Adapts one mirror's page size and timeout to the speed of its network link.
 #[derive(Default)]
 pub(super) struct Pager {
-    /// Rises with each page that fails, and falls with each that leaves time for a larger one.
+    /// The backoff level. A failed page raises it, and a fast page can lower it.
     failures: u32,
 }
 
@@ -32,7 +34,8 @@ impl Pager {
         ListOptions { page_records: options.page_records.map(|keys| keys.div_ceil(divisor)), ..options }
     }
 
-    /// With `may_grow`, a quick page makes the next one larger. That is for callers that can resume after a failure.
+    /// Reads one page from the source. With `may_grow`, a fast response lets the next page be larger. A larger page may
+    /// time out, so set it only if the caller can resume after a failure.
     pub(super) async fn page(
         &mut self,
         source: &Client,
@@ -76,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_page_that_fails_gets_more_time_and_then_fewer_keys() {
+    async fn a_failed_page_read_is_retried_with_a_longer_timeout_and_then_with_fewer_keys() {
         for (key_ms, expected) in [(20, 1), (100, 2), (500, 3), (50_000, 5)] {
             assert_eq!(rounds(Duration::from_millis(key_ms)).await, expected);
         }

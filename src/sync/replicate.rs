@@ -44,8 +44,8 @@ struct PendingSteps<'a> {
 }
 
 impl SyncRunner {
-    /// Applies changes as they come: up to the revision `until`, or else for [`WATCH_TIME`]. Returns the progress. `switches` is the
-    /// state that the caller acted on.
+    /// Watches the source and applies its changes: up to the revision `until`, or else for [`WATCH_TIME`]. Returns the
+    /// progress. Stops early if the mirror's `is_switching` no longer equals `switches`.
     pub(super) async fn replicate(
         &mut self,
         source: &Source,
@@ -59,7 +59,8 @@ impl SyncRunner {
         let mut messages = pin!(source.client.watch_once(&selector, options));
         let (mut received, began) = (at.revision, clock::now());
         let mut pending = PendingSteps { source, parts, at, steps: Vec::new(), keys: 0, bytes: 0, proposed_at: began };
-        // The newest revision that a probe reported, and its value at the last progress notification.
+        // `probed` is the newest source revision that a probe reported. `overdue` is its value at the last progress
+        // notification, which the watch must reach by the next one.
         let (mut probed, mut overdue) = (Revision::ZERO, Revision::ZERO);
         loop {
             let is_over = match until {
@@ -90,7 +91,8 @@ impl SyncRunner {
                     self.enqueue(&mut pending, leased).await?;
                 }
                 Some(Ok(WatchMessage::Progress { revision, leader, .. })) => {
-                    // Behind a load balancer the probes may reach another member than the watch.
+                    // The watched member has no leader, or lags. Probes can miss that, because a load balancer may send
+                    // them to another member.
                     if leader.is_none() || revision < overdue.get() {
                         return Err(self.try_next_member());
                     }
@@ -102,7 +104,7 @@ impl SyncRunner {
                 }
                 Some(Ok(WatchMessage::Leader { .. } | WatchMessage::End { .. })) => {}
                 Some(Err(error)) => return Err(error.into()),
-                // Another cluster may answer at that address by now.
+                // The watch has ended. A new round checks that the same cluster still answers at this address.
                 None => return Err(Interrupt::Changed),
             }
             self.advance(&mut pending, received, until.is_some()).await?;
@@ -115,7 +117,7 @@ impl SyncRunner {
         Interrupt::Changed
     }
 
-    /// Accounts for everything received up to a revision, and proposes the steps if there are enough.
+    /// Records that the watch has reached revision `received`, and proposes the pending steps if there are enough.
     async fn advance(
         &mut self,
         pending: &mut PendingSteps<'_>,
@@ -125,7 +127,7 @@ impl SyncRunner {
         self.observe_revision(received);
         if pending.steps.is_empty() {
             self.status.reached = received;
-            // The first message of a watch does not show that an earlier problem is over.
+            // Clear a reported problem only once the watch has caught up with the source, not at its first message.
             self.report(self.status.trouble.clone().filter(|_| received < self.status.revision));
             if received > pending.at.revision && (is_urgent || pending.proposed_at.elapsed() >= SAVE_INTERVAL) {
                 let step =

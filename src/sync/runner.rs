@@ -56,7 +56,7 @@ pub(super) struct SyncRunner {
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
     pub(super) status: SourceStatus,
-    /// The position of the source's member that is tried first.
+    /// The index, in the sync's declaration, of the source member that is tried first.
     pub(super) member: usize,
     pub(super) pager: Pager,
     pub(super) attempt: SwitchoverAttempt,
@@ -142,7 +142,7 @@ impl SyncRunner {
             match self.run_round().await {
                 Ok(()) | Err(Interrupt::Changed | Interrupt::Compacted) => {
                     self.report(None);
-                    // If nothing has changed, there may have been a failover.
+                    // Pause to avoid a busy loop: after a failover, a round can end although nothing has changed.
                     tokio::time::sleep(RETRY_PAUSE_MIN).await;
                 }
                 Err(Interrupt::Failed(why)) => {
@@ -215,7 +215,7 @@ impl SyncRunner {
         self.propose(MirrorChange::Take { name: self.name.clone(), was: was.clone(), steps }).await
     }
 
-    /// Applies a change that makes progress.
+    /// Proposes a change that advances the sync, and waits until it is applied.
     pub(super) async fn propose(&mut self, change: MirrorChange) -> Result<(), Interrupt> {
         self.node.change_mirrors(change, clock::now() + COMMAND_TIMEOUT).await?;
         self.report(None);
@@ -292,7 +292,7 @@ pub(super) fn local_read_failed(error: &dyn std::fmt::Display) -> Interrupt {
     Interrupt::Failed(format!("cannot read the local keys: {error}"))
 }
 
-/// The keys from the first to the last of all prefixes.
+/// The smallest key range that contains all of the prefixes.
 pub(super) fn covering_range<'a>(prefixes: impl Iterator<Item = &'a str> + Clone) -> Result<KeyRange, Interrupt> {
     let ranges = prefixes.map(|prefix| range(prefix, None)).collect::<Result<Vec<_>, _>>()?;
     let start = ranges.iter().map(|range| range.start().clone()).min().unwrap_or_default();
@@ -311,7 +311,8 @@ pub(super) fn range(prefix: &str, after: Option<&Bytes>) -> Result<KeyRange, Int
     }
 }
 
-/// The bound just after a key, given as prefix and rest. The key may be too long: no valid key lies between it and its truncation.
+/// The range bound just after the key `prefix` + `rest`. A key over the length limit is truncated, which skips no valid
+/// key.
 pub(super) fn bound_after(prefix: &str, rest: &[u8]) -> Bytes {
     let mut bound = [prefix.as_bytes(), rest].concat();
     bound.truncate(KEY_BYTES_MAX);

@@ -57,7 +57,7 @@ impl Source {
                     unreachable = Some(with_sync_options(&why));
                     position = (position + 1) % urls.len();
                 }
-                // A refusal comes from a working member; the next request reports it.
+                // A member that rejects the probe is still reachable. The next request reports the rejection.
                 _ => {
                     unreachable = None;
                     break;
@@ -77,7 +77,7 @@ impl Source {
             match probe(&self.member).await {
                 Ok(revision) => *newest = revision,
                 Err(error) if is_member_failure(&error) => return,
-                // The watch itself ends if access is lost.
+                // Ignore a rejected probe: if the mirror has lost access, the source closes the watch.
                 Err(_) => {}
             }
         }
@@ -88,7 +88,7 @@ impl Source {
         let cluster = ClusterId::new(self.client.status().await?.value.cluster_id);
         // Any key will do: the response has the revision, and a listing would count all keys.
         let key = Key::new(match parts.first().map_or("", |part| part.from.as_str()) {
-            // These cannot be keys in a URL.
+            // These prefixes are not valid as a key in a URL path, so append a character.
             from @ ("" | "." | "..") => format!("{from}-"),
             from => from.to_owned(),
         });
@@ -104,18 +104,18 @@ impl Source {
 
     /// Has the chosen member check that it could run a sync.
     pub(super) async fn dry_run(&self, name: &Name, declaration: &SyncDeclaration) -> Result<(), Error> {
-        // Not `member`: the check takes longer than a probe.
+        // `self.member` has the probe's short timeout, which a dry run can exceed, so build another client.
         self.builder.clone().endpoints([self.url.as_str()]).build()?.check_sync(name, declaration).await
     }
 
     /// The syncs of the source, including every change that was committed before the call.
     pub(super) async fn current_syncs(&self) -> Result<Vec<SyncInfo>, Error> {
-        // A member lists syncs from its own state, which the read brings up to date.
+        // A member lists syncs from its local state. The probe is a linearizable read, which makes it catch up first.
         probe(&self.member).await?;
         Ok(self.member.syncs().await?.value.syncs)
     }
 
-    /// The syncs of the source, from its leader if possible: only the leader knows what is upstream of them.
+    /// The syncs of the source, from its leader if possible: only the leader knows each mirror's upstream clusters.
     pub(super) async fn leader_syncs(&self) -> Result<Vec<SyncInfo>, Error> {
         let leader = self.client.status().await?.value.leader.map(|leader| leader.client_url);
         if let Some(url) = leader.filter(|url| !url.is_empty())

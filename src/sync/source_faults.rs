@@ -1,7 +1,8 @@
 //! Keeps a mirror from inheriting the fault of one replica of its source.
 //!
-//! A comparison writes only keys that a majority of the source has confirmed. A watch can't wait for that, so the mirror
-//! compares all keys whenever the source has had a wrong replica, or may have lost a member before its fault was found.
+//! A comparison writes only keys that a majority of the source has confirmed. Watch events come from one member without
+//! confirmation. So the mirror compares all keys whenever the source has had a corrupt replica, or has lost a member
+//! whose corruption may have gone undetected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,16 +27,16 @@ const SCRUB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum SourceFault {
     /// The source has recorded a fault at this revision, which it does from format level 10 on.
     Recorded(u64),
-    /// A member has an alarm about its quarantine.
+    /// A source member has an alarm because its replica was quarantined.
     Quarantine { member: u64, since_unix_ms: u64 },
     /// A member has not responded to the source's leader since this time, so its replica is no longer compared.
     Unreachable { since_unix_ms: u64 },
-    /// The membership changed at this log index. A member that was removed or replaced may have been wrong.
+    /// The source's membership changed at this log index. A removed or replaced member may have been corrupt.
     MembershipChange(u64),
 }
 
 impl SourceFault {
-    /// Whether a replica is known to have been wrong.
+    /// Whether a replica is known to have been corrupt, rather than only suspected.
     fn is_proven(&self) -> bool {
         matches!(self, Self::Recorded(_) | Self::Quarantine { .. })
     }
@@ -57,14 +58,14 @@ pub(super) struct PageDigest {
     pub(super) skip: usize,
     pub(super) digest: Digest,
     pub(super) has_more: bool,
-    /// Whether it corrects a local key, and does not only extend the first copy.
+    /// Whether the page corrects a local key, rather than only adding keys during the first copy.
     pub(super) repairs: bool,
 }
 
 /// The state of one comparison's fallback for pages that no majority confirms.
 #[derive(Default)]
 pub(super) struct Fallback {
-    /// `None` until the source was asked for a scrub.
+    /// Whether the source completed a scrub of its replicas; `None` until it was asked for one.
     is_scrubbed: Option<bool>,
     has_warned: bool,
 }
@@ -74,7 +75,7 @@ impl Source {
     pub(super) async fn new_faults(&self, handled: &HandledFaults) -> Result<Option<SourceFaults>, Interrupt> {
         let AlarmsAndFault { alarms, fault_revision, membership_index, .. } = match self.client.alarms_and_fault().await
         {
-            // The first release has no alarms.
+            // A source on Quorate's first release has no alarms API.
             Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
             response => response?.value,
         };
@@ -134,8 +135,8 @@ impl Source {
 }
 
 impl SyncRunner {
-    /// Fails unless a majority of the source has this page. A source that has no majority to ask scrubs itself instead,
-    /// before the first page that repairs a key.
+    /// Fails unless a majority of the source's members confirm the page's digest. If no majority can be asked, the
+    /// source must scrub its replicas instead, before the first page that repairs a key.
     pub(super) async fn confirm_page(
         &mut self,
         source: &Source,
@@ -174,23 +175,26 @@ impl SyncRunner {
         HandledFaults { faults: self.source_faults.clone(), compared: compared.map_or(0, |last| last.revision.get()) }
     }
 
-    /// Ends a round of a switchover with a comparison, if the source has had a fault since the last one.
+    /// Interrupts a switchover to compare all keys, if the source has found a corrupt replica since the last
+    /// comparison.
     pub(super) async fn check_faults(&mut self, source: &Source) -> Result<(), Interrupt> {
         match source.new_faults(&self.handled_faults()).await? {
             Some(faults) if faults.iter().any(SourceFault::is_proven) => {
                 Box::pin(self.compare_after_fault(faults)).await
             }
-            // The switchover has just compared, and the source may be read-only by now.
+            // Ignore faults that are only suspected: the switchover compares all keys once anyway, and another
+            // comparison could keep the source read-only for longer.
             _ => Ok(()),
         }
     }
 
-    /// Starts a comparison, because the mirror may have followed the replica that was wrong. The next round runs it,
-    /// after it has checked the source's identity.
+    /// Starts a comparison, because the mirror may have copied from a corrupt replica. The next round runs it, after it
+    /// has checked the source's identity.
     pub(super) async fn compare_after_fault(&mut self, faults: SourceFaults) -> Result<(), Interrupt> {
         let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
         if at.source.is_some() {
-            // Never at a lower revision: the source may also have lost data, of which this is the only copy.
+            // Keep the mirror's revision even if the source's is lower: the mirror may hold the only copy of data that
+            // the source has lost.
             let now = MirrorProgress { comparing: Some(Default::default()), ..at.clone() };
             if faults.iter().any(SourceFault::is_proven) {
                 tracing::warn!(sync = self.name, "the source has had a wrong replica; comparing all keys");

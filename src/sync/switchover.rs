@@ -125,28 +125,29 @@ impl SyncRunner {
     async fn switch_forward(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let reverse = ReverseMirror::new(&self.node, &self.name, declaration).map_err(Interrupt::Failed)?;
         let (source, parts) = (self.connect(declaration).await?, &declaration.data);
-        // After the commit point, the progress may be ahead of the source: see `complete_switch`.
+        // Check only the source's cluster id: `complete_switch` may have raised the mirror's revision above the
+        // source's.
         let identity = MirrorProgress { revision: Revision::ZERO, ..mirror.progress.clone() };
         self.verify_source(&source, parts, &identity).await?;
         let phase = reverse.phase(&source.current_syncs().await?);
         match phase {
             Phase::NameTaken => return Err(Interrupt::Failed(reverse.name_taken())),
-            // The source's later changes are only copies of the keys here.
+            // No catch-up is needed: since the commit point, the source has only mirrored this cluster's keys.
             Phase::Committed => return self.complete_switch(last_skipped_revision(&source).await?).await,
             Phase::Open | Phase::Fenced => self.attempt.may_be_fenced |= phase == Phase::Fenced,
         }
         let mut at = mirror.progress;
         let newest = self.verify_source(&source, parts, &at).await?;
-        // No round gets past a comparison before it is complete.
+        // A comparison in progress counts as done, because no round gets past `finish_copy` until it is complete.
         self.attempt.has_compared |= at.comparing.is_some();
         self.finish_copy(&source, parts, &at, newest).await?;
         if phase == Phase::Open {
             self.check_faults(&source).await?;
-            // A member that the mirror has followed may have been lost before its fault was found.
+            // Always compare once: the mirror may have copied from a source member whose corruption was never detected.
             if !self.attempt.has_compared {
                 return self.begin_comparing(&at, at.revision).await.map(drop);
             }
-            // A mirror that is stuck or far behind must not make the source read-only.
+            // Catch up before fencing, so that a stuck or lagging mirror does not make the source read-only.
             at = self.replicate(&source, parts, at, Some(newest), true).await?;
         }
         let skipped = last_skipped_revision(&source).await?;
@@ -154,10 +155,10 @@ impl SyncRunner {
         if source.client.put_sync(&reverse.name, &reverse.declaration, true, true).await?.value.state
             == SyncState::Paused
         {
-            // Read after the fence, so that it covers the last write.
+            // Read the source's revision after fencing, so that it includes the source's last write.
             let last = self.verify_source(&source, parts, &at).await?;
             self.replicate(&source, parts, at, Some(last), true).await?;
-            // From here on the source copies this cluster's keys, wrong ones included.
+            // Check for corruption a last time: once resumed, the reverse mirror would copy wrong keys to the source.
             self.check_faults(&source).await?;
             source.client.control_sync(&reverse.name, SyncAction::Resume).await?;
         }
@@ -168,7 +169,8 @@ impl SyncRunner {
     async fn complete_switch(&mut self, skipped: Revision) -> Result<(), Interrupt> {
         let mut at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
         if skipped > at.revision {
-            // The promotion continues after the progress. The mirror never reads from the source again.
+            // After promotion, revisions continue above the saved progress, so raise it to `skipped`. This is safe
+            // because the mirror never reads from the source again.
             let now = MirrorProgress { revision: skipped, ..at.clone() };
             self.save_progress(&mut at, now).await?;
         }
@@ -222,7 +224,7 @@ impl SyncRunner {
 
     /// Removes the fence if there is one. Returns the phase that the source is left in, or `None` if it denies access.
     async fn unfence(&mut self, declaration: &SyncDeclaration) -> Result<Option<Phase>, Interrupt> {
-        // Without client URLs there never was a fence.
+        // A reverse mirror needs this cluster's client URLs. Without them, the source can't have been fenced.
         let Ok(reverse) = ReverseMirror::new(&self.node, &self.name, declaration) else { return Ok(Some(Phase::Open)) };
         let source = self.connect(declaration).await?;
         match remove_fence(&source, &reverse).await {
@@ -245,7 +247,7 @@ async fn remove_fence(source: &Source, reverse: &ReverseMirror) -> Result<Phase,
         return Ok(phase);
     }
     match source.client.remove_paused_sync(&reverse.name).await {
-        // An earlier release has no conditional removal.
+        // A source on an earlier release can't remove a sync on the condition that it is paused.
         Err(error) if error.code() == Some(Code::BadRequest) => {
             source.client.remove_sync(&reverse.name).await.map(drop)?;
         }
@@ -254,7 +256,8 @@ async fn remove_fence(source: &Source, reverse: &ReverseMirror) -> Result<Phase,
     Ok(Phase::Open)
 }
 
-/// Clears the switching state. If the node stops in between, the mirror stays paused, and the alarm `sync_paused` reports it.
+/// Clears the switching state by pausing and resuming the mirror. If the node stops in between, the mirror stays
+/// paused, and the alarm `sync_paused` reports it.
 async fn pause_and_resume(node: Node, name: String) {
     let pause = |is_paused| {
         node.change_mirrors(MirrorChange::Pause { name: name.clone(), is_paused }, clock::now() + COMMAND_TIMEOUT)

@@ -38,9 +38,9 @@ pub(super) struct LogUpload {
     pub(super) after: Option<LogPosition>,
     /// The last entry to upload, and the state after it.
     pub(super) upto: AppliedState,
-    /// When that entry was seen as applied.
+    /// When the archiver saw that `upto` was applied.
     pub(super) at: Instant,
-    /// Whether other replicas had that state; `None` until they were asked.
+    /// Whether other replicas confirmed the state in `upto`; `None` until they were asked.
     pub(super) is_confirmed: Option<bool>,
 }
 
@@ -77,11 +77,11 @@ pub(super) enum JobOutcome {
         /// The last entry that was removed.
         purged: LogPosition,
     },
-    /// Other replicas were asked about the state after an archived entry. Holds it if they agree.
+    /// Other replicas were asked to confirm the state after an archived entry. `Some` if they did.
     Confirmed(Option<AppliedState>),
     /// A full snapshot was uploaded.
     Full(UploadedObject),
-    /// These objects may be replaced by one; `None` if the log does not have the entries any more.
+    /// The names of small log objects, and the merged object that replaces them (`None` if their entries were purged).
     Merged(Vec<String>, Option<UploadedObject>),
     /// The required objects were checked. Holds the name of a missing one.
     Checked(Option<String>),
@@ -115,7 +115,7 @@ impl<S: LogSource> JobContext<S> {
         })
     }
 
-    /// Confirms the state after an entry that was archived without one.
+    /// Asks other replicas to confirm `state`, for an entry that was archived without its revision and state hash.
     pub(super) fn confirm(self: &Arc<Self>, state: AppliedState) -> Job {
         let context = Arc::clone(self);
         Box::pin(async move { Ok(JobOutcome::Confirmed(context.source.confirm(state).await.then_some(state))) })

@@ -104,7 +104,7 @@ mod tests {
         due.iter().map(|object| object.name.clone()).collect()
     }
 
-    /// One object a second.
+    /// `count` consecutive log objects, one second apart.
     fn seconds(count: u64) -> Vec<Object> {
         (0..count).map(|at| object(at, at + 1, (at * 1_000, at * 1_000 + 900), 10)).collect()
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_end_at_the_size_limit_and_at_gaps_and_overlaps() {
+    fn log_segments_are_not_merged_past_the_size_limit_or_across_gaps_and_overlaps() {
         let big = |at: u64| object(at, at + 1, (at, at), MERGED_BYTES_MAX / 3);
         assert_eq!(names(&[big(0), big(1), big(2), big(3)], 0, 0), ["0-1", "1-2", "2-3"]);
         let overlapping = [object(0, 2, (0, 0), 1), object(1, 3, (0, 0), 1), object(3, 4, (0, 0), 1)];

@@ -103,7 +103,8 @@ impl<S: LogSource> Worker<'_, S> {
         }
         self.shipped = Some(last);
         let complete = last == shipment.upto.position;
-        // Members of release 0.2.0 acknowledge off-site writes by this revision.
+        // Report only a revision that the object records: members on release 0.2.0 acknowledge off-site writes up to
+        // the reported revision.
         let known = sent.state.map(|state| Revision::new(state.revision));
         self.archived = known.unwrap_or(self.archived);
         self.handle.update_status(|status| {
@@ -159,8 +160,8 @@ impl<S: LogSource> Worker<'_, S> {
     }
 
     async fn add_full(&mut self, stored: UploadedObject) -> Result<(), ArchiveError> {
-        // Drop a missing snapshot of the same position. An older one stays listed, because it is useful if it is put
-        // back.
+        // If the missing snapshot has the same position as the new one, drop it from the catalogue. An older missing
+        // snapshot stays listed, because an operator may put it back.
         let same = self.absent.as_ref().filter(|absent| absent.full.last == stored.object.last);
         let drops = same.filter(|same| same.name == same.full.name).map(|same| same.name.clone()).into_iter().collect();
         let is_listed = self.append_full(&stored, drops).await?;
@@ -203,7 +204,7 @@ impl<S: LogSource> Worker<'_, S> {
 
     async fn replace(&mut self, names: Vec<String>, stored: &UploadedObject) -> Result<(), ArchiveError> {
         for _ in 0..APPEND_TRIES {
-            // Another node may have merged them in the meantime, which makes this object redundant.
+            // Another node may have merged the same log objects in the meantime, which makes this upload redundant.
             if names.iter().any(|name| self.chain.object(name).is_none()) {
                 return Ok(());
             }
@@ -217,7 +218,7 @@ impl<S: LogSource> Worker<'_, S> {
                         count(&mut status.sent_merged, &stored.object);
                         (status.objects, status.object_bytes) = (objects, bytes);
                     });
-                    // There may be more than one group.
+                    // Check again at once: another group of log objects may be ready to merge.
                     self.merge_at = clock::now();
                     return Ok(());
                 }

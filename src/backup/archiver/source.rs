@@ -30,7 +30,7 @@ pub struct SourceSnapshot {
 /// Why the node can't provide log entries or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// These entries are not in its log any more.
+    /// The requested entries were purged from the node's log.
     #[error("the log of this node begins after entry {purged}")]
     Gone {
         /// The last purged entry.
@@ -46,7 +46,7 @@ pub trait LogSource: Send + Sync + 'static {
     /// The last applied entry and the state after it; `None` if nothing was applied yet. Cheap.
     fn reached(&self) -> Option<AppliedState>;
 
-    /// The last entry that was removed from its log.
+    /// The last entry that was purged from the node's log.
     fn log_begins_behind(&self) -> Option<LogPosition>;
 
     /// A number that grows with each byte written to the log. Cheap.

@@ -17,7 +17,7 @@ use crate::types::{LogIndex, LogPosition, Revision, WallTime};
 pub struct ArchivedPosition {
     /// The last entry.
     pub position: LogPosition,
-    /// The newest revision that is known to be restorable. It belongs to that entry or an earlier one.
+    /// The newest revision that is known to be restorable. It was created at or before `position`.
     pub revision: Revision,
 }
 
@@ -104,9 +104,9 @@ pub struct ArchiverStatus {
     pub broken: Option<ArchiverFailure>,
     /// Failed attempts since the process started.
     pub errors: u64,
-    /// How often another node had continued the archive first.
+    /// How many manifest appends lost the race against another node.
     pub overtaken: u64,
-    /// The last gap.
+    /// The most recent range of entries that were purged before they were archived.
     pub gap: Option<Gap>,
     /// The last loss of archived data. Starting a new archive does not clear it.
     pub lost: Option<ArchiveLoss>,
@@ -198,7 +198,7 @@ impl ArchiverHandle {
         if let Some(exposed) = exposed {
             self.exposure.observe(exposed.as_secs_f64());
         }
-        // Subscribers may wait for the first value, but need no wake-up when an idle archiver only advances it.
+        // Wake subscribers when `covered_at` is first set, but not each time an idle archiver advances it.
         self.status.send_if_modified(|status| {
             let first = status.covered_at.is_none();
             status.covered_at = status.covered_at.max(Some(at));

@@ -73,7 +73,7 @@ pub(super) struct Worker<'a, S> {
     pub(super) full: Option<(LogPosition, Revision)>,
     /// The name of the newest full snapshot in the chain.
     pub(super) full_name: Option<String>,
-    /// A required object that is missing. While this is set, the snapshot that it refers to is ignored.
+    /// A required object that is missing. While this is set, the snapshot `absent.full` does not count as archived.
     pub(super) absent: Option<MissingObject>,
     /// Whether log uploads are paused until a full snapshot bridges a gap.
     pub(super) bridging: bool,
@@ -89,7 +89,7 @@ pub(super) struct Worker<'a, S> {
     urgent_at: Instant,
     pub(super) merge_at: Instant,
     check_at: Instant,
-    /// When an unconfirmed revision is next asked about; `None` while that is in progress.
+    /// When to next ask other replicas to confirm the archived revision; `None` while a request is in flight.
     pub(super) confirm_at: Option<Instant>,
     pub(super) full_at: Option<WallTime>,
     /// Everything applied by this time is archived. `None` until this worker has first caught up.
@@ -123,7 +123,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             checking: false,
             flushed_at: now,
             flushed_bytes,
-            // Entries applied while no node was archiving have waited long enough.
+            // Upload at once any entries that were applied while no node was archiving.
             urgent: true,
             urgent_at: now,
             merge_at: now,
@@ -276,7 +276,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
             self.flushed_at = now;
             self.flushed_bytes = self.context.source.written_bytes();
             let revision = upto.state.revision;
-            // A repair can lower the revision.
+            // The archived revision can also be too high, because repairing a corrupt replica can lower its revision.
             let is_outdated =
                 self.archived < revision || (self.archived > revision && self.shipped == Some(upto.position));
             if is_outdated && self.confirm_at.take_if(|at| *at <= now).is_some() {

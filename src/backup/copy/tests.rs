@@ -135,7 +135,7 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
     assert!(matches!(to.head(&large.name).await, Err(StoreError::Missing { .. })));
     copy(&archive.repository, &to, CLUSTER, None, "test", |_, _| {}).await.unwrap();
     assert_eq!(to.get(&large.name, content.len()).await.unwrap(), content);
-    // As after an interruption before the manifest: the identical object is reused.
+    // Simulate a copy that was interrupted before it wrote the manifest: the uploaded object is reused.
     let now = clock::wall();
     assert_eq!(copy_verbatim(&archive.repository, &to, CLUSTER, &large, now, false).await.unwrap().0, large);
     let other = Object { sha256: Sha([0; 32]), ..large.clone() };
@@ -152,7 +152,7 @@ async fn a_large_object_is_copied_in_parts_and_not_twice() {
 }
 
 #[tokio::test]
-async fn old_unlisted_objects_are_uploaded_again_before_they_are_listed() {
+async fn copies_old_enough_to_be_pruned_are_uploaded_again_before_a_manifest_lists_them() {
     let (archive, sample) = Archive::filled(Faults::repository().0, Recipients::default()).await;
     let (to, _) = Faults::repository();
     probe::probe(&to).await.unwrap();

@@ -88,7 +88,7 @@ fn a_run_is_due_once_a_scheduled_time_has_passed_since_the_last_run() {
 }
 
 #[test]
-fn a_missed_run_is_made_up_once_after_a_delay() {
+fn missed_scheduled_maintenance_runs_once_after_a_delay() {
     let schedule: Schedule = "0 5 * * *".parse().unwrap();
     let at = |hours: u64, minutes: u64| WallTime::new((hours * 60 + minutes) * MINUTE);
     // The last run was on day one. The node starts again at 09:00 on day three.
@@ -218,7 +218,7 @@ async fn a_denied_trim_is_reported_for_a_long_chain_and_retried_after_a_day() {
 }
 
 #[tokio::test]
-async fn a_broken_chain_is_not_trimmed_and_gets_one_report() {
+async fn a_broken_manifest_chain_is_not_trimmed_and_gets_one_verification_report() {
     let (repository, faults) = Faults::repository();
     let (mut archive, _sample) = Archive::filled(repository, Recipients::default()).await;
     lengthen(&mut archive, BASE_EVERY + 1).await;
@@ -245,7 +245,7 @@ async fn a_broken_chain_is_not_trimmed_and_gets_one_report() {
 }
 
 #[tokio::test]
-async fn passes_at_a_lower_level_never_clear_a_failure_at_a_higher_level() {
+async fn a_failed_verification_is_not_cleared_by_passing_at_a_lower_level() {
     let archive = archive().await;
     let (maintainer, _dir) = maintainer(&archive.repository, None);
     let mut at = 1_000;

@@ -157,7 +157,7 @@ async fn an_archive_without_a_snapshot_says_what_is_missing() {
 
 #[tokio::test]
 async fn the_archive_ends_at_its_last_entry_not_its_last_manifest() {
-    // Nothing was archived for years, but the manifest was written now, as pruning does.
+    // The last archived entry is years old, but the manifest is new, as after a prune.
     let catalogue = catalogue([full(10), segment(11, 20, true)]).await;
     let until = plan(&catalogue, RestorePoint::Latest).unwrap().archived_until;
     assert!(until < WallTime::new(catalogue.head().unwrap().written_at));
@@ -168,7 +168,7 @@ async fn the_archive_ends_at_its_last_entry_not_its_last_manifest() {
 }
 
 #[tokio::test]
-async fn a_range_with_future_timestamps_is_reported_and_read_past() {
+async fn a_restore_to_a_time_reports_entries_with_future_timestamps_and_reads_past_them() {
     let ahead = Object { times: Some((141 * MINUTE, 145 * MINUTE)), ..segment(21, 25, true) };
     let catalogue =
         catalogue([full(10), segment(11, 20, true), ahead, segment(26, 40, true), segment(41, 60, true)]).await;
@@ -185,8 +185,8 @@ async fn a_range_with_future_timestamps_is_reported_and_read_past() {
 }
 
 #[tokio::test]
-async fn a_merged_object_that_may_hide_earlier_timestamps_is_read() {
-    // It begins with entries that were stamped two hours ahead, and holds all that was written in these hours.
+async fn a_restore_to_a_time_reads_a_merged_segment_whose_recorded_times_may_be_too_late() {
+    // The merged object starts with entries stamped two hours ahead, followed by the writes of those two hours.
     let merged = Object { times: Some((141 * MINUTE, 142 * MINUTE)), ..segment(21, 140, true) };
     let catalogue = catalogue([full(10), segment(11, 20, true), merged, segment(141, 150, true)]).await;
     assert_eq!(read(&plan(&catalogue, to_minute(45)).unwrap()), (10, vec![20, 140]));

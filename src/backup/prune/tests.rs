@@ -242,7 +242,7 @@ async fn pruning_keeps_the_newest_hundred_reports_and_the_last_passed_report() {
 }
 
 #[tokio::test]
-async fn a_grace_period_below_the_listing_deadline_is_rejected() {
+async fn a_grace_period_too_short_for_uploads_to_reach_a_manifest_is_rejected() {
     let (archive, _, _) = archive().await;
     let short = PruneOptions { grace: NAME_WITHIN - Duration::from_secs(1), ..options(&ALL) };
     let error = run(&archive.repository, CLUSTER, short, in_days(1)).await.unwrap_err();

@@ -22,7 +22,7 @@ const OUTAGE_MAX: Duration = if cfg!(test) { Duration::from_millis(50) } else { 
 
 const RETRY_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
 
-/// A part is sent at least this often, because one attempt on a slow link can take all of [`OUTAGE_MAX`].
+/// The minimum number of attempts to upload a part. One attempt on a slow link can take all of [`OUTAGE_MAX`].
 const PART_ATTEMPTS_MIN: usize = 5;
 
 type Pieces = BoxStream<'static, Result<Bytes, StoreError>>;
@@ -35,7 +35,7 @@ pub(super) struct Download {
     /// The byte range that has not arrived yet.
     rest: Range<u64>,
     response: Option<Pieces>,
-    /// Errors of a local disk do not go away by waiting.
+    /// Whether the object is a local file. Disk errors are not retried.
     is_local: bool,
 }
 
@@ -44,7 +44,7 @@ impl Download {
         Self { store, path, name, rest: range, response: None, is_local: false }
     }
 
-    /// Continues with the response to a request for the rest.
+    /// Continues the download from `response`, which holds the remaining byte range.
     pub(super) fn read_from(&mut self, response: GetResult) -> &mut Pieces {
         self.is_local = matches!(response.payload, GetResultPayload::File(..));
         self.response.insert(content(&self.name, response))
@@ -122,7 +122,7 @@ impl PartRetries {
 impl RetryPolicy for PartRetries {
     async fn retry(&self, context: RetryContext) -> bool {
         let is_transient = match context.failure {
-            // S3 reports some errors with 200.
+            // S3 reports some errors in the body of an HTTP 200 response.
             RetryFailure::Status(status) => matches!(status.as_u16(), 200 | 408 | 429 | 500 | 502..=504),
             _ => true,
         };

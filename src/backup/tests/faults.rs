@@ -26,11 +26,11 @@ use crate::backup::repository::{PARTS_MAX, Repository};
 /// A fault to inject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Every request fails, as with a storm of 503.
+    /// Every request fails, as if the store returned HTTP 503.
     Unavailable,
     /// This many puts succeed but return an error, as if the response were lost.
     LoseResponses(usize),
-    /// list, get, put or delete is forbidden.
+    /// Requests for this operation are denied: list, get, put or delete.
     Forbid(&'static str),
     /// Create-only writes overwrite existing objects.
     IgnoreCreate,
@@ -48,7 +48,7 @@ pub(crate) enum Fault {
     NotYet(usize, &'static str),
     /// Multipart uploads fail from this part on.
     FailParts(usize),
-    /// list, get, put, part, complete or delete never ends.
+    /// Requests for this operation hang forever: list, get, put, part, complete or delete.
     Hang(&'static str),
     /// After this many more changes every request fails, as if the client had been killed.
     KilledAfter(usize),

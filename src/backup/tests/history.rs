@@ -230,7 +230,7 @@ fn point(machine: &StateMachine, index: u64) -> Point {
     Point { index, revision: applied.revision, hash: applied.hash }
 }
 
-/// Writes a snapshot, by a clock that agrees with that of the leader.
+/// Writes a snapshot with the timestamp `now`, so that it has no clock skew against the commands.
 fn full(dir: &Path, machine: &StateMachine, index: u64, now: i64) -> (u64, PathBuf, SnapshotMeta) {
     let pinned = machine.pin();
     let meta = SnapshotMeta::of(CLUSTER, pinned.applied(), WallTime::new(now.try_into().unwrap()));

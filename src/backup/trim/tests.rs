@@ -38,7 +38,7 @@ async fn seqs(archive: &Archive) -> Vec<u64> {
     listed.iter().filter_map(|object| LAYOUT.manifest_seq(&object.name)).collect()
 }
 
-/// Asserts that both a read and a walk give the unchanged catalogue.
+/// Asserts that `Catalogue::read` and `Catalogue::walk` both return the unchanged catalogue.
 async fn check(archive: &Archive) {
     assert_eq!(Catalogue::read(&archive.repository, CLUSTER).await.unwrap(), archive.catalogue);
     assert_eq!(Catalogue::walk(&archive.repository, CLUSTER, |_, _| ()).await.unwrap(), archive.catalogue);
@@ -65,15 +65,15 @@ async fn superseded_manifests_are_deleted_after_the_grace_period_and_object_lock
 }
 
 #[tokio::test]
-async fn a_short_chain_is_not_trimmed() {
+async fn a_short_manifest_chain_is_not_trimmed() {
     let (archive, _) = archive(BASE_EVERY - 1).await;
     assert_eq!(trim(&archive, 999).await.unwrap(), TrimSummary { removed: 0, left: BASE_EVERY as usize - 1 });
     check(&archive).await;
 }
 
 #[tokio::test]
-async fn a_broken_chain_is_not_trimmed() {
-    // A manifest that was changed, one that is missing, and a list that lost an object.
+async fn a_broken_manifest_chain_is_not_trimmed() {
+    // Three cases: a modified manifest, a missing manifest, and a base manifest that omits an object.
     for damage in 0..3 {
         let (archive, faults) = archive(2 * BASE_EVERY + 1).await;
         match damage {
@@ -120,7 +120,7 @@ async fn concurrent_trims_are_safe() {
 }
 
 #[tokio::test]
-async fn a_paused_writer_cannot_append_under_a_trimmed_number() {
+async fn a_paused_writer_cannot_reuse_the_number_of_a_trimmed_manifest() {
     let (mut archive, _) = archive(100).await;
     let mut paused = archive.catalogue.clone();
     let mut stray = archive.catalogue.clone();

@@ -9,7 +9,7 @@ use super::super::probe::SKEW_MILLIS_MAX;
 use super::super::repository::{ObjectInfo, Repository, StoreError};
 use super::{Finding, Level, Report, VerifyError};
 
-/// How many times a walk is attempted when a listed manifest has vanished.
+/// How many times the chain is read if a manifest vanishes between the listing and the read.
 const WALKS_MAX: usize = 3;
 
 const BROKEN_CHAIN: &str = "the earlier part of the archive can't be trusted; restore from another repository if \
@@ -34,7 +34,7 @@ pub(super) async fn catalogue(repository: &Repository, report: &mut Report) -> R
             if !matches!(walked, Err(CatalogueError::Store(StoreError::Missing { .. }))) {
                 break;
             }
-            // A superseded one may have been removed since it was listed.
+            // Retry: a superseded manifest may have been trimmed since it was listed.
             walked = walk(repository, report).await;
         }
         match walked {

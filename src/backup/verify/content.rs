@@ -77,7 +77,7 @@ struct LocalFile(PathBuf);
 
 impl Drop for LocalFile {
     fn drop(&mut self) {
-        // The folder is removed in the end, whatever happens here.
+        // A failure is harmless, because the whole scratch directory is removed at the end.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -169,7 +169,8 @@ pub(super) async fn check(
             Err(broken) => report.findings.push(broken.finding(object)?),
         }
     }
-    // Keys that decrypt nothing are simply wrong. If they decrypt some objects, each of the others is a finding.
+    // If the keys decrypt no object, the operator gave the wrong keys. Otherwise each undecryptable object is a
+    // finding.
     if fetcher.any_wrong_key.load(Ordering::Relaxed) && !fetcher.any_decrypted.load(Ordering::Relaxed) {
         return Err(VerifyError::WrongIdentity);
     }
@@ -331,7 +332,7 @@ struct Replayer {
     mismatches: HashMismatches,
     /// The log object with the first mismatch after the last hash that matched.
     mismatched: Option<String>,
-    /// Something is missing or wrong: the rest is only decoded.
+    /// Whether a missing or corrupt object has stopped the replay. Later objects are only decoded.
     stopped: bool,
 }
 

@@ -222,7 +222,7 @@ impl Report {
 /// Why an archive can't be checked.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// It is not a repository that this program reads.
+    /// The location is not a repository, or has a newer format.
     #[error(transparent)]
     Marker(#[from] MarkerError),
     /// The store does not answer, or refuses.

@@ -168,7 +168,7 @@ async fn a_wrong_base_manifest_is_found_at_level_2() {
     let mut setup = setup(false).await;
     let catalogue = &mut setup.archive.catalogue;
     let head = catalogue.head().unwrap();
-    // As from a program that lost an object when it wrote the list.
+    // Simulate a bug that omits one object from the base manifest.
     let base: Vec<Object> = catalogue.objects().skip(1).cloned().collect();
     let manifest = Manifest {
         format: 1,
@@ -192,7 +192,7 @@ async fn a_wrong_base_manifest_is_found_at_level_2() {
 }
 
 #[tokio::test]
-async fn two_histories_under_one_id_are_found_at_level_2() {
+async fn diverged_logs_under_one_cluster_id_are_found_at_level_2() {
     let mut setup = setup(false).await;
     let object = setup.object(Kind::Log, 2);
     let mark = object.state.unwrap();
@@ -221,7 +221,7 @@ async fn an_intact_object_with_the_wrong_entries_is_found_at_level_3() {
 
 #[tokio::test]
 async fn a_wrong_state_hash_is_found_at_level_4() {
-    // A member whose state machine went wrong noted this hash.
+    // Archive a wrong state hash, as a member with a corrupt replica would.
     let (repository, faults) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(2, 30));
     sample.archive_full(&mut archive).await;

@@ -11,7 +11,7 @@ fn owner(number: usize) -> ValueOwner {
     owner
 }
 
-/// A value that differs throughout from that of another number.
+/// A test value of `len` bytes whose content depends on `number` throughout.
 fn value(number: usize, len: usize) -> Bytes {
     (0..len).map(|at| (at * 31 + at / 256 + number * 7) as u8).collect()
 }

@@ -38,7 +38,7 @@ const PAGE: u8 = b'p';
 /// Keeps sled's leaves below the size at which it truncates them (see `storage::sled`).
 const PIECE_BYTES: usize = 960;
 
-/// The cache of decrypted pages gets the memory for reading divided by this.
+/// The cache of decrypted pages gets `SledConfig::cache_bytes` divided by this.
 const CACHE_DIVISOR: usize = 2;
 
 /// Opens sled in a directory. The store is encrypted if it is inside an encrypted data directory.
@@ -202,7 +202,7 @@ impl EncryptedEngine {
             Write::Delete(key) => (key, None),
         });
         let mut writes: Vec<_> = last.collect();
-        // Stable, so that the last write of a key wins.
+        // The sort is stable, so the last write of a key wins.
         writes.sort_by(|one, other| one.0.cmp(&other.0));
         let (mut writes, mut changed) = (writes.into_iter().peekable(), Vec::new());
         while let Some((first, _)) = writes.peek() {

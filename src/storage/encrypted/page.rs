@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Each read decrypts a page, and each page takes some 100 bytes of memory. Encrypted, this fits four pieces.
+/// The size limit of a page. Larger pages slow down reads, which decrypt a whole page; smaller ones need more memory,
+/// about 100 bytes each. An encrypted page of this size fits in four sled values.
 pub(super) const PAGE_BYTES_MAX: usize = 3_800;
 
 /// A smaller page is merged into the previous one.

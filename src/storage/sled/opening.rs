@@ -1,4 +1,4 @@
-//! The thread that opens sled. It may wait for the disk for any time, but it may not spin, and it runs no programs.
+//! The thread that opens sled. It has a limit on CPU time but none on disk waits, and it can't spawn processes.
 //!
 //! sled runs `sync` before it recovers, so that it builds on nothing that a killed process left only in the page cache.
 //! No setting turns that off, but sled continues if the program can't be started. So a seccomp filter on this thread
@@ -26,7 +26,7 @@ const CHECKS_PER_WARNING: u64 = 600;
 #[derive(Debug)]
 pub(super) enum Failure {
     NoThread(io::Error),
-    /// With the message of the panic.
+    /// The thread panicked with this message.
     Panicked(String),
     /// The thread has used up its CPU time without progress, and is still running.
     Stuck,
@@ -39,8 +39,8 @@ struct Progress {
     has_advanced: AtomicBool,
 }
 
-/// Runs `work` on a new thread, until it returns or has used `cpu_max` of CPU time since it last called its argument.
-/// Without `/proc`, there is no limit.
+/// Runs `work` on a new thread, and passes it a callback to report progress. Fails if the thread uses `cpu_max` of CPU
+/// time without progress. Without `/proc`, there is no limit.
 pub(super) fn run<T: Send + 'static>(
     cpu_max: Duration,
     work: impl FnOnce(&dyn Fn()) -> T + Send + 'static,
@@ -76,10 +76,11 @@ pub(super) fn run<T: Send + 'static>(
 /// Runs `work`. From then on, this thread and the threads that it starts can't run programs, if the system can enforce
 /// that.
 pub(super) fn without_programs<T>(work: impl FnOnce() -> T) -> T {
-    // Starts the global pool, which a program that embeds a node may use too, so that it does not inherit the filter.
+    // Start rayon's global pool first, so that its threads don't inherit the seccomp filter. A program that embeds a
+    // node may use that pool too.
     rayon_core::current_num_threads();
     match deny_execve() {
-        // sled warns that `sync` has failed. It returns all errors that matter.
+        // Suppress sled's warning that it could not run `sync`. sled returns all errors that matter.
         Ok(()) => tracing::dispatcher::with_default(&tracing::Dispatch::none(), work),
         Err(error) => {
             tracing::debug!(%error, "can't install a seccomp filter; opening the state store syncs all file systems");
@@ -123,7 +124,7 @@ mod tests {
     const CPU_MAX: Duration = Duration::from_millis(50);
 
     #[test]
-    fn an_opening_that_waits_or_makes_progress_is_never_stuck() {
+    fn opening_sled_is_not_reported_as_stuck_while_it_blocks_or_makes_progress() {
         run(CPU_MAX, |_| std::thread::sleep(CHECK_INTERVAL * 3)).unwrap();
         let busy = |note_progress: &dyn Fn()| {
             let own = clock::own_thread().unwrap();
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_that_spins_is_stuck() {
+    fn opening_sled_is_reported_as_stuck_if_it_busy_loops() {
         let end = Arc::new(AtomicBool::new(false));
         let ended = Arc::clone(&end);
         let outcome = run(CPU_MAX, move |_| {

@@ -82,7 +82,7 @@ struct ScannedKeys<'a> {
 }
 
 impl ScannedKeys<'_> {
-    /// The leaf of a bound is loaded even if it has no pair within it.
+    /// Adds the key of a scan bound, because sled loads that key's leaf even if the scan returns no pair from it.
     fn add_bound(&mut self, bound: Bound<&[u8]>) {
         if let Bound::Included(key) | Bound::Excluded(key) = bound {
             self.keys.push(key.into());

@@ -24,11 +24,12 @@ const EXTENSION: &str = "heads";
 const PREAMBLE: &[u8] = b"QHED\x01";
 const SLOT_BYTES: usize = HEAD + 8;
 
-/// Values with a smaller total size are copied, which is fast and does not keep a chunk alive.
+/// A log chunk is linked only for at least this many bytes of values. Less is copied, which is fast and does not keep
+/// the chunk on disk.
 const LINK_BYTES_MIN: u64 = if cfg!(test) { 16 * 1024 } else { 4 * 1024 * 1024 };
 
-/// A chunk is linked only if the bytes other than values are at most its size divided by this. At half of its size,
-/// compaction would copy the values out again.
+/// A chunk is linked only if its garbage (all bytes other than values) is at most its size divided by this. If half
+/// were garbage, compaction would copy the values out again.
 const GARBAGE_DIVISOR: u64 = 3;
 
 /// The chunk that was linked last. The next checkpoint adds its remaining values.
@@ -50,7 +51,7 @@ fn slot(offset: u64) -> u64 {
     (1 + offset / LINKED_BYTES_MIN as u64) * SLOT_BYTES as u64
 }
 
-/// The head of the value at an offset of the chunk.
+/// Reads the header of the value at an offset of the chunk.
 pub(super) fn read_head(heads: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
     heads.read_exact_at(into, slot(offset))
 }
@@ -132,8 +133,8 @@ impl ValueFiles {
     /// Hard-links a chunk durably. Returns `false` if the chunk was purged, is on another file system, or links are not
     /// supported.
     fn begin_link(&self, chunk: &Path, number: u64) -> io::Result<bool> {
-        // The chunk may have been linked before a restart. With two links here, each would look shared and never be
-        // removed.
+        // The chunk may have been linked before a restart. With two links in the store, each would look as if the Raft
+        // log still used it, and neither would be removed.
         if chunk.metadata().is_ok_and(|chunk| chunk.nlink() > 1) {
             return Ok(false);
         }

@@ -46,7 +46,7 @@ pub(in crate::sync) struct Kafka {
     partitions: Vec<Partition>,
 }
 
-/// The client of a partition, and the rules that it has learned.
+/// The client of a partition, and the topic's limits as learned from rejected batches.
 struct Partition {
     client: PartitionClient,
     batch_bytes_max: usize,
@@ -186,7 +186,8 @@ async fn with_timeout<T, E: std::fmt::Display>(request: impl Future<Output = Res
 }
 
 fn record(event: &Event, tombstones: bool, needs_key: bool) -> Record {
-    // One key for each type, so that compaction keeps the newest of each. The cluster id sets it apart from data keys.
+    // Status events get one record key per event type, so that Kafka's log compaction keeps the newest of each. The
+    // cluster id in that key prevents collisions with data keys.
     let status_key = || needs_key.then(|| format!("{}/{}", event.source, event.kind).into_bytes());
     let (value, headers) = if tombstones && event.kind == DELETE {
         // The binary mode of CloudEvents: the attributes are headers, so the value can be null.

@@ -41,7 +41,7 @@ impl Nats {
         options = match (declaration.user.clone(), files.sink_token(declaration)?) {
             (Some(user), Some(password)) => options.user_and_password(user, password),
             (_, Some(token)) if token.starts_with(CREDENTIALS) => {
-                // The parser's error may quote the seed.
+                // Omit the parser's error, which may quote the secret NKey seed.
                 let invalid = |_| "the token file is not a valid NATS credentials file".to_owned();
                 options.credentials(&token).map_err(invalid)?
             }
@@ -80,7 +80,8 @@ impl Nats {
     }
 
     async fn publish(&self, event: &Event) -> Result<(), PublishError> {
-        // A stream looks for duplicates in all its subjects, and another feed may send the same change to another one.
+        // The message id includes the subject: JetStream deduplicates across a whole stream, and another feed may send
+        // the same change to another subject.
         let id = format!("{}/{}", self.subject, event.id);
         let message =
             PublishMessage::build().payload(event.json.clone()).header("content-type", EVENT_TYPE).message_id(id);
@@ -88,8 +89,8 @@ impl Nats {
     }
 }
 
-/// The client compares payload and headers with the server's `max_payload` before it sends. Only the stream knows its
-/// own limit.
+/// Whether the event exceeds the server's `max_payload`, which the client checks before it sends, or the stream's
+/// `max_msg_size`, which only the server checks.
 fn is_too_large(error: &PublishError) -> bool {
     let from_stream = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
     error.kind() == PublishErrorKind::MaxPayloadExceeded

@@ -37,7 +37,7 @@ impl Signer {
     /// `secret` is the text of the file, with any quotes.
     pub(in crate::sync) fn new(secret: &str) -> Result<Self, InvalidSecret> {
         let mut keys = Vec::new();
-        // The key of `11088eb` comes first, for receivers that check only the first signature.
+        // Sign first with the key that release `11088eb` derived, for receivers that check only the first signature.
         for text in [secret, unquote(secret)] {
             let readings = match text.strip_prefix(SECRET_PREFIX) {
                 Some(encoded) => [None, Some(decode(encoded).ok_or(InvalidSecret::NotBase64))],
@@ -74,7 +74,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    // The example of the reference libraries.
+    // The example secret from the Standard Webhooks reference libraries.
     const SECRET: &str = "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const SIGNATURE: &str = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
 
@@ -88,14 +88,14 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_with_the_prefix_gives_one_signature() {
+    fn a_secret_with_the_whsec_prefix_gives_one_signature() {
         assert_eq!(sign(&format!("whsec_{SECRET}")), SIGNATURE);
         assert_eq!(sign(&format!("whsec_{}\r\n{}", &SECRET[..16], &SECRET[16..])), SIGNATURE);
         assert_eq!(sign("whsec_YWI"), with_key("ab"), "padding is optional");
     }
 
     #[test]
-    fn a_secret_without_the_prefix_signs_as_text_and_as_base64() {
+    fn a_secret_without_the_whsec_prefix_signs_both_as_raw_text_and_base64_decoded() {
         assert_eq!(sign(SECRET), format!("{} {SIGNATURE}", with_key(SECRET)));
         assert_eq!(sign("plain text!"), with_key("plain text!"));
     }

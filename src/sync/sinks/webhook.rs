@@ -37,7 +37,7 @@ pub(in crate::sync) struct Webhook {
     http: reqwest::Client,
     url: String,
     token: Option<String>,
-    /// Where the token is read again, if there is one.
+    /// The directory and declaration that locate the token file for rereading; `None` without a token.
     token_source: Option<Arc<(SyncFiles, SyncDeclaration)>>,
     signer: Option<Signer>,
     batch: Option<usize>,
@@ -53,7 +53,7 @@ impl Webhook {
         Ok(Self { http, url: url.to_owned(), token, token_source, signer: files.signer(declaration)?, batch })
     }
 
-    /// Takes a renewed token before the previous one expires. The previous one stays while the file is missing or empty.
+    /// Rereads the token file, to pick up a renewed token. Keeps the previous token if the file is missing or empty.
     async fn reread_token(&mut self) {
         let Some(source) = self.token_source.clone() else { return };
         if let Ok(Ok(Some(token))) = host::blocking(move || source.0.sink_token(&source.1)).await
@@ -77,7 +77,7 @@ impl Webhook {
         };
         while let Some(first) = events.first() {
             let count = batch_len(events, most);
-            // The first and the last event determine those between them.
+            // The ids of the first and the last event are enough to identify the batch.
             let id = format!("{}+{}", first.id, events[count - 1].id);
             let all: Vec<&[u8]> = events[..count].iter().map(|event| &event.json[..]).collect();
             let body = [&b"["[..], &all.join(&b","[..]), b"]"].concat();

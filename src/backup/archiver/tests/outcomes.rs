@@ -46,7 +46,7 @@ async fn purged_entries_are_no_gap_if_another_node_archived_them() {
 }
 
 #[tokio::test]
-async fn an_object_uploaded_too_long_ago_is_not_listed() {
+async fn an_object_uploaded_too_long_ago_is_not_added_to_a_manifest() {
     let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     let mut worker = worker(&node, &repository, &handle).await;
     let (after, entries) = (worker.shipped, node.inner.lock().log[10..].to_vec());
@@ -63,7 +63,7 @@ async fn an_object_uploaded_too_long_ago_is_not_listed() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_finishes_after_a_newer_one_is_not_listed() {
+async fn a_snapshot_uploaded_after_a_newer_one_is_not_added_to_a_manifest() {
     let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
     node.write(10);
     let snapshot = node.snapshot().await.unwrap();
@@ -93,7 +93,7 @@ async fn a_snapshot_that_finishes_after_a_newer_one_is_not_listed() {
 }
 
 #[tokio::test]
-async fn of_two_concurrent_first_snapshots_only_one_is_listed() {
+async fn only_one_of_two_concurrent_first_snapshots_is_added_to_a_manifest() {
     for entries_between in [0, 5] {
         let (node, repository, handle) = (Node::new(), memory(), ArchiverHandle::default());
         node.write(10);

@@ -83,7 +83,7 @@ async fn a_snapshot_is_uploaded_on_request_but_not_on_schedule_for_an_unchanged_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_log_only_full_snapshots_are_archived() {
+async fn only_full_snapshots_are_archived_if_log_archiving_is_disabled() {
     let (node, repository) = (Node::new(), memory());
     node.write(10);
     let running = Running::start(&node, &repository, TargetSettings { log: false, ..settings() }, "n1");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::clock;
 
-/// The task yields once for this many requests in the last round.
+/// The task yields once per this many requests that the previous round served.
 const REQUESTS_PER_YIELD: usize = 2;
 
 /// The most yields before one round.

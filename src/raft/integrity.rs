@@ -14,7 +14,7 @@ use crate::latest_value;
 use crate::state::Applied;
 use crate::types::{LogIndex, Revision};
 
-/// How many marks are kept: those of several seconds on a busy leader, in 768 KiB.
+/// How many recent state marks are kept. They cover several seconds on a busy leader, and take 768 KiB.
 const MARKS_KEPT: usize = 16_384;
 
 /// A summary of the state after one log entry. It is equal on all healthy replicas.
@@ -103,7 +103,7 @@ impl Integrity {
         marks.binary_search_by_key(&index, |mark| mark.index).ok().map(|at| marks[at])
     }
 
-    /// The mark of the entry that made the newest revision, or of a later one if that was long ago.
+    /// The mark of the entry that created the newest revision, or the oldest kept mark if that one was dropped.
     pub(crate) fn last_change(&self) -> Option<StateMark> {
         let marks = self.0.marks.lock();
         let newest = marks.back()?.revision;

@@ -47,7 +47,7 @@ impl LeaderProbe {
                 let probe = async {
                     let (request, deadline) = (Request::LeadershipStatus, clock::now() + timeout);
                     match self.peers.call(leader, &member, Channel::Heartbeat, &request, timeout).await {
-                        // An old connection that breaks is no evidence.
+                        // A broken pooled connection does not show that the leader has failed, so retry on a new one.
                         Err(PeerError::Call(CallError::NoAnswer { .. })) if clock::now() < deadline => {
                             let left = deadline.saturating_duration_since(clock::now());
                             self.peers.call_fresh(leader, &member, Channel::Heartbeat, &request, left).await

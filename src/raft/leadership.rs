@@ -58,7 +58,8 @@ impl Outage {
 /// The timestamp of an event that has not happened yet.
 const NEVER: u64 = u64::MAX;
 
-/// A leader repeats rejected data sooner than this. Otherwise that data was a duplicate, or from a deposed leader.
+/// How long a rejection for lack of disk space stays in effect. A leader resends rejected data within this time, so
+/// data that is not resent was a duplicate, or came from a deposed leader.
 const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// A leader has lost its quorum after this many consecutive checks without one. A leader that was suspended thus has
@@ -76,9 +77,9 @@ pub(super) struct Leadership {
     /// When the leader last contacted this node, in milliseconds since `epoch`; [`NEVER`] if not since startup.
     heard_ms: Arc<AtomicU64>,
     epoch: Instant,
-    /// When this node last began a leadership transfer, in the same unit.
+    /// When this node last began a leadership transfer, in milliseconds since `epoch`.
     transfer_began_ms: Arc<AtomicU64>,
-    /// Counts the calls of a leader that is not known to lack a quorum.
+    /// The number of messages received from a leader that is not known to lack a quorum.
     contacts: Arc<AtomicU64>,
     /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
     leader_lacks_quorum: Arc<AtomicBool>,
@@ -191,7 +192,8 @@ impl Leadership {
         loop {
             let change = tokio::time::timeout(pause, changes.changed());
             let Some(change) = shutdown.run_until_cancelled(change).await else { return };
-            // A change can only end the streak, because only the periodic checks count towards it.
+            // Only timer ticks count as checks without a quorum. A wakeup by a leadership change can only reset the
+            // count.
             let checks = u32::from(change.is_err());
             let is_transferring =
                 self.since(&self.transfer_began_ms).is_some_and(|begun| begun < lease * TRANSFER_LEASES);
@@ -217,11 +219,12 @@ impl Leadership {
         }
     }
 
-    /// Publishes the result of a check that was made after this many contacts.
+    /// Publishes the result of a quorum check. `contacts` is the count of leader messages at the time of the check.
     fn publish(&self, mut found: Outage, contacts: u64) {
         let mut before = found;
         self.outage.send_if_modified(|outage| {
-            // Under the lock, so that a heartbeat since the check is not overruled.
+            // A heartbeat since the check means that this node is not cut off. Compare under the lock, so that none is
+            // missed.
             found.cut_off &= self.contacts.load(Ordering::SeqCst) == contacts;
             before = std::mem::replace(outage, found);
             before != found

@@ -103,7 +103,7 @@ struct LogKeeper {
 struct DiskCheck {
     usage: DiskUsage,
     sizes: DataSizes,
-    /// The bytes that had been appended to the log or copied by `apply` before it.
+    /// The bytes that had been appended to the log or copied by `apply` before the measurement.
     added: u64,
 }
 
@@ -125,15 +125,14 @@ impl LogKeeper {
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
-            // Not the handle, which would keep the file from being removed.
+            // Copy the position and size only. Holding the snapshot's handle would keep its file from being removed.
             let newest = self.state.snapshots.newest().map(|file| (file.meta().position, file.file_bytes()));
             let (newest_position, newest_bytes) = (newest.map(|file| file.0), newest.map_or(0, |file| file.1));
             if newest_position != position {
                 (position, newest_since) = (newest_position, clock::now());
                 covered = written_at_trigger.take().unwrap_or(written_before);
             }
-            // After a restart, the log that was found may be covered already. The same snapshot again would free
-            // nothing.
+            // After a restart, the newest snapshot may already cover the whole log. Taking it again would free nothing.
             let is_current = newest_position == Some(self.state.applied().borrow().position);
             let uncovered = if is_current { 0 } else { written().saturating_sub(covered) };
             let disk = self.measure_disk(newest_bytes, uncovered).await;
@@ -154,7 +153,8 @@ impl LogKeeper {
                 self.holds.removed(index);
             }
             if let Some(DiskCheck { usage, sizes, added }) = disk {
-                // Space that is being freed must not reject writes, so such a measurement is repeated once.
+                // If a purge is about to free space, measure once more before reporting a low disk, which rejects
+                // writes.
                 was_freeing = !was_freeing && usage.is_tight() && removable.is_some();
                 if !was_freeing {
                     self.state.snapshots.disk.set(usage, sizes, added);
@@ -209,7 +209,8 @@ impl LogKeeper {
         host::blocking(measure).await.ok()?
     }
 
-    /// Whether a new snapshot would lack versions that the newest has, or the log if there is none, and may replace it.
+    /// Whether history was compacted since the newest snapshot (or at all, if there is none), and a new snapshot may
+    /// replace it.
     fn has_compacted_since(&self, is_current: bool) -> bool {
         let newest = self.state.snapshots.newest();
         let copy = newest.as_ref().map(|newest| newest.meta().applied()).unwrap_or_default();

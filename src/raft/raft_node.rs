@@ -195,8 +195,8 @@ impl RaftNode {
         self.0.leadership.leader_heard(silence)
     }
 
-    /// The current term, which is no older than the result of [`Self::leader`]. That of [`Self::status`] may briefly be
-    /// older.
+    /// The current term, at least as recent as the result of [`Self::leader`]. The term in [`Self::status`] may lag
+    /// briefly.
     #[must_use]
     pub fn term(&self) -> Term {
         self.0.leadership.term()

@@ -20,7 +20,8 @@ use crate::tls::{NodeTls, Stream};
 /// Addresses of one name that are tried, each with an equal share of the time that is left.
 const ADDRESSES_MAX: usize = 8;
 
-/// All steps are repeated after this many times [`Dialer::redial`], which is at least six round trips. They take four.
+/// Connection setup restarts after this many times [`Dialer::redial`], which is at least six round trips. TCP, TLS and
+/// the hello together take four.
 const HANDSHAKE_REDIALS: u32 = 3;
 
 /// The prefixes of the error messages for a certificate that this node or the peer rejects.
@@ -43,7 +44,7 @@ pub(super) struct Dialer {
     pub(super) address: String,
     pub(super) channel: Channel,
     pub(super) tls: Option<PeerTls>,
-    /// The time for all steps together.
+    /// The timeout for the whole connection setup.
     pub(super) limit: Duration,
     /// The time after which a TCP connect is repeated.
     pub(super) redial: Duration,
@@ -67,7 +68,7 @@ impl Dialer {
         };
         let mut frames = FramedConnection::new(stream).map_err(|error| error.to_string())?;
         let greeted = frames.write_bare(&handshake::encode_hello(SUPPORTED_VERSIONS, self.channel)).await;
-        // Read even if that failed: a listener that has no free slot says so without waiting for a hello.
+        // Read even if sending the hello failed: a listener at its connection limit rejects without waiting for one.
         let answer = frames.read_bare().await.map_err(|error| {
             if NodeTls::is_alert(&error) {
                 return format!("{NOT_TRUSTED_THERE}: {error}");
@@ -121,8 +122,8 @@ impl Dialer {
     }
 }
 
-/// Starts an attempt every `interval` until one ends. Each replaces the one before, except that the first is kept,
-/// because the peer may be further away than `interval`.
+/// Starts an attempt every `interval` until one ends. Each cancels the previous attempt, except that the first keeps
+/// running, because the round trip to the peer may be longer than `interval`.
 async fn first_to_end<F: Future>(interval: Duration, mut attempt: impl FnMut() -> F) -> F::Output {
     let first = pin!(attempt());
     let later = async {
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connect_ends_soon_after_a_cut_and_also_reaches_a_distant_peer() {
+    async fn connecting_succeeds_soon_after_a_partition_heals_and_on_a_high_latency_link() {
         assert_eq!(connected_after(0, 5).await, 5);
         assert_eq!(connected_after(1_050, 5).await, 1_105);
         assert_eq!(connected_after(0, 700).await, 700);

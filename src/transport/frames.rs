@@ -65,7 +65,7 @@ pub(super) struct FramedConnection {
     /// Limits the memory for large frames across connections. Small frames are exempt, so that a heartbeat or a vote
     /// never waits.
     memory_limiter: Option<Limiter>,
-    /// This connection's share of that memory.
+    /// This connection's permits from `memory_limiter`.
     held: Vec<Permit>,
 }
 

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_why() {
+    fn a_handshake_rejection_reports_its_reason() {
         let response = |verdict| parse_answer(versions(1, 1), answer(versions(2, 3), Err(verdict))).unwrap_err();
         let version =
             "it speaks peer protocol versions 2 to 3, this member speaks version 1: upgrade the older of the two";

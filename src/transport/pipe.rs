@@ -67,7 +67,7 @@ impl TcpPipe {
         if request.len() > FRAME_BYTES_MAX {
             return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
         }
-        // Taken out, because a cancelled write leaves the connection unusable.
+        // Take the connection out of the pipe, so that a cancelled write drops it. It would be unusable.
         let Some(mut frames) = self.frames.take() else { return Err(self.fail("the connection is closed")) };
         let at = clock::now();
         match timeout_at(deadline, frames.write(&request)).await {

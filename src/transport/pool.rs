@@ -67,8 +67,8 @@ impl Drop for PendingConnectionGuard<'_> {
 /// A connection, and the result of reading a response from it.
 type Received = (FramedConnection, Result<Bytes, String>);
 
-/// The wait for the first response on a new connection. If it is cancelled, the connection becomes the pool's pending
-/// one.
+/// Waits for the first response on a new connection. If the call is cancelled, the pool keeps the connection for the
+/// next call.
 pub(super) struct FirstResponse<'a> {
     pool: &'a ChannelPool,
     response: Option<BoxFuture<'static, Received>>,

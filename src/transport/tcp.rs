@@ -78,7 +78,7 @@ pub struct TcpTransport {
 /// The connection pools and statistics of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
-    /// The pools of all other threads, then the pools of `reserved_thread`.
+    /// Two sets of per-channel pools. The second is for `reserved_thread`, and the first for all other threads.
     pools: [[ChannelPool; Channel::ALL.len()]; 2],
     reserved_thread: Option<ThreadId>,
     /// Smoothed heartbeat round trip in nanoseconds; 0 until the first.
@@ -429,8 +429,8 @@ impl Peer {
         may_reuse.then(|| self.pool(channel).take_idle()).flatten()
     }
 
-    /// Closes the calling thread's idle connections of all channels, after one has broken. A peer also closes a
-    /// connection for a query that it does not know, and Raft must not lose its connections for that.
+    /// Closes the calling thread's idle connections of all channels, after one has broken. The other set of pools is
+    /// kept: a peer also closes a connection on an unknown query, which must not cost Raft its connections.
     pub(super) fn close_idle(&self) {
         self.own_pools().iter().for_each(ChannelPool::close_idle);
     }

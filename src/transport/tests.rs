@@ -213,7 +213,7 @@ async fn stuck_snapshot_calls_do_not_delay_a_heartbeat(rig: &mut dyn Rig) {
     }
 }
 
-/// The suite on one kind of rig, a test for each behaviour.
+/// Generates the common transport tests for one `Rig` implementation.
 macro_rules! conformance {
     ($rig:expr; $($behaviour:ident),+ $(,)?) => {
         mod conformance {

@@ -21,7 +21,7 @@ const DIRECT_VOTERS_MAX: usize = 3;
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReceivedNotices {
     leader: Option<Vote>,
-    /// By member, the last of that leader's own entries that it has flushed.
+    /// For each member, the last entry proposed by `leader` that the member has flushed.
     flushed: BTreeMap<NodeId, LogId>,
 }
 
@@ -81,7 +81,7 @@ impl EarlyCommit {
         if !is_voter(&self.0.leadership.membership(), from) {
             return;
         }
-        // First, so that the outcomes are awaited when the entry is applied.
+        // Record the placements before the flush, which may commit the entry. Applying it must find them.
         for placement in notice.placements.iter().filter(|placement| placement.entry.leader_id.node_id == from) {
             self.0.state.outcomes.place(placement);
         }
@@ -132,7 +132,7 @@ impl EarlyCommit {
     }
 }
 
-/// The followers that a notice of this follower reaches no later than the leader's own.
+/// The followers to which this follower sends flush notices: those that it reaches no later than the leader does.
 fn relay_recipients(membership: &StoredMembership, me: NodeId, leader: NodeId) -> BTreeMap<NodeId, Member> {
     let voters = voters(membership);
     if voters.len() <= DIRECT_VOTERS_MAX {
@@ -168,7 +168,7 @@ mod tests {
         StoredMembership::new(Some(entry(1, 5)), Membership::new(configs.iter().map(ids).collect(), members).unwrap())
     }
 
-    /// What member 1's notices commit, given the last index that each member has flushed.
+    /// The index that member 1 commits early, given the last index that each member has reported as flushed.
     fn committed(configs: &[&[u64]], flushed: &[(u64, u64)], limit: u64) -> Option<u64> {
         let mut notices = ReceivedNotices::default();
         flushed.iter().for_each(|(id, index)| notices.add(NodeId::new(*id), leader(1), entry(1, *index)));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_and_a_demoted_leader_do_not_count() {
+    fn learners_and_a_demoted_leader_do_not_count_towards_an_early_commit_quorum() {
         assert_eq!(committed(&[&[1, 2, 3]], &[(1, 9), (6, 9)], 9), None);
         assert_eq!(committed(&[&[2, 3, 4]], &[(1, 9), (2, 9)], 9), None);
     }

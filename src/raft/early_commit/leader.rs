@@ -16,12 +16,12 @@ use crate::raft::types::LogId;
 use crate::telemetry::stages::{Stage, StageTimes};
 use crate::types::NodeId;
 
-/// How long no notice is sent after a slow commit. It is short at first, because it doubles the latency of writes at
-/// followers, and one lost packet or slow fsync says little about the next commit.
+/// The shortest pause in flush notices after a slow commit. It is short because a pause doubles the latency of writes
+/// at followers, and one lost packet or slow fsync says little about the next commit.
 const SUSPENSION_MIN: Duration = Duration::from_secs(1);
 const SUSPENSION_MAX: Duration = Duration::from_secs(30);
 
-/// A suspension that begins within [`SUSPENSION_MAX`] after the last is this many times as long.
+/// A suspension that begins within [`SUSPENSION_MAX`] of the previous one lasts this many times as long.
 const SUSPENSION_GROWTH: u32 = 4;
 
 /// The follower that has forwarded commands, and its ticket for them.
@@ -43,7 +43,7 @@ pub(in crate::raft) struct ForwardedCommands {
 #[derive(Default)]
 pub(super) struct Offers {
     newest: latest_value::Sender<Option<LogId>>,
-    /// A read waits for every entry with a notice, so none is sent while commits are slow.
+    /// The pause in flush notices while commits are slow, because reads must wait for every entry that got a notice.
     suspension: Mutex<Option<Suspension>>,
 }
 
@@ -119,7 +119,8 @@ impl EarlyCommit {
 
     /// Makes the commit index in this node's status cover every entry that a follower may have committed early.
     pub(in crate::raft) fn raise_read_index(&self, status: &mut LeadershipStatus) {
-        // A later leader's first entry covers those of earlier leaders that were committed. The others may be gone.
+        // Ignore a read floor from an earlier leadership. If that entry was committed, the current leader's first entry
+        // follows it. Otherwise it may have been truncated.
         let floor = self.0.read_floor.lock().filter(|floor| floor.leader_id == status.vote.leader_id);
         status.committed = status.committed.max(floor);
     }

@@ -72,7 +72,8 @@ impl EarlyCommit {
         }))
     }
 
-    /// Whether every member knows tickets, flush notices and lease promises.
+    /// Whether the cluster's format level guarantees that all members support tickets, flush notices and lease
+    /// promises.
     pub(super) fn is_level_reached(&self) -> bool {
         *self.0.state.levels().borrow() >= Level::CHECKED_APPLY
     }

@@ -1,4 +1,4 @@
-//! Hands a follower's own outcomes of an entry to the rounds that it has forwarded.
+//! Delivers the outcomes of forwarded commands from the follower's own state machine, before the leader responds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(in crate::raft) struct AwaitedOutcomes(Arc<Mutex<BTreeMap<u64, AwaitedRound>
 
 struct AwaitedRound {
     commands: usize,
-    /// Where the round's commands are, and when this node learned that.
+    /// Where the forwarded commands are in the log, and when the leader's flush notice reported that.
     position: Option<(Placement, Instant)>,
     reply: oneshot::Sender<EarlyOutcomes>,
 }

@@ -17,9 +17,9 @@ pub(in crate::raft) struct FailureDetector(Arc<SuspicionState>);
 #[derive(Default)]
 struct SuspicionState {
     contacts: AtomicU64,
-    /// The suspected leader, and the number of contacts at that time.
+    /// The suspected leader, and the count of leader messages when the suspicion began.
     suspicion: latest_value::Sender<Option<(Vote, u64)>>,
-    /// The last leader that this node left while it suspected it.
+    /// The last leader that this node stopped following while it suspected that leader of failure.
     abandoned: latest_value::Sender<Option<NodeId>>,
 }
 
@@ -33,7 +33,7 @@ impl FailureDetector {
         self.0.contacts.load(Ordering::SeqCst)
     }
 
-    /// Suspects the leader, unless there were more than `contacts` contacts by now.
+    /// Suspects the leader of failure, unless the count of its messages has grown beyond `contacts`.
     pub(super) fn suspect(&self, leader: Vote, contacts: u64) {
         self.0.suspicion.send_replace(Some((leader, contacts)));
     }

@@ -33,7 +33,7 @@ use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 
-/// The leader responds to the open call this many times within the silence that makes it suspect.
+/// A healthy leader responds to `WatchLeader` this many times per `Timers::failover_silence`.
 const RESPONSES_PER_SILENCE: u32 = 3;
 
 /// How often the connections that a failover needs are used, so that they stay in the transport's pool.
@@ -98,7 +98,8 @@ impl Failover {
                         let detect = futures::future::join(self.probe_leader(vote, leader), self.count_silence(vote));
                         futures::future::join3(detect, self.campaign(vote), self.keep_connections_warm()).await;
                     }
-                    // Without these calls, a learner could not distinguish a slow call from a stranded one.
+                    // A learner probes too. It needs the responses to distinguish slow calls from calls stuck since a
+                    // partition.
                     Leader::Other(_, leader) => self.probe_leader(vote, leader).await,
                     Leader::None if is_voter => self.campaign_without_leader(vote, was_deposed).await,
                     Leader::None | Leader::Me => {}
@@ -155,7 +156,8 @@ impl Failover {
         }
     }
 
-    /// One open call. If it breaks, a call on a new connection decides.
+    /// Makes one `WatchLeader` call. If its connection breaks, a call on a new one decides whether the leader has
+    /// failed.
     async fn watch_leader(&self, vote: Vote, leader: &Member, hold: Duration) -> Probe {
         let (id, leader) = (vote.leader_id.node_id, self.peers.located(vote.leader_id.node_id, leader));
         let watch = Request::WatchLeader { hold_ms: u64::try_from(hold.as_millis()).unwrap_or(u64::MAX) };
@@ -224,7 +226,8 @@ impl Failover {
                 }
                 return;
             }
-            // If the others still hear the leader after that long, the fault is in this node's link.
+            // Slow down if pre-votes keep failing: the other voters still hear the leader, so this node's link is
+            // faulty.
             tokio::time::sleep_until(now + if is_recent(first) { self.timers.rtt } else { self.timers.heartbeat })
                 .await;
         }
@@ -235,7 +238,7 @@ impl Failover {
     /// When a cut heals, a candidate can depose the leader that resumes at that moment, and still lose. That leader
     /// has the longest log, so it tries first. All other voters leave the election its full time.
     async fn campaign_without_leader(&self, vote: Vote, was_deposed: bool) {
-        // A sole voter needs no help, and must not interrupt itself while its disk is slow.
+        // A sole voter always elects itself. On a slow disk, another campaign would interrupt that election.
         if voters(&self.leadership.membership()).len() == 1 {
             return;
         }

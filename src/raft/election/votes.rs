@@ -15,7 +15,8 @@ use crate::clock::{self, Instant};
 use crate::raft::store::state_store::StateStore;
 use crate::raft::types::{TypeConfig, Vote};
 
-/// How long a promise binds. It is part of the peer protocol and no setting, so a restarted voter knows it.
+/// How long a voter withholds its vote after a lease promise. It is fixed by the peer protocol, so a restarted voter
+/// knows how long to wait.
 pub(in crate::raft) const PROMISE: Duration = Duration::from_millis(700);
 
 type Raft = openraft::Raft<TypeConfig, StateStore>;
@@ -60,7 +61,7 @@ impl VoteGate {
 
     /// Makes a promise to `leader`, if this node follows it; returns whether it did.
     pub(in crate::raft) async fn promise(&self, raft: &Raft, leader: Vote) -> Result<bool, Fatal<TypeConfig>> {
-        // Without a vote on disk, a restart would not renew the promise.
+        // A restarted node withholds its vote only if it finds a vote on disk, so promise nothing before one is saved.
         if raft.watch_vote_progress().get().is_none_or(|saved| saved.leader_id != leader.leader_id) {
             return Ok(false);
         }
@@ -113,7 +114,7 @@ impl VoteGate {
     pub(super) async fn campaign(&self, raft: &Raft, vote: Vote) -> Result<bool, Fatal<TypeConfig>> {
         let _voting = self.0.voting.lock().await;
         let current = raft.with_raft_state(|state| *state.vote_ref()).await?;
-        // A restarted leader's vote is committed on disk only.
+        // A restarted leader's vote is committed on disk but not in memory. That difference is not a new vote.
         let is_unchanged = current.leader_id == vote.leader_id && (vote.committed || !current.committed);
         if is_unchanged {
             raft.trigger().elect(false).await?;

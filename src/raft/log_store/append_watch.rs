@@ -32,7 +32,7 @@ impl AppendWatches {
     pub(super) fn note(&self, entry: &Entry) {
         let Payload::Normal(appended) = &entry.payload else { return };
         let mut watches = self.0.lock();
-        // By address, because two followers can forward equal commands.
+        // Compare batches by pointer, because two followers can forward equal commands.
         let found = watches.iter().position(|(batch, _)| std::ptr::eq(&**batch.as_bytes(), &**appended.as_bytes()));
         if let Some(found) = found {
             // The round may have ended meanwhile.

@@ -40,7 +40,7 @@ impl AuthEntries {
 }
 
 impl LogStore {
-    /// Reads the entries that a starting node does not apply. To be called before anything is appended.
+    /// Finds the entries that enable authentication among those that startup does not apply. Call it before any append.
     pub(in crate::raft) async fn find_enabling_entries(&self) -> Result<(), LogError> {
         let Some(last) = self.last() else { return Ok(()) };
         let replayed = self.committed().filter(|_| !self.hides_committed);

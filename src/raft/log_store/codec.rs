@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_entry_opens_only_at_its_position_and_as_its_kind() {
+    fn an_entry_decrypts_only_with_its_own_log_position_and_payload_kind() {
         let (keyring, here) = (Keyring::ephemeral(), LogPosition::default());
         let keyring = Some(&keyring);
         let plain = WalPayload::encode_entry(Payload::Normal(Bytes::from("batch").into())).unwrap();

@@ -84,7 +84,7 @@ impl EndMark {
         }
         let written = self.file.write_all_at(&framed::seal(MAGIC, VERSION, &end.to_le_bytes()), 0);
         if let Err(error) = written {
-            // No later offset exceeds this one, so the warning is logged only once.
+            // `u64::MAX` disables further writes of the mark, so the warning is logged only once.
             self.end.store(u64::MAX, Ordering::Relaxed);
             tracing::warn!(%error, "can't write the end mark of the Raft log; a loss of later entries will not be detected");
         }

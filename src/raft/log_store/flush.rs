@@ -98,11 +98,11 @@ impl FlushCallback {
             self.context.origins.reach(self.end);
         }
         match (&result, &self.context.mark) {
-            // Before anything that depends on it is acknowledged. Each write that one sync has served moves the mark,
-            // because raft-log does not report which is the last, or how far the sync went.
+            // Advance the end mark before the write is acknowledged. All writes that share an fsync advance it, because
+            // raft-log does not report which is the last, or how far the fsync went.
             (Ok(()), Some(mark)) => mark.advance(self.end),
             (Ok(()), None) => {}
-            // Before the waiter is notified, so that the error is never seen without its cause.
+            // Record the fatal failure before notifying the waiter, so that the error is never seen without its cause.
             (Err(error), _) => self.context.fail(error),
         }
         match waiter {

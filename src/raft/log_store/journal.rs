@@ -22,7 +22,7 @@ pub(super) enum Journal {
     Memory(MemoryLog),
 }
 
-/// The start and end of the log, and its other marks.
+/// The log's vote, purge mark, committed mark and last entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LogMarks {
     pub(super) vote: Option<Vote>,

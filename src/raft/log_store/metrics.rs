@@ -25,7 +25,7 @@ pub struct LogMetrics {
     pub appended_bytes: Counter,
     /// The time from append to fsync, in seconds, with one observation per append.
     pub flush_seconds: Histogram,
-    /// The moving average of that time.
+    /// The moving average of the time from append to fsync.
     pub flush_time: FlushTime,
     /// Reads that went to another thread because they may touch the disk.
     pub cold_reads: Counter,

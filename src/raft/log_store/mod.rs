@@ -277,8 +277,8 @@ impl LogStore {
         Self::open_expecting(dir, config, Expected::Remains)
     }
 
-    /// Records that everything found at opening is on disk. A caller that writes to the log must call it, because other
-    /// members will rely on that. A caller that only reads leaves the files unchanged.
+    /// Advances the end mark to the end of the log as it was opened. Call it before writing to the log, because other
+    /// members will rely on those entries. A read-only caller skips it, and leaves the files unchanged.
     pub(super) fn mark_end(&self) {
         if let Some(mark) = &self.inner.context.mark {
             mark.advance(self.inner.found_end);
@@ -499,7 +499,7 @@ fn raft_config(dir: &Path, config: &LogConfig) -> Result<raft_log::Config, LogEr
         // Size alone decides when a chunk is full.
         chunk_max_records: Some(usize::MAX),
         chunk_max_size: Some(usize::try_from(config.chunk_bytes).unwrap_or(usize::MAX)),
-        // `scan` has truncated what it may. Anything else is corruption.
+        // `scan` has already truncated a torn tail. Any other incomplete record is corruption.
         truncate_incomplete_record: Some(false),
         flush_batch_wait: Some(config.flush_wait),
         flush_batch_max_items: None,

@@ -27,7 +27,7 @@ impl Milestones {
         milestones.push_back((index, clock::now()));
     }
 
-    /// The first milestone since a time that includes `index`.
+    /// The first milestone at or after `since` that has reached `index`.
     fn first(&self, since: Instant, index: u64) -> Option<(u64, Instant)> {
         let milestones = self.0.lock();
         let recent = milestones.range(milestones.partition_point(|(_, at)| *at < since)..);
@@ -99,7 +99,7 @@ mod tests {
         let proposed = clock::now();
         progress.appended.reach(7);
         pass(10).await;
-        // These are about the entry before it.
+        // The progress of the previous entry must not count for entry 7.
         progress.flushed.reach(6);
         progress.committed.reach(6);
         pass(10).await;
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_recent_milestones_are_kept() {
+    fn only_recent_log_progress_timestamps_are_kept() {
         let milestones = Milestones::default();
         (0..1_000).for_each(|index| milestones.reach(index));
         assert_eq!(milestones.0.lock().len(), MILESTONES_MAX);

@@ -183,7 +183,7 @@ pub(super) fn repair_tail(dir: &Path, synced: u64, expected: Expected) -> Result
             return Err(Fault::Damaged("the only chunk has lost its contents".into()).at(&path, 0));
         }
         if lost.is_some() && valid_bytes > 0 && end_of(&chunks)?.is_some_and(|end| end != start) {
-            // Reported before anything is truncated, because this log was not intact up to here.
+            // Report the gap before truncating anything, so that a corrupt log is left unchanged.
             return Err(gap(&path));
         }
         let dropped = bytes.split_off(usize::try_from(valid_bytes).unwrap_or(usize::MAX).min(bytes.len()));

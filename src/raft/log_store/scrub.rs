@@ -30,7 +30,7 @@ pub(crate) struct LogScrub {
 impl LogStore {
     /// Starts a scrub. Blocks on the disk.
     pub(in crate::raft) fn scrub(&self) -> Result<LogScrub, LogError> {
-        // Before the chunks are listed, so that all up to this offset exist. It lies between two records.
+        // Read the fsynced offset first, so that the listing has every chunk up to it. It is a record boundary.
         let mut end = self.inner.context.origins.synced().max(self.inner.found_end);
         let mut chunks = Vec::new();
         for scan::Chunk { start, path } in scan::list(&self.inner.dir)?.into_iter().rev() {

@@ -115,7 +115,7 @@ async fn a_start_without_replay_finds_a_committed_entry_that_enables_authenticat
 }
 
 #[tokio::test]
-async fn an_entry_that_enables_authentication_is_found_after_the_committed_mark_until_it_is_truncated() {
+async fn an_uncommitted_auth_enable_entry_is_detected_until_it_is_truncated() {
     let after = |store: &LogStore, applied| store.enables_auth_after(Some(LogIndex::new(applied)));
     let dir = tempfile::tempdir().unwrap();
     {
@@ -164,7 +164,7 @@ async fn purged_chunks_are_deleted() {
     append(&mut store, (0..200).map(|index| entry(1, index))).await.unwrap();
     let (files, bytes) = (chunk_files(dir.path()).len(), store.size_on_disk());
     store.purge(id(1, 150)).await.unwrap();
-    // Removal follows the flush of the purge in the writer's queue; a second one proves that both are done.
+    // The writer deletes chunks after it has flushed the purge, so a second sync waits for the deletion.
     store.sync().await.unwrap();
     store.sync().await.unwrap();
     assert!(files > 10 && chunk_files(dir.path()).len() < files / 2);
@@ -210,7 +210,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
     };
     let (writes, fsyncs) = flushes(&store);
     store.save_committed(Some(id(1, 2))).await.unwrap();
-    // It is written without a sync first.
+    // The committed mark is first written without an fsync.
     while flushes(&store) == (writes, fsyncs) {
         tokio::time::sleep(COMMITTED_TICK).await;
     }
@@ -221,7 +221,7 @@ async fn a_committed_mark_reaches_the_disk_without_an_append() {
         std::fs::copy(&file, copy.path().join(file.file_name().unwrap())).unwrap();
     }
     assert_eq!(open(copy.path()).committed(), Some(position(1, 2)));
-    // Then synced, once.
+    // The committed mark is then fsynced, once.
     while flushes(&store).1 == fsyncs {
         tokio::time::sleep(COMMITTED_TICK).await;
     }
@@ -284,7 +284,7 @@ async fn a_log_continues_after_a_snapshot_that_replaced_its_uncommitted_tail() {
         assert_eq!((store.purged(), store.last()), begins);
         store.sync().await.unwrap();
         drop(store);
-        // The same holds if the node restarts before the next append.
+        // Appending also works if the node restarts between the purge and the next append.
         let mut store = LogStore::open(dir.path(), config.clone()).unwrap();
         assert_eq!((store.purged(), store.last()), begins);
         store.save_committed(Some(id(2, 100))).await.unwrap();

@@ -60,10 +60,10 @@ pub(super) struct Wal {
     marks: Marks,
 }
 
-/// The progress of records that no caller waits for.
+/// Counts the records that no caller waits for, such as committed marks, and how many are written and fsynced.
 #[derive(Debug, Default)]
 struct Marks {
-    /// The number of such records so far.
+    /// The number of records buffered so far.
     made: u64,
     /// The value of `made` at the last flush.
     written: u64,
@@ -100,7 +100,7 @@ impl Wal {
                 Ok(false)
             });
             read.map_err(|error| match error.kind() {
-                // The chunk that should hold the entry does not: it has the contents of another one.
+                // The entry is missing from its chunk, so that file has the contents of another chunk.
                 io::ErrorKind::NotFound => {
                     LogError::Damaged { file: dir.to_owned(), offset: 0, reason: error.to_string() }
                 }
@@ -255,8 +255,8 @@ impl Inner {
         FlushCallback::new(waiter, Arc::clone(&self.context))
     }
 
-    /// A write that is rejected for its content is reported to openraft. One that can't be handed to the writer means
-    /// that the writer is gone.
+    /// Passes `result` on, and records an error as fatal, because the writer has stopped. `InvalidInput` is exempt:
+    /// that write was rejected for its content, and is reported to openraft.
     fn noting_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && error.kind() != io::ErrorKind::InvalidInput

@@ -137,7 +137,7 @@ mod tests {
             (NOON - 2 * HOUR, vec![NOON, NOON + 5], NOON - SKEW_MAX_MS),
             (NOON, vec![NOON + 7, NOON + 2 * HOUR], NOON),
             (NOON, vec![0, u64::MAX], NOON),
-            // Two against two, and two of five.
+            // First two clocks disagree with two others. Then two of five are wrong.
             (NOON + HOUR, vec![NOON, NOON, NOON + HOUR], NOON + HOUR),
             (NOON + HOUR, vec![NOON, NOON, NOON, NOON + HOUR], NOON + SKEW_MAX_MS),
         ] {

@@ -138,7 +138,7 @@ struct ProposalGroup {
     reply_bytes: usize,
     /// False if the group was already forwarded to this node.
     may_forward: bool,
-    /// The follower that may commit them early.
+    /// The follower that forwarded the commands, if it may commit them early.
     origin: Option<Origin>,
     deadline: Instant,
     stage: Arc<ProposalStage>,

@@ -58,8 +58,8 @@ const FAR_ROUNDS_MAX: usize = 24;
 /// are not kept busy with small rounds.
 const FAR_FLUSHES: u32 = 2;
 
-/// Forwarded rounds that start within the two round trips that each takes on a high-latency network: one per
-/// connection.
+/// On a high-latency network, how many forwarded rounds start per two round trips, which is how long one takes. Each
+/// needs its own connection.
 const FAR_FORWARDED_ROUNDS: u32 = CONNECTIONS_PER_CHANNEL_MAX as u32;
 
 /// The most orphaned rounds, which are still in flight to a former leader, on a local network. With more, no new round
@@ -284,7 +284,8 @@ impl Queue {
 pub(in crate::raft) struct ProposerLoop {
     sender: RoundSender,
     leadership: Leadership,
-    /// Nothing is forwarded to a leader that was silent for longer: its outcome would most likely be unknown.
+    /// No command is forwarded to a leader that has been silent for longer, because the outcome would likely be
+    /// unknown.
     silence: Duration,
     queue: Queue,
     in_flight: InFlight,
@@ -326,8 +327,8 @@ impl ProposerLoop {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
             let leader = self.leadership.leader_heard(self.silence);
-            // Also for a new leader that has not been heard yet. Hearing it wakes no task, so rounds that are stuck at
-            // the old one would hold up all later commands.
+            // Switch to a new leader even before its first message arrives. That message does not wake this task, so
+            // rounds that are stuck at the old leader would hold up all later commands.
             let destination = match &leader {
                 Leader::None => Destination::of(&self.leadership.leader()),
                 heard => Destination::of(heard),

@@ -28,7 +28,7 @@ use crate::types::{Member, NodeId};
 /// proposed" would arrive too late to be reported.
 const RETURN_TIME_DIVISOR: u32 = 8;
 
-/// The upper limit of that reserve.
+/// The most time that is reserved for the leader's response to travel back.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Sends one round.
@@ -160,13 +160,15 @@ fn set_progress(groups: &[ProposalGroup], progress: RoundProgress) {
     groups.iter().for_each(|group| *group.stage.1.lock() = progress);
 }
 
-/// Divides the time of a call to the leader. An older leader reports no times, so all of it counts as forwarding.
+/// Splits the duration of a forwarded call into stages. A leader of an older version reports no stage times, so the
+/// whole duration counts as forwarding.
 fn forwarded_times(took: Duration, at_leader: Option<LeaderTimes>) -> StageTimes {
     let times = at_leader.map(StageTimes::from).unwrap_or_default();
     times.with(Stage::Forwarding, took.saturating_sub(times.total()))
 }
 
-/// Divides the time of a round that was committed early. After the leader's notice, it waited for the followers' disks.
+/// Splits the duration of an early-committed round into stages. After the leader's flush notice, the round waited for
+/// the followers' disks.
 fn early_times(log: &LogProgress, started: Instant, early: &EarlyOutcomes) -> StageTimes {
     let here = log.stage_times(Some(early.placement.entry.index), early.noticed_at, clock::now());
     let apply = here.get(Stage::Apply).unwrap_or_default();

@@ -18,7 +18,7 @@ const GET_REPLY_BYTES: usize = 256 * 1024;
 /// The weight of a range operation, in bytes. It covers the response and the time to apply it, so deletes count too.
 const RANGE_REPLY_BYTES: usize = 2 * 1024 * 1024;
 
-/// The most variable-length parts of a change of users: the permissions of a role.
+/// The most variable-length fields in a user or role command. A role with its permissions has the most.
 const USER_PARTS_MAX: usize = 256;
 
 /// An upper bound for a command's encoded size. Every part whose length a client controls must be counted. Otherwise a

@@ -1,4 +1,4 @@
-//! What the log says about authentication before the state machine does, and making the log durable on demand.
+//! Checks the log for unapplied entries that enable authentication, and fsyncs the log on demand.
 
 use super::RaftNode;
 use crate::raft::log_store::LogError;

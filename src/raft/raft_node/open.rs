@@ -98,7 +98,7 @@ pub struct RaftIdentity {
     pub cluster: ClusterId,
     /// This node.
     pub me: NodeId,
-    /// Its zone, until the membership provides one; empty if none is configured.
+    /// This node's zone, until the membership provides one; empty if none is configured.
     pub zone: String,
     /// The transport to other members.
     pub transport: Arc<dyn Transport>,
@@ -196,7 +196,7 @@ async fn open_state(
 ) -> Result<(StateStore, StateAccess), OpenError> {
     let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
     let generations = generations(config);
-    // First, because loading a snapshot may need the space.
+    // Remove leftover temporary states first, because loading a snapshot may need their disk space.
     generations.remove_temporary();
     let started = open_machine(generations.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
@@ -215,8 +215,8 @@ fn generations(config: &RaftConfig) -> Generations {
     Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone())
 }
 
-/// Registers the log's metrics and those collected at each scrape. Call it after every step that may find lost data,
-/// because the node is then opened again.
+/// Registers the log's metrics and those collected at each scrape. Call it only after all checks for lost data: if one
+/// fails, the node is opened again, and would register the metrics twice.
 fn register_collectors(
     raft: &openraft::Raft<TypeConfig, StateStore>,
     state: &StateAccess,

@@ -106,7 +106,7 @@ impl RaftNode {
         let old_snapshots = quarantine.join("snapshots");
         let load = move |engine: &Generation| {
             load_file(engine, &path).map_err(io::Error::other)?;
-            // Only now: the load has proven that the file can replace the others.
+            // Replace the local snapshots only after the load has proven that the new file is valid.
             snapshots.replace_with_copy(&path, sha256, &old_snapshots)
         };
         self.replace_state(Box::new(load), quarantine).await
@@ -125,7 +125,7 @@ impl RaftNode {
 
     async fn replace_state(&self, load: Loader, quarantine: &Path) -> io::Result<()> {
         let _snapshots = self.integrity().lock_snapshots().await;
-        // In the state machine's task, which opens a generation too when it installs a snapshot.
+        // Open the generation on the state machine's task, so that it can't race with a snapshot installation.
         let opened = self.0.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
         let (generation, config) = opened.await.map_err(io::Error::other)??;
         let filled = self.fill(Arc::clone(&generation), config, load, quarantine.to_owned()).await;
@@ -158,7 +158,7 @@ impl RaftNode {
         swapped.await.map_err(io::Error::other)?
     }
 
-    /// Applies the log to another machine, up to the entry that this member has applied now.
+    /// Replays the log into `machine`, up to the entry that this member's live state has applied.
     async fn replay(&self, mut machine: StateMachine, folder: &Path) -> io::Result<StateMachine> {
         let Some(LogPosition { index: upto, .. }) = self.applied().borrow().position else { return Ok(machine) };
         loop {

@@ -83,7 +83,7 @@ type Round = Result<Barrier, BarrierError>;
 #[derive(Debug, Clone)]
 pub(in crate::raft) struct Freshness {
     origin: Instant,
-    /// Microseconds from `origin` to the latest proven moment, plus one; zero while nothing is proven.
+    /// Microseconds from `origin` to when the last applied read index was requested, plus one; zero if there is none.
     proven: Arc<AtomicU64>,
 }
 

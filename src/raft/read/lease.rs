@@ -29,7 +29,7 @@ use crate::types::{LogIndex, Member, NodeId};
 /// How long the leader relies on a promise.
 const LEASE: Duration = Duration::from_millis(600);
 
-// The manual allows a voter's clock to run 10 % faster than the leader's.
+// The lease must expire before the promise even if a voter's clock runs 10 % faster, as the manual allows.
 const _: () = assert!(LEASE.as_millis() * 11 / 10 < PROMISE.as_millis());
 
 /// The interval between requests for a promise.

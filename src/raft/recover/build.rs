@@ -137,7 +137,8 @@ async fn finish_member(
     machine.apply_membership(position, encode_membership(&single_voter(initial_member, position)?));
     let revision_before = machine.applied().revision;
     let base = match raise {
-        // After a promotion or a migration, the lost writes began at a much later revision.
+        // After a mirror's promotion or a migration, lost writes may have used revisions far above the store's last
+        // one.
         RevisionBump::By(1..) => Revision::new(machine.applied().mirrors.next_revision(revision_before).get() - 1),
         RevisionBump::By(0) | RevisionBump::To(_) => revision_before,
     };
@@ -172,7 +173,8 @@ fn persist_state(
 }
 
 impl Recovered {
-    /// The state hash that the new cluster starts with. It differs from that of the source where syncs were paused.
+    /// The state hash that the new cluster starts with. It differs from the source's hash if recovery has paused a
+    /// sync.
     pub(crate) fn state_hash(&self, data_dir: &Path) -> Result<u128, snapshot::SnapshotError> {
         let name = file_name_at(Some(self.position));
         Ok(snapshot::inspect(&data_dir.join(SNAPSHOTS).join(name))?.hash)

@@ -61,7 +61,7 @@ pub enum DataSource {
 pub struct Survey {
     /// The location of the data.
     pub source: DataSource,
-    /// The cluster it belongs to.
+    /// The cluster that the data belongs to.
     pub cluster: ClusterId,
     /// The snapshot that recovery starts from; `None` if it replays the log from its first entry.
     pub snapshot: Option<SurveyedSnapshot>,
@@ -70,14 +70,14 @@ pub struct Survey {
     /// The last entry. Of two surviving members, the one with the greater position is more up to date. Positions are
     /// ordered by term, then leader, then index.
     pub last: LogPosition,
-    /// What the log has lost after its last entry, which may include acknowledged writes. Entries that it had truncated
-    /// there, because another leader replaced them, reappear.
+    /// The data lost from the end of the log, which may include acknowledged writes. If a truncation record was lost,
+    /// the entries that it had removed reappear.
     pub lost_end: Option<LostEnd>,
     /// The greatest term that was seen here.
     pub term: Term,
     /// The entries after the snapshot.
     pub logged: EntryCounts,
-    /// Those of them that are after the committed mark.
+    /// The entries after both the snapshot and the committed mark, which may be uncommitted.
     pub doubtful: EntryCounts,
     /// When the last command in the log was proposed, on the clock of the leader of that time; `None` if none follows
     /// the snapshot.

@@ -176,7 +176,7 @@ async fn history_is_compacted_only_if_revisions_are_skipped() {
 }
 
 #[tokio::test]
-async fn a_snapshot_file_alone_is_enough() {
+async fn a_cluster_is_recovered_from_a_snapshot_file_without_a_log() {
     let dir = tempfile::tempdir().unwrap();
     let file = snapshot(dir.path(), OLD, 9, 3).path().to_owned();
     let surveyed = survey(DataSource::File(file.clone()), LogConfig::default()).await.unwrap();

@@ -61,8 +61,8 @@ impl AddressBook {
         }
     }
 
-    /// Whether two members are in different named zones. Each comes with the zone to assume while the membership does
-    /// not give one.
+    /// Whether two members are in different named zones. Each argument is a member id and a fallback zone, used while
+    /// the membership has none for that member.
     pub(in crate::raft) fn are_in_different_zones(
         &self,
         (one, one_zone): (NodeId, &str),
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_members_and_newer_ids_are_accepted() {
+    fn a_sender_must_be_a_known_member_or_have_a_newer_member_id() {
         let (book, id) = (AddressBook::default(), NodeId::new);
         assert_eq!(book.identity_mismatch(id(3), "n3", false), None, "no membership is known yet");
         let location = |name: &str| MemberLocation { name: name.into(), ..MemberLocation::default() };

@@ -59,7 +59,7 @@ impl Contacts {
 
     /// Returns once a call to a member that has waited since `since` is stranded.
     pub(in crate::raft) async fn stranded(&self, id: NodeId, since: Instant) {
-        // A younger call is retransmitted soon enough.
+        // A call sent shortly before the member responded again is not stranded: TCP retransmits it soon.
         let earliest = since + self.0.timers.failover_silence() / 2;
         let mut members = self.0.members.subscribe();
         loop {
@@ -95,8 +95,8 @@ mod tests {
 
     const MEMBER: NodeId = NodeId::new(2);
 
-    /// When a call that is sent at `sent` is stranded, if its member responds to others at these times, in
-    /// milliseconds.
+    /// The time at which a call sent at `sent` counts as stranded, if the member answers other calls at the times in
+    /// `responses`. All times are in milliseconds.
     async fn stranded_at(sent: u64, responses: &[u64]) -> Option<u128> {
         let (contacts, began) = (Contacts::default(), clock::now());
         let at = |millis| began + Duration::from_millis(millis);

@@ -56,7 +56,7 @@ pub(in crate::raft) fn form(message: &[u8]) -> Option<Form> {
 /// The cluster, sender and recipient of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct Envelope {
-    /// The cluster both belong to.
+    /// The cluster of both sender and recipient.
     pub(in crate::raft) cluster: ClusterId,
     /// The sender.
     pub(in crate::raft) from: NodeId,
@@ -135,7 +135,7 @@ impl Request {
 pub(in crate::raft) struct FlushNotice {
     pub(in crate::raft) leader: Vote,
     pub(in crate::raft) flushed: LogId,
-    /// From the leader: where the commands are that the recipient has forwarded.
+    /// Where the commands that the recipient has forwarded are in the log. Only the leader sets this.
     pub(in crate::raft) placements: Vec<Placement>,
 }
 
@@ -210,8 +210,8 @@ pub(in crate::raft) enum Response {
 pub(in crate::raft) struct LeadershipStatus {
     /// The candidate that the member has voted for, or the leader that it follows.
     pub(in crate::raft) vote: Vote,
-    /// Whether it is that leader itself, and a quorum responds to it. A leader that only lacks its quorum still reports
-    /// its vote as committed. One that has restarted or stepped down does not.
+    /// Whether the member is the leader in `vote`, and a quorum responds to it. A leader that only lacks its quorum
+    /// still reports its vote as committed. A leader that has restarted or stepped down does not.
     pub(in crate::raft) leads: bool,
     /// The last entry that it knew to be committed. A leader includes those that a follower may have committed early.
     pub(in crate::raft) committed: Option<LogId>,
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaders_times_are_optional_in_both_directions() {
+    fn stage_times_in_a_forward_response_are_backward_and_forward_compatible() {
         let response = Response::Forward(Err(ForwardRefusal::Unknown("why".into())));
         let times = StageTimes::default().with(Stage::Queue, Duration::ZERO).with(Stage::Fsync, Duration::from_secs(2));
         let (plain, timed) =
@@ -592,7 +592,7 @@ mod tests {
         assert_eq!(timed, [&plain[..], b"\x01\x00\x01\x80\x89\x7A\x00\x00"].concat());
         assert_eq!(decode_timed_response(&timed).unwrap().1.map(StageTimes::from), Some(times));
         assert_eq!(decode_timed_response(&plain).unwrap().1, None);
-        // As the released versions decode it.
+        // Decode the response as released versions do, which ignore the trailing times.
         let read: Response = postcard::from_bytes(&timed[HEAD_BYTES..]).unwrap();
         assert_eq!(format!("{read:?}"), format!("{response:?}"));
     }

@@ -284,7 +284,7 @@ pub(in crate::raft) struct PeerClient {
     channel: Channel,
     outgoing: Arc<OutgoingTransfers>,
     pipelined: bool,
-    /// Whether an append was stranded since the last response to one.
+    /// Whether an append was abandoned as stranded (`contacts`) since the member last responded to an append.
     was_stranded: AtomicBool,
     votes: VoteGate,
     lease: ReadLease,
@@ -309,7 +309,8 @@ impl PeerClient {
         since: Instant,
         step: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
-        // A large append can itself delay the heartbeats on a slow link. So the next attempt gets all of its time.
+        // On a slow link, a large append delays heartbeats and so looks stranded. Its retry therefore gets the full
+        // timeout.
         let may_give_up = self.channel == Channel::Append && !self.was_stranded.load(Ordering::Relaxed);
         tokio::select! {
             biased;

@@ -30,13 +30,14 @@ use crate::types::{Member, NodeId};
 /// not depend on Raft's task, so a leader whose heartbeats wait for an fsync keeps its quorum.
 const PING_STEPS: u32 = 6;
 
-/// The quorum is silent after this many steps. The followers then know it before their own steps have run out.
+/// The quorum counts as silent after this many timer steps. The followers thus learn of it from the leader before their
+/// own failure detection times out.
 const SILENT_STEPS: u32 = SILENCE_STEPS - 2;
 
 /// A member is absent after this many heartbeat intervals without a response.
 const ABSENT_HEARTBEATS: u32 = 3;
 
-/// The steps since a quorum last responded.
+/// The number of timer steps since a quorum last responded.
 type Steps = latest_value::Sender<u32>;
 
 /// The task that watches the quorum whenever this node leads.
@@ -99,8 +100,8 @@ impl QuorumWatch {
         }
     }
 
-    /// Pings the voters once per heartbeat interval while acknowledgements are missing. A ping gets the time of a
-    /// heartbeat, because a leader whose heartbeats all time out can't serve either.
+    /// Pings the voters once per heartbeat interval while acknowledgements are missing. A ping has the same timeout as
+    /// a heartbeat, because a leader whose heartbeats all time out can't serve requests anyway.
     async fn ping_voters(&self, steps: &Steps, vote: Vote, membership: &StoredMembership) {
         let mut counted = steps.subscribe();
         while counted.wait_for(|count| *count >= PING_STEPS).await.is_ok() {

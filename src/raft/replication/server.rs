@@ -109,7 +109,7 @@ impl PeerServer {
             if decoded.forwarded_commands().is_none() {
                 return Ok((self.answer(envelope.from, channel, decoded).await?, None));
             }
-            // The follower's slow-request log says where the time went here.
+            // Return this leader's stage times, for the follower's slow-request log.
             let timed = async {
                 Ok((self.answer(envelope.from, channel, decoded).await?, Some(stages::times_at(clock::now()))))
             };
@@ -197,7 +197,7 @@ impl PeerServer {
             let held = tokio::time::timeout(hold.min(CALL_TIMEOUT_MAX), self.read_index.peers.contacts.quorum_silent());
             self.shutdown.run_until_cancelled(held).await;
         }
-        // Not from Raft's own task, which waits for an fsync whenever the log starts a new file.
+        // Use the published vote and role. Raft's own task waits for an fsync whenever the log starts a new file.
         let (vote, leads) = (self.leadership.vote(), self.leadership.leader() == Leader::Me);
         self.report(LeadershipStatus { vote, leads, committed: None, membership: None })
     }

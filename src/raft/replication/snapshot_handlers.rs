@@ -19,7 +19,7 @@ use crate::raft::types::{Snapshot, TypeConfig};
 use crate::types::LogPosition;
 
 impl PeerServer {
-    /// Whether this node is past the snapshot already, so that it needs no byte of it.
+    /// Whether this node has already applied all entries that the offered snapshot covers.
     fn has_applied(&self, offer: &SnapshotOffer) -> bool {
         let offered = offer.meta.last_log_id.map(LogPosition::from);
         self.state.applied().borrow().position >= offered

@@ -18,7 +18,7 @@ use crate::raft::config::Timers;
 use crate::raft::types::{LeaderId, LogId, TypeConfig};
 use crate::types::NodeId;
 
-/// After this time a vote no longer counts as evidence, because the voter may have lost its disk since.
+/// After this time, the log position in a vote is no longer trusted, because the voter may have lost its disk since.
 const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The last entry of each member that has just voted for this node. Clones share their state.
@@ -53,7 +53,7 @@ impl VoterLogs {
         }
     }
 
-    /// Whether `voter` has recently granted a vote that is not used up.
+    /// Whether the log position from a recent vote of `voter` is still available.
     pub(super) fn has(&self, voter: NodeId) -> bool {
         self.votes.lock().get(&voter).is_some_and(|vote| vote.received_at.elapsed() < EVIDENCE_AGE_MAX)
     }
@@ -126,7 +126,7 @@ mod tests {
         }
     }
 
-    /// The answer would confirm a read at a leader that was replaced since the vote.
+    /// openraft would take a locally answered append as a ReadIndex confirmation, even at a deposed leader.
     #[test]
     fn a_granted_vote_acknowledges_no_entries_on_a_low_latency_network() {
         assert_eq!(after_vote(10, 3, true, (2, 20)).acknowledge(VOTER, &append(15, 21)), None);

@@ -30,7 +30,7 @@ const SIMULATED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Compaction that does not lag pauses for this multiple of the time that it worked.
 const COMPACTION_PAUSE_FACTOR: u32 = 3;
 
-/// The longest such pause, because a checkpoint may be waiting.
+/// The longest pause between compaction steps, because a checkpoint may be waiting.
 const COMPACTION_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// How often a checkpoint that does not fit checks the free disk space.
@@ -168,7 +168,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         thread::sleep(COMPACTION_PAUSE_MAX);
     }
 
-    /// Does not wait for space, because later deletes may free it.
+    /// Postpones compaction instead of waiting for disk space, because later deletes may free some.
     fn postpone_compaction(&self) -> Result<(), storage::Error> {
         self.pause_compaction();
         if checkpoint_space(&self.disk.folder, 1).is_some() {
@@ -179,7 +179,8 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         if self.checkpointer.compaction_lag_percent() >= 100 { self.checkpoint() } else { Ok(()) }
     }
 
-    /// Takes a step that fits on the disk: pages and values are copied before their old space is free.
+    /// Runs a compaction step that fits in the free disk space. Pages and values are copied before their old space is
+    /// freed.
     fn compact(&self) -> Result<(), storage::Error> {
         let record_bytes = RECORD_PAGES * page_bytes(&self.disk.folder);
         self.flush_unless_free(record_bytes * STEP_RECORDS_MAX)?;

@@ -19,7 +19,7 @@ const FILE: &str = "copy.unconfirmed";
 pub(crate) struct CopyMarker {
     dir: PathBuf,
     is_set: AtomicBool,
-    /// The last entry of the newest copy since startup. Locked while the file changes.
+    /// The last index of the newest snapshot received since startup. Locked while the marker file changes.
     copied_upto: Mutex<LogIndex>,
 }
 
@@ -33,7 +33,7 @@ impl CopyMarker {
         self.is_set.load(Ordering::Acquire)
     }
 
-    /// Call it before a received snapshot gets its name. Blocks on the disk.
+    /// Creates the marker. Call it before a received snapshot is renamed to its final name. Blocks on the disk.
     pub(super) fn set(&self, upto: LogIndex) -> io::Result<()> {
         let mut copied_upto = self.copied_upto.lock();
         *copied_upto = upto.max(*copied_upto);

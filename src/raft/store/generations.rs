@@ -196,7 +196,7 @@ impl Generations {
         super::space::lacks_space_for_rebuild(&self.dir)
     }
 
-    /// Removes all generations if a new one may not fit beside them. None of them may be trusted or open.
+    /// Removes all generations if a new one may not fit beside them. Call it only if none is trusted or open.
     pub(super) fn free_space_for_rebuild(&self) {
         if self.lacks_space_for_rebuild() {
             tracing::warn!("little disk space is free; removing the old state store before it is rebuilt");
@@ -308,8 +308,8 @@ impl Drop for Generation {
         if !retired {
             return;
         }
-        // Closing flushes, and the last user may be a request. Closing an engine whose files are gone would abort the
-        // process, so the files go last.
+        // Close the engine on another thread: closing flushes, and a request may be dropping the last reference. Remove
+        // the files afterwards, because closing an engine without its files would abort the process.
         let (engines, quarantine) = (self.engines.clone(), self.quarantine.take());
         let close = move || {
             drop(engine);

@@ -85,7 +85,7 @@ impl Preloader {
             let mut loading = pin!(background::run("snapshot-load", work));
             if shutdown.run_until_cancelled(&mut loading).await.is_none() {
                 drop(abort);
-                // The node has stopped only when the engine is closed.
+                // Shutdown waits for this task, and thus until the load has closed its engine.
                 let _ = loading.await;
             }
         });
@@ -103,7 +103,7 @@ fn load(
     let (directory, engine) = generations.open_temporary()?;
     engine.values().into_iter().for_each(Values::begin_bulk_load);
     let filled = state::fill_from(&*engine, &mut reader);
-    // Also after an error: closing flushes too, but does not report a failure.
+    // Flush even if the load failed. Closing the engine flushes too, but does not report a failure.
     let flushed = engine.flush();
     drop(engine);
     flushed?;

@@ -72,7 +72,7 @@ pub(in crate::raft) enum Pressure {
     None,
     /// The log is purged up to the newest snapshot, unless a member or an archive needs it.
     Tight,
-    /// It is purged even then; see [`NEEDED_WHILE_SHORT`].
+    /// The log is purged even if a member or an archive needs it; see [`NEEDED_WHILE_SHORT`].
     Overdue,
 }
 
@@ -119,18 +119,17 @@ impl LogView<'_> {
 /// A follower's replication progress, as the leader sees it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct Follower {
-    /// The index up to which its log matches the leader's; `None` until it has responded.
+    /// The index up to which the follower's log matches the leader's; `None` until a match is found.
     pub(in crate::raft) matched: Option<u64>,
     /// The time since its last response.
     pub(in crate::raft) heard: Option<Duration>,
 }
 
-/// The index up to which all reachable followers have the log, among those that a log starting after `purged` can
-/// serve.
+/// The lowest match index of the reachable followers that can still catch up from a log starting after `purged`.
 pub(in crate::raft) fn needed(followers: impl Iterator<Item = Follower>, purged: Option<u64>) -> Option<u64> {
     let purged = purged.unwrap_or(0);
     let reachable = followers.filter(|one| one.heard.is_some_and(|heard| heard < REACHABLE_WITHIN));
-    // Everything is retained for a follower that has not responded yet. One that lacks purged entries gets a snapshot.
+    // A reachable follower without a match index retains the whole log. One that lacks purged entries gets a snapshot.
     reachable.map(|one| one.matched.unwrap_or(purged)).filter(|matched| *matched >= purged).min()
 }
 
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_removed_that_no_snapshot_covers() {
+    fn only_log_entries_covered_by_a_snapshot_are_purged() {
         assert_eq!(LogView { snapshots: &[], bytes: u64::MAX, ..VIEW }.removable(), None);
         let all = LogView { purged: Some(2_000_000), bytes: u64::MAX, ..VIEW };
         assert_eq!(all.removable(), None);
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_log_is_removed_snapshot_by_snapshot() {
+    fn an_oversized_log_is_purged_up_to_the_oldest_snapshot_first() {
         let large = LogView { purged: Some(1_950_000), bytes: 600 * MIB, ..VIEW };
         assert_eq!(large.removable(), Some(2_000_000));
         let few = LogView { purged: None, snapshots: &[10, 20], bytes: 600 * MIB, ..VIEW };
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_make_their_snapshots_at_different_sizes() {
+    fn each_node_has_a_different_snapshot_threshold() {
         for nodes in [3, 5, 7] {
             let mut sizes: Vec<u64> = (1..=nodes).map(|id| due_bytes(256 * MIB, 100 * MIB, NodeId::new(id))).collect();
             assert!(sizes.iter().all(|size| (256 * MIB..=320 * MIB).contains(size)), "{sizes:?}");

@@ -242,7 +242,7 @@ pub(in crate::raft) fn file_name_at(position: Option<LogPosition>) -> String {
     format!("{term}-{index}.{EXTENSION}")
 }
 
-/// The last index that a snapshot covers, from its file name. A name without an index may mean any.
+/// The last index that a snapshot covers, from its file name; the highest possible index if the name has none.
 fn index_of(name: &str) -> LogIndex {
     let index = name.strip_suffix(EXTENSION).and_then(|name| name.strip_suffix('.')?.split_once('-')?.1.parse().ok());
     LogIndex::new(index.unwrap_or(u64::MAX))
@@ -274,7 +274,7 @@ impl SnapshotStore {
         let io = |source| SnapshotStoreError::Dir { path: dir.display().to_string(), source };
         std::fs::create_dir_all(dir).map_err(io)?;
         if let Some(parent) = dir.parent() {
-            // The log is purged up to this file, so its directory entry must be durable too.
+            // The log is purged up to the snapshots in this directory, so the directory itself must be durable too.
             std::fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
         }
         let (mut files, mut unread) = (Vec::new(), None);
@@ -293,7 +293,7 @@ impl SnapshotStore {
                     }
                 }
             } else if !path.is_dir() && (name == FOREIGN || name.ends_with(&format!(".{EXTENSION}.tmp"))) {
-                // No other file: the directory may be on a disk that also holds the log, or an operator's files.
+                // Remove only incomplete snapshots: the directory may also hold the log, or an operator's files.
                 tracing::warn!(file = name, "removing an incomplete snapshot file");
                 std::fs::remove_file(&path).map_err(io)?;
             }
@@ -417,11 +417,11 @@ impl SnapshotStore {
         quarantine: &Path,
     ) -> io::Result<()> {
         let position = snapshot::inspect(incoming).map_err(io::Error::other)?.position;
-        // A newer one has come from the leader meanwhile, and the log may start after it.
+        // Keep any newer snapshot that the leader has sent meanwhile, because the log may start after it.
         let is_replaced = |file: &SnapshotHandle| file.meta().position <= position;
         let old: Vec<_> = self.files.lock().iter().filter(|file| is_replaced(file)).cloned().collect();
         std::fs::create_dir_all(quarantine)?;
-        // First, because the new file may take the name of an old one.
+        // Quarantine the old files first, because the new file may take the name of one.
         for file in &old {
             let kept = quarantine.join(file_name(file.meta()));
             if !kept.exists()
@@ -452,7 +452,7 @@ impl SnapshotStore {
             return Err(SnapshotError::Damaged { at_byte: 0, what: "the file is not the announced one".into() }.into());
         }
         let path = self.dir.join(file_name(&meta));
-        // Before the rename: a file of another cluster under a final name would keep this node from starting.
+        // Check the cluster id before the rename. Under a final name, another cluster's file would prevent startup.
         let handle = SnapshotHandle::new(path.clone(), meta, file_bytes, Some(sha256), self.cluster)?;
         let io = |source| SnapshotStoreError::Dir { path: path.display().to_string(), source };
         self.copy_marker.set(handle.meta().position.unwrap_or_default().index).map_err(io)?;
@@ -514,7 +514,7 @@ impl SnapshotStore {
             rank += usize::from(!file.is_corrupt());
             // An older snapshot that consists mostly of compacted data is not worth its disk space.
             let is_kept = rank <= kept && (file.is_corrupt() || !is_outgrown(file.file_bytes(), newest_bytes));
-            // One holder is this list.
+            // This list holds one reference. Any further one means that the file is in use.
             if is_kept || Arc::strong_count(&file.0) > 1 {
                 return true;
             }

@@ -30,7 +30,7 @@ use crate::state::StateReader;
 const MARGIN_DIVISOR: u64 = 16;
 const MARGIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// The floor leaves a quarter of the margin for the log, but no more than this.
+/// The most free space that `floor` keeps for the log. Below this limit, it keeps a quarter of the margin.
 const LOG_FLOOR_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// A checkpoint writes up to this multiple of the overlay, because sled pads its pages and copies them on write.
@@ -60,7 +60,7 @@ fn floor(disk: DiskSpace, overlay: u64) -> u64 {
     LOG_FLOOR_BYTES_MAX.min(margin(disk) / 4) + overlay * CHECKPOINT_TIMES
 }
 
-/// The same text each time, so that the leader logs it rarely.
+/// The error for a full disk. Its text never varies, because the leader rate-limits identical rejections in its log.
 fn no_space() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "this member's disk is nearly full; free disk space on it")
 }
@@ -94,7 +94,7 @@ pub(in crate::raft) struct DataSizes {
     /// The state without its value files.
     pub(in crate::raft) rows: u64,
     pub(in crate::raft) overlay: u64,
-    /// An upper estimate.
+    /// An upper estimate of the next snapshot's size.
     pub(in crate::raft) next_snapshot: u64,
 }
 
@@ -129,7 +129,7 @@ impl DiskUsage {
                 }
                 SNAPSHOTS => {
                     disk.stored += complete + partial;
-                    // A snapshot in progress has already taken some of it.
+                    // A partly written snapshot already occupies some of the space reserved for it.
                     *shared = sizes.next_snapshot.max(*shared).saturating_sub(partial);
                 }
                 _ => {}
@@ -144,7 +144,7 @@ impl DiskUsage {
         self.space.free < margin(self.space)
     }
 
-    /// Whether the node should free the space that it can do without.
+    /// Whether free space is so low that the node should remove older snapshots and purge its log early.
     pub(in crate::raft) const fn is_tight(&self) -> bool {
         self.space.free < self.reserve + self.reserve / 2
     }
@@ -183,7 +183,7 @@ pub(crate) struct DiskReport {
     pub(crate) is_own_data: bool,
     /// The bytes that writes may take until the next report.
     pub(crate) spare: u64,
-    /// The bytes that *this* node had added by then (`RaftNode::added_bytes`).
+    /// The bytes that *this* node had added at the time of the measurement (`RaftNode::added_bytes`).
     pub(crate) measured_at: u64,
 }
 
@@ -196,7 +196,7 @@ impl DiskReport {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DiskGauge {
     latest: Arc<Mutex<Option<Measurement>>>,
-    /// Kept here, because a snapshot can replace the state that counts them.
+    /// The bytes that `apply` has copied from the state. Counted here, because a snapshot can replace the state.
     copied_bytes: Arc<AtomicU64>,
     is_checkpoint_waiting: Arc<AtomicBool>,
     /// Cancelled once the first measurement has ended, with or without a result.
@@ -223,7 +223,7 @@ impl DiskGauge {
 
     pub(crate) fn report(&self) -> DiskReport {
         let report = self.latest.lock().map_or(DiskReport::UNKNOWN, |measurement| measurement.report);
-        // This member could not apply deletes, so the others must not wait for them.
+        // While its checkpoint waits, this member can't apply deletes. So report that deleting keys would not help.
         if self.is_checkpoint_waiting() { DiskReport { is_short: true, is_own_data: false, ..report } } else { report }
     }
 
@@ -234,7 +234,7 @@ impl DiskGauge {
     /// Fails if entries of `bytes` from the leader may not fit. `added` is what this node has added so far.
     pub(in crate::raft) fn check_entries(&self, bytes: u64, added: u64) -> io::Result<()> {
         let Some(Measurement { usage, report, sizes }) = *self.latest.lock() else { return Ok(()) };
-        // Once in the log, and once in the state.
+        // Entries take space twice: in the log and in the state store.
         let needed = 2 * (bytes + added.saturating_sub(report.measured_at));
         if bytes > 0 && usage.space.free < floor(usage.space, sizes.overlay) + needed {
             Err(no_space())
@@ -275,7 +275,7 @@ impl DiskGauge {
 /// The space for a checkpoint in this folder, if that is at least `needed`. It leaves the log space for votes.
 pub(in crate::raft) fn checkpoint_space(folder: &Path, needed: u64) -> Option<u64> {
     let free = disk_of(folder).map_or(u64::MAX, |disk| disk.free.saturating_sub(floor(disk, 0) / 4));
-    // The log and a snapshot may grow meanwhile.
+    // Use only half of the free space if that is enough, because the log and a snapshot may grow meanwhile.
     (free >= needed).then(|| needed.max(free / 2))
 }
 

@@ -123,8 +123,8 @@ async fn open_trusted(
     })
 }
 
-/// Loads a snapshot that is ahead of the state, which a crash between a snapshot and its checkpoint leaves. openraft
-/// would do that too, but fails on a corrupt one. Here the state and the log are used instead.
+/// Loads a snapshot that is ahead of the state, as after a crash between a snapshot and its checkpoint. openraft would
+/// load it too, but fails if it is corrupt. This function then falls back to the state and the log.
 async fn with_newer_snapshot(
     started: StartedMachine,
     generations: &Generations,
@@ -185,7 +185,7 @@ pub(in crate::raft) fn mark_if_corrupt(snapshot: &SnapshotHandle, error: &LoadEr
 
 fn open_newest(generations: &Generations, config: StateConfig) -> Result<StartedMachine, storage::Error> {
     let generation = generations.open_newest()?;
-    // An interrupted load, or the start of a first checkpoint. Only the marker would reveal its format.
+    // Records without an applied marker come from an interrupted load or first checkpoint. Their format is unknown.
     if Applied::of(&*generation)?.is_none() && !generation.is_empty()? {
         return Err(storage::Error::Damaged(
             "the store has records but no applied marker, as after a stop during its first checkpoint".into(),

@@ -118,7 +118,8 @@ impl StateAccess {
 
 /// The single writer of the state.
 pub(in crate::raft) struct StateStore {
-    /// Shared only with the thread that applies a costly entry, while this waits for it: the lock is never contended.
+    /// Shared only with the blocking thread that applies a costly entry. The store awaits that thread, so the lock is
+    /// never contended.
     machine: Arc<Mutex<StateMachine>>,
     membership: StoredMembership,
     generation: Arc<Generation>,

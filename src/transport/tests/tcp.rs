@@ -206,7 +206,7 @@ async fn calls_from_other_threads_cannot_use_up_the_connections_reserved_for_the
 }
 
 #[tokio::test]
-async fn a_name_is_resolved_at_each_connect() {
+async fn a_host_name_is_resolved_at_each_connect() {
     let rig = TcpRig::new().await;
     let name = format!("localhost:{}", rig.address.port());
     let answer = rig.transport.call(&name, Channel::Append, Bytes::from_static(b"x"), clock::now() + AMPLE).await;
@@ -633,7 +633,7 @@ async fn a_pipe_closes_at_the_first_missing_response() {
 }
 
 #[tokio::test]
-async fn the_peer_that_was_silent_longest_is_forgotten_first() {
+async fn a_full_peer_table_keeps_the_peer_that_responds() {
     let rig = TcpRig::new().await;
     assert_answers(&rig).await;
     for number in 0..=PEERS_MAX {
@@ -684,7 +684,7 @@ async fn a_fresh_call_passes_a_firewall_that_resets_old_connections() {
 }
 
 #[tokio::test]
-async fn a_firewall_that_resets_old_connections_fails_one_call_for_all_channels() {
+async fn a_firewall_that_resets_old_connections_fails_only_one_call_across_all_channels() {
     let (transport, address) = behind_a_firewall(3, true).await;
     let mut answered = Vec::new();
     for channel in [Channel::Control, Channel::Control, Channel::Heartbeat] {

@@ -67,7 +67,7 @@ fn record_bytes(index: u64) -> usize {
 }
 
 #[tokio::test]
-async fn an_end_cut_anywhere_in_the_last_record_is_repaired() {
+async fn a_log_torn_anywhere_in_its_last_record_is_repaired() {
     let whole = written(5).await;
     let bytes = std::fs::read(newest(&whole)).unwrap();
     let last = record_of(&bytes, 4);
@@ -85,11 +85,11 @@ async fn an_end_cut_anywhere_in_the_last_record_is_repaired() {
 }
 
 #[tokio::test]
-async fn an_end_of_zeros_is_repaired() {
+async fn a_zero_filled_log_tail_is_repaired() {
     let whole = written(5).await;
     let bytes = std::fs::read(newest(&whole)).unwrap();
     let last = record_of(&bytes, 4);
-    // From the start of the record, inside its head, inside its body; as long as the record, and longer.
+    // The zeros start at the last record, in its header or in its body, and reach its end or beyond.
     for (from, to) in [(last, bytes.len()), (last + 30, bytes.len()), (last + 60, bytes.len()), (last + 60, 4_096)] {
         let dir = tempfile::tempdir().unwrap();
         let mut zeroed = bytes[..from].to_vec();
@@ -157,7 +157,7 @@ async fn lost_synced_blocks_are_corruption() {
 }
 
 #[tokio::test]
-async fn a_rotation_that_was_not_finished_is_repaired() {
+async fn an_interrupted_chunk_rotation_is_repaired() {
     let dir = written(40).await;
     let path = newest(&dir);
     assert!(chunk_files(dir.path()).len() > 2);

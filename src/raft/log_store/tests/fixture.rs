@@ -28,7 +28,7 @@ fn entries() -> Vec<Entry> {
     [first, blank].into_iter().chain(normal).collect()
 }
 
-/// Every kind of record, in more than one chunk.
+/// Writes a log with every kind of record, in more than one chunk.
 async fn write(dir: &Path) {
     let mut store = open(dir);
     store.save_vote(&vote(1)).await.unwrap();
@@ -66,7 +66,7 @@ async fn every_format_still_opens() {
 }
 
 #[tokio::test]
-async fn the_same_history_still_gives_the_same_bytes() {
+async fn a_newly_written_log_matches_the_fixture_byte_for_byte() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path()).await;
     let written = files(dir.path());

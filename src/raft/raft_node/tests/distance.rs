@@ -1,4 +1,4 @@
-//! Tests of early commit, read leases and fast failover, with the responses that they must not need cut off.
+//! Tests of early commit, read leases and fast failover. Each test blocks the responses that its feature must not need.
 
 use super::*;
 use crate::raft::election::votes::PROMISE;

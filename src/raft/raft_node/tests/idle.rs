@@ -7,7 +7,7 @@ use super::*;
 /// How long metrics updates are counted.
 const WINDOW: Duration = Duration::from_millis(300);
 
-/// More updates than heartbeats and ticks cause in that time, and far fewer than a busy loop would.
+/// More metrics updates than heartbeats and ticks cause within `WINDOW`, and far fewer than a busy loop would.
 const UPDATES_MAX: u32 = 60;
 
 /// The number of times that openraft publishes its metrics within [`WINDOW`].

@@ -46,7 +46,7 @@ async fn fill_rounds(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_wait_share_an_entry() {
+async fn queued_commands_are_batched_into_shared_log_entries() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != leader).collect();
@@ -144,7 +144,7 @@ async fn a_write_rejected_for_lack_of_a_quorum_is_never_applied() {
 async fn a_follower_reports_that_the_leader_did_not_propose_a_forwarded_write() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    // Replication to both is stuck, so that the leader has no quorum, but the follower reaches it.
+    // Replication to both followers is held, so the leader can't commit, but forwarded writes still reach it.
     let in_log = fill_rounds(&cluster, leader, soon(12_000)).await;
     // The leader gets seven eighths of this timeout. The rest is reserved for its response.
     let forwarded = cluster.node(follower).submit(put("forwarded", "v"), soon(5_000)).await;
@@ -313,7 +313,7 @@ async fn a_deposed_leader_forwards_writes_while_its_own_rounds_are_stuck() {
     let stuck = fill_rounds(&cluster, old, soon(120_000)).await;
     cluster.isolate(old);
     cluster.release_all();
-    // Only an append of the new leader would end those rounds.
+    // Hold the new leader's appends, which would end the old leader's stuck rounds.
     cluster.gate(old).hold(Channel::Append);
     let others: Vec<u64> = cluster.members.keys().copied().filter(|id| *id != old).collect();
     let vote = cluster.node(cluster.leader_among(&others).await).status().metrics.vote;

@@ -27,7 +27,7 @@ impl Cluster {
 /// The request timeout, which callers would wait out if the leader did not notice the lost quorum.
 const LONG_MS: u64 = 25_000;
 
-/// Far below that timeout, but long enough for a lease to expire on a busy machine.
+/// Far below the request timeout, but long enough for a lease to expire on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,7 +136,7 @@ async fn a_single_voter_never_loses_its_quorum() {
     cluster.stop_all().await;
 }
 
-/// Otherwise the process would keep running as neither leader nor follower, until an operator noticed.
+/// If the panic were not fatal, the process would keep running as neither leader nor follower.
 #[tokio::test]
 async fn a_panic_in_raft_is_fatal() {
     let cluster = Cluster::start(1).await;

@@ -21,7 +21,7 @@ async fn concurrent_reads_are_batched_into_few_read_index_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_round_that_began_before_the_read_does_not_serve_it() {
+async fn a_read_does_not_use_a_read_index_requested_before_it_began() {
     let cluster = Cluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     // Responses and entries to this follower are delayed. The other two members form a quorum.
@@ -44,7 +44,7 @@ async fn a_round_that_began_before_the_read_does_not_serve_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_reads_under_the_next_leader() {
+async fn every_member_serves_linearizable_reads_after_a_leader_change() {
     let cluster = Cluster::start(3).await;
     let old = cluster.leader().await;
     cluster.write(old, "before").await;

@@ -17,7 +17,7 @@ async fn fill_and_purge(cluster: &Cluster, mib: u64) -> SnapshotHandle {
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     for at in 0..mib {
-        // Not compressible, so that the file is as large (splitmix64).
+        // Random values (splitmix64) don't compress, so the snapshot file is as large as the data.
         let value: Vec<u8> = (0..1024 * 128_u64)
             .flat_map(|i| {
                 let mixed = (i + (at << 20)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -178,7 +178,7 @@ async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
     let noise: Vec<u8> = (0..5_120_u32).flat_map(|at| Sha256::digest(at.to_le_bytes())).collect();
     node.submit(put("stays", noise), soon(20_000)).await.unwrap().unwrap();
     let first = node.snapshot(soon(20_000)).await.unwrap().meta().position;
-    // Until then the state looks much smaller than the snapshot, which causes another one.
+    // Until the value is checkpointed, the state looks much smaller than the snapshot, which triggers another snapshot.
     until("the value is in the engine", || node.reader().engine_bytes().unwrap() > 128 * 1024).await;
     tokio::time::sleep(LOG_CHECK_WAIT).await;
     // These values stay below the snapshot threshold, and compress to almost nothing in a snapshot.
@@ -268,7 +268,7 @@ async fn the_log_after_a_snapshot_in_transfer_is_retained_until_it_is_installed(
     cluster.gate(lagging).release();
     caught_up(&cluster, lagging).await;
     assert_eq!(cluster.node(leader).leader(), Leader::Me, "another leader has another log");
-    // Only the begin, the parts and the end of one transfer: the rest came from the log.
+    // The calls add up to one snapshot transfer, so the member got all later entries from the log.
     let calls = cluster.gate(lagging).calls(Channel::Snapshot);
     assert!(calls <= file.file_bytes().div_ceil(1024 * 1024) + 2, "{calls} calls");
     cluster.stop_all().await;
@@ -294,7 +294,7 @@ async fn a_snapshot_corrupted_at_the_leader_is_rejected_and_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_leader_finishes_a_transfer() {
+async fn the_next_leader_finishes_an_interrupted_snapshot_transfer() {
     let (mut cluster, lagging, _file) = one_behind(8).await;
     let old = cluster.leader().await;
     let third = *cluster.members.keys().find(|id| **id != old).unwrap();
@@ -320,7 +320,7 @@ fn offer_of(cluster: &Cluster, leader: u64, file: &SnapshotHandle) -> SnapshotOf
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_transfer_is_idempotent() {
+async fn the_snapshot_end_request_is_idempotent() {
     let (mut cluster, lagging, file) = one_behind(3).await;
     let leader = cluster.leader().await;
     cluster.open(lagging).await;
@@ -442,7 +442,7 @@ async fn the_log_and_snapshots_shrink_after_a_compaction() {
     let large = 1 << 20;
     until("a snapshot of all versions", || node.snapshot_bytes() > large && node.log_bytes() > large).await;
     write(Operation::Compact(node.reader().applied().revision)).await;
-    // No further write is needed to trigger this.
+    // The compaction alone triggers the snapshot and the purge, without a further write.
     until("a small snapshot, and the old log is purged", || {
         node.snapshot_bytes() < 100_000 && node.log_bytes() < large
     })

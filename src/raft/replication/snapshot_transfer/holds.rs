@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hold_is_lost_when_its_entries_are_purged() {
+    async fn a_log_retention_hold_is_marked_lost_when_its_entries_are_purged() {
         let holds = LogHolds::default();
         let (low, high) = (holds.hold(NodeId::new(2), 100), holds.hold(NodeId::new(3), 200));
         holds.removed(100);

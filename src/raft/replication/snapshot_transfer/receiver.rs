@@ -17,8 +17,7 @@ use crate::raft::replication::messages::{SnapshotOffer, SnapshotPart};
 use crate::raft::store::preload::{Preload, Preloader};
 use crate::types::LogPosition;
 
-/// A transfer without a part for this long releases the threads and memory of its load. Its next part restarts the
-/// load.
+/// If no part arrives for this long, the preload is aborted to free its threads and memory. The next part restarts it.
 const STALL_MAX: Duration = Duration::from_secs(120);
 
 /// The file is fsynced after each this many bytes. A single fsync at the end of a large file would delay all others on
@@ -114,7 +113,7 @@ impl Receiver {
         if self.current.is_some() || !(outdated || (follows && !self.swept)) {
             return Ok(());
         }
-        // Tried once, because a leftover file only takes space.
+        // A failed removal is not retried, because a leftover file only takes space.
         self.swept = true;
         let dir = self.dir.clone();
         run_blocking(move || remove_others(&dir, "")).await
@@ -263,7 +262,7 @@ mod tests {
             assert_eq!(receiver.part(part(&bytes, 1, at, at + step)).await.unwrap(), (at + step) as u64);
             at += step;
         }
-        // And a part that was torn in the middle of its write.
+        // Also simulate a part that a crash left half written.
         let path = dir.path().join(incoming_name(&offer(&bytes, 1)));
         let file = std::fs::File::options().append(true).open(path).unwrap();
         std::io::Write::write_all(&mut &file, &bytes[at..at + 500]).unwrap();
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_newer_offer_replaces_an_older_one() {
+    async fn a_newer_snapshot_offer_replaces_the_transfer_in_progress() {
         let dir = tempfile::tempdir().unwrap();
         let mut receiver = receiver(dir.path());
         receiver.begin(offer(&[1; 10], 1)).await.unwrap();

@@ -101,7 +101,7 @@ pub(in crate::raft) async fn send(
             Err(unreachable(&std::io::Error::other(message)).into())
         }
         Err(SendError::NotInstalled(error)) => {
-            // The cause may be corruption, possibly at the source.
+            // The member may have rejected the file as corrupt, so verify the local copy.
             if matches!(error, PeerError::Refused(_)) {
                 let handle = handle.clone();
                 let _ = background::run("snapshot-check", move || handle.verify_again()).await;

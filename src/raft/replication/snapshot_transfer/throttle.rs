@@ -68,7 +68,7 @@ mod tests {
         for _ in 0..=100 {
             waited += throttle.take(MIB).await;
         }
-        // The first needs no wait; a hundred more take two seconds.
+        // The first part is sent at once. The next hundred take two seconds.
         assert_eq!(waited, started.elapsed());
         let took = started.elapsed().as_millis();
         assert!((1_980..=2_005).contains(&took), "{took} ms");

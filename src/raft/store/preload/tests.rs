@@ -114,7 +114,7 @@ async fn a_snapshot_is_loaded_during_its_transfer_and_becomes_the_next_generatio
 }
 
 #[tokio::test]
-async fn corruption_that_is_found_late_leaves_no_state() {
+async fn corruption_found_late_in_a_snapshot_discards_the_preloaded_state() {
     let (fixture, other) = (Fixture::new(false), Fixture::new(false));
     let (whole, end) = (&fixture.snapshot, fixture.snapshot.len());
     let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();

@@ -46,7 +46,7 @@ pub(in crate::raft) struct SnapshotBuilder {
 /// Keeps a background snapshot from copying a state that is fenced, replaced or corrupt.
 pub(super) struct SnapshotGuard {
     pub(super) integrity: Integrity,
-    /// The number of replacements when the state was pinned.
+    /// How often the whole state had been replaced when it was pinned.
     pub(super) replacements: u64,
     /// Closed when the state machine has stopped.
     pub(super) applied: latest_value::Receiver<AppliedTo>,
@@ -60,7 +60,8 @@ impl SnapshotGuard {
         pinned: PinnedState,
     ) -> io::Result<Option<Result<SnapshotHandle, SnapshotStoreError>>> {
         let (integrity, replacements) = (&self.integrity, self.replacements);
-        // Startup loads a snapshot that is ahead of the state store into a new store, which needs even more space.
+        // On a nearly full disk, wait for a checkpoint first. After a crash, a snapshot that is ahead of the state
+        // store would be loaded into a second store, which needs even more space.
         while let Some(overlay) = pinned.request_checkpoint()
             && !has_ample_space(&data_dir_of(snapshots.dir()), overlay)
             && integrity.status().replacements == replacements

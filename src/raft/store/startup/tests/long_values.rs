@@ -149,7 +149,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn values_are_linked_instead_of_copied_from_their_format_level_on_and_survive_a_purge() {
+async fn large_values_are_linked_from_the_log_once_the_format_level_allows_it_and_survive_a_purge() {
     for (level, millions) in [(Level::FEEDS, [1, 0]), (Level::LINKED_VALUES, [0, 1])] {
         let mut fixture = Fixture::new(level, 0).await;
         // Checkpoints in the middle of chunks.

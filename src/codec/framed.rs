@@ -32,7 +32,7 @@ pub enum FrameError {
     Newer {
         /// The version that was found.
         found: u8,
-        /// The newest that can be read.
+        /// The newest version that this program can read.
         newest: u8,
     },
     /// The body can't be decoded in the format of its version.

@@ -28,7 +28,7 @@ pub(crate) fn read(path: &Path) -> Result<String, SecretError> {
     Ok(unquote(&read_with_quotes(path)?).to_owned())
 }
 
-/// The secret with its quotes, if it has any. Earlier versions used this form, so their peers may still expect it.
+/// The secret with its quotes, if it has any. Peers that run an earlier release may still expect this form.
 pub(crate) fn read_with_quotes(path: &Path) -> Result<String, SecretError> {
     Ok(read_text(path)?.trim().to_owned())
 }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_read_however_it_was_saved() {
+    fn a_secret_is_read_without_byte_order_mark_whitespace_or_quotes() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let utf16: Vec<u8> = "\u{feff}\"s3cret\" \r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         let texts = ["s3cret", "s3cret\n", "\u{feff}s3cret\r\n", "\"s3cret\"\n", "\n 's3cret' \n", "“s3cret”"];

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
 
-/// Shorter sources may be parts of larger buffers, and are quick to copy.
+/// The shortest source that is shared. A shorter one may keep a larger buffer alive, and is quick to copy.
 const SOURCE_BYTES_MIN: usize = 128 * 1024;
 
 /// A slice is shared only if the rest of the source is at most the slice's length divided by this.

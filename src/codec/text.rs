@@ -29,8 +29,8 @@ enum Encoding<'a> {
 }
 
 impl<'a> Encoding<'a> {
-    /// Detects the encoding by its mark, or by the zero bytes of UTF-16. All input here starts with a letter, a bracket
-    /// or a space.
+    /// Detects the encoding by its byte order mark. Without one, a zero byte in the first character means UTF-16,
+    /// because all supported files start with an ASCII character.
     fn of(bytes: &'a [u8]) -> Self {
         let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
             let (pairs, rest) = bytes.as_chunks::<2>();
@@ -63,7 +63,7 @@ pub fn read(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-/// The text, with U+FFFD for invalid bytes, which are harmless in a comment.
+/// Decodes the text, and replaces invalid bytes with U+FFFD. For files whose comments may use another encoding.
 #[must_use]
 pub fn read_in_part(bytes: &[u8]) -> Cow<'_, str> {
     match Encoding::of(bytes) {

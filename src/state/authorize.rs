@@ -23,7 +23,7 @@ use crate::storage::Error;
 use crate::types::limits::TXN_KEYS_MAX;
 use crate::types::{Key, KeyRange, LeaseId, Selector, UserName, WallTime};
 
-/// The longest value that the `lock` permission may write. The whole request of an election candidate is no longer.
+/// The longest value that the `lock` permission may write. An election's campaign request is at most this long.
 pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 /// How many keys of a lease are examined to decide who may use it. Bounds the cost of a put and of a keep-alive.
@@ -109,7 +109,7 @@ impl Users {
     fn check_user_change(&self, principal: &Principal, change: &UserChange, now: WallTime) -> Result<(), Denial> {
         let refusal = match self.check_admin(principal, now) {
             Ok(()) => return Ok(()),
-            // While authentication is enabled this changes nothing: it is a retry, or it is refused as a conflict.
+            // `TurnOn` is harmless once authentication is enabled: it is a retry, or is rejected as a conflict.
             Err(_) if self.auth_enabled() && matches!(change, UserChange::TurnOn { .. }) => return Ok(()),
             Err(Denial::NotSignedIn) => return Err(Denial::NotSignedIn),
             Err(refusal) => refusal,
@@ -127,7 +127,7 @@ impl Users {
         }
     }
 
-    /// The checks of a format level from [`Level::CHECKED_APPLY`] on.
+    /// Authorizes a command by the rules of `level`, which is at least [`Level::CHECKED_APPLY`].
     fn check_command(
         &self,
         command: &Command,
@@ -218,8 +218,8 @@ impl Users {
         self.check(principal, permission, KeySpan::one(key)).is_ok()
     }
 
-    /// Limits the reads that only the `lock` permission allows; see [`ClaimRead`]. The key itself is not looked at, so
-    /// a denial does not reveal whether it exists.
+    /// Without the `read` permission, a caller may read only their own lock claims; see [`ClaimRead`]. The key is not
+    /// looked up, so a denial does not reveal whether it exists.
     fn check_claim_reads(&self, principal: &Principal, txn: &Txn, state: &LeaseState<'_>) -> Result<(), TxnAbort> {
         for ClaimRead { key, lease, is_guard } in txn.claim_reads() {
             let Err(denial) = self.check(principal, Permission::Read, KeySpan::one(key)) else { continue };
@@ -230,8 +230,8 @@ impl Users {
         Ok(())
     }
 
-    /// Limits the puts that only the `lock` permission allows to what locks and elections need: one short value, in a
-    /// transaction that depends on the revision that created its key.
+    /// Without the `write` permission, a caller may put only what a lock or an election needs: one lock key with a
+    /// short value, guarded by a comparison of that key's create revision.
     fn check_claims(&self, principal: &Principal, txn: &Txn) -> Result<(), Denial> {
         let is_guarded = |key: &Key| {
             txn.compares.iter().any(|compare| {
@@ -257,7 +257,7 @@ impl Users {
         Ok(())
     }
 
-    /// A lease gives no power over keys that the caller is not authorized to write.
+    /// Checks that the caller does not use a lease to delete or keep alive keys that the caller may not write.
     fn check_lease_keys(
         &self,
         principal: &Principal,
@@ -285,7 +285,7 @@ impl Users {
                     return Err(foreign_keys(principal, lease).into());
                 }
             } else if state.owner(lease)?.is_none() {
-                // Otherwise one key of their own would let anybody keep the lease alive and block its revocation.
+                // Otherwise any user could attach a key to the lease, then keep it alive and block its revocation.
                 self.check_shares_lease(principal, level, lease, state)?;
             }
         }
@@ -318,7 +318,7 @@ impl Users {
                 "the lease {lease} belongs to the TTL of another key; grant a separate lease to attach several keys"
             ))
             .into(),
-            // The prefix is the beginning of a key that the caller sent. The usage is a count over other keys.
+            // Hide the usage, which reveals other keys' sizes. The prefix is part of a key that the caller sent.
             Rejection::QuotaExceeded { prefix, limit_bytes, .. } if !may_read_prefix(&prefix) => {
                 Rejection::QuotaExceeded { prefix, limit_bytes, used_bytes: 0, wanted_bytes: 0 }
             }
@@ -330,7 +330,7 @@ impl Users {
     }
 }
 
-/// Names the lease and not its keys, which the caller may not be authorized to read.
+/// The denial for a lease with keys that the caller may not write. It omits the keys, which may be unreadable too.
 fn foreign_keys(principal: &Principal, lease: LeaseId) -> Denial {
     let user = principal.user().unwrap_or_default().to_owned();
     Denial::NotAllowed { user, right: Permission::Write, what: format!("the keys attached to the lease {lease}") }

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_survive_checkpoints_and_copies_and_change_neither_revision_nor_hash() {
+    fn backup_targets_survive_checkpoints_and_state_copies_and_change_neither_revision_nor_hash() {
         let command = |operation| Command {
             proposed_at: WallTime::ZERO,
             principal: Principal::Anonymous,

@@ -90,7 +90,7 @@ pub enum BatchError {
     /// One of the commands was written by a newer program.
     #[error("a command is of kind {0}, but this binary supports only kinds below {KINDS}; upgrade it")]
     NewerKind(u32),
-    /// It raises the format level beyond what this program knows.
+    /// A command raises the format level beyond what this program supports.
     #[error("the cluster was raised to format level {0}, but this binary supports at most level {newest}; upgrade it", newest = Level::NEWEST)]
     NewerLevel(Level),
     /// The bytes are not a valid batch.
@@ -174,7 +174,7 @@ impl Batch {
         (count > 0).then_some(at)
     }
 
-    /// Whether one of the commands enables authentication. Decodes only short commands of the kinds that can.
+    /// Whether one of the commands enables authentication. Skips commands whose kind or length rules that out.
     #[must_use]
     pub(crate) fn enables_auth(&self) -> bool {
         /// No valid command that enables authentication is longer.

@@ -14,7 +14,7 @@ use super::view::{RangeRead, StateView};
 use crate::storage::Error;
 use crate::types::{Key, KeyRange};
 
-/// A filtered listing ends after keys of this many bytes, however few rows that is.
+/// A page of a filtered listing ends once the examined keys add up to this many bytes.
 const EXAMINED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The size that a key and its value count towards [`RangeRead::bytes_max`].

@@ -27,7 +27,7 @@ use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use super::record::RecordMeta;
 use crate::storage::Spill;
 
-/// The size limit of the file, as a multiple of the memory limit.
+/// The size limit of the spill file, as a multiple of the memory limit.
 const SPILL_FACTOR: u64 = 4;
 
 /// The maximum encoded size of the four numbers of a [`RecordMeta`], in bytes.
@@ -85,7 +85,7 @@ impl Lifecycle<Bytes, CachedRecord> for SpillOnEviction {
 /// The newest versions of recently used keys.
 #[derive(Debug)]
 pub(super) struct LatestCache {
-    // The table's hashing is random; nothing ever iterates over it, so no order can leak.
+    // The hasher is randomly seeded. That is safe for determinism, because nothing iterates over the table.
     cache: Cache<Bytes, CachedRecord, ByteWeighter, DefaultHashBuilder, SpillOnEviction>,
     spill: Option<Arc<Spill>>,
 }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_too_large_to_keep_still_replaces_the_old_one() {
+    fn a_value_too_large_to_cache_still_evicts_the_keys_old_value() {
         let cache = LatestCache::new(4096, |_| None);
         let record = |len| CachedRecord { meta: RecordMeta::default(), value: Bytes::from(vec![0; len]) };
         cache.set(Bytes::from_static(b"k"), record(1));

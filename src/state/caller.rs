@@ -125,9 +125,9 @@ impl Principal {
 
     /// An upper bound of the bytes that the user and the credential add to an encoded command.
     pub(crate) fn payload_len(&self) -> usize {
-        /// Tags, lengths and the longest number.
+        /// An upper bound for a credential's enum tags, length prefixes and largest integer field.
         const CREDENTIAL_BYTES: usize = 32;
-        /// The length before each name.
+        /// The maximum size of the length prefix of a claim mapping's name.
         const LENGTH_BYTES: usize = 5;
         let credential = match self.credential() {
             Some(Credential::Token { id }) => CREDENTIAL_BYTES + id.len(),

@@ -58,11 +58,11 @@ impl fmt::Debug for Checkpointer {
 /// What a checkpoint did.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointReport {
-    /// Records moved.
+    /// The number of records written to the engine.
     pub records: usize,
     /// Bytes of keys and values given to the engine.
     pub bytes: usize,
-    /// The marker, durable now.
+    /// The applied marker that the checkpoint made durable.
     pub applied: Arc<Applied>,
 }
 

@@ -71,7 +71,7 @@ pub enum Operation {
         leases: Vec<LeaseId>,
         /// The term in which the leader saw them expire. A later leader has restarted their TTLs.
         term: Term,
-        /// The internal revision at which they had expired. A lease that was renewed since then stays.
+        /// The internal revision at which the leader saw the leases expire. A lease renewed since then is kept.
         turn: InternalRevision,
     },
     /// Changes users, roles and tokens. Needs batch format 5.

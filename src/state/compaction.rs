@@ -60,8 +60,8 @@ const FLUSH_BYTES: usize = 64 * 1024 * 1024;
 /// The approximate number of revisions on a page.
 const PAGE_REVISIONS: u64 = 64;
 
-/// Flushes after the last removal. An engine first learns what is free, then moves the data after it, then truncates
-/// its files. sled does each step only in a flush that has something to write.
+/// The number of flushes after the last removal. To shrink, an engine finds its free space, moves later data into it,
+/// then truncates its files. sled does each step only in a flush that has something to write.
 const FLUSHES_AFTER_REMOVAL: usize = 6;
 
 /// Flushes after a large removal, and after each flush that freed much space. sled frees the old location of moved data
@@ -72,8 +72,8 @@ const FLUSHES_TO_SHRINK: usize = 34;
 const LARGE_REMOVAL_DIVISOR: u64 = 16;
 
 impl Store {
-    /// Whether `records`, read before this call, are all the changes of the compaction revision. They are not if the
-    /// walk passed that revision below format level 9.
+    /// Whether `records`, read before this call, are all the changes of the compaction revision. Deletes may be missing
+    /// if that revision was physically compacted below format level 9.
     pub(super) fn has_kept_changes(&self, compacted: Revision, records: &[VersionedRecord]) -> bool {
         let next = self.compaction.lock().removals[0].progress.removed.next;
         let examined = records.iter().filter(|record| record.revision == compacted && record.sub < next.sub);
@@ -114,8 +114,8 @@ impl StateReader {
         Ok(self.store.engine.size_on_disk()?.saturating_sub(files.values().sum()))
     }
 
-    /// Whether compaction has removed versions of user keys that a copy with this marker holds, and has no more to
-    /// remove. Does not wait for the checkpointer.
+    /// Whether physical compaction has finished, and has removed versions of user keys since the snapshot with the
+    /// marker `copy` was taken. Does not wait for the checkpointer.
     pub(crate) fn has_compacted_since(&self, copy: &Applied) -> bool {
         self.store.compaction.try_lock().is_some_and(|compaction| {
             !compaction.has_user_versions_to_remove()
@@ -143,8 +143,8 @@ impl Checkpointer {
         self.compact_within(RECORDS_MAX, u64::MAX).map(|step| step.unwrap_or_default().0)
     }
 
-    /// Like [`Self::compact`], with limits for a nearly full disk. Also returns how many records it may have
-    /// changed. Returns `None` if the values of a file can't be moved.
+    /// Like [`Self::compact`], with limits for a nearly full disk. Also returns how many records it may have changed.
+    /// Returns `None` if garbage collection of a value file would have to move more than `value_bytes_max`.
     pub(crate) fn compact_within(
         &self,
         records_max: usize,
@@ -251,16 +251,16 @@ struct CompactionStep<'a> {
 }
 
 impl CompactionStep<'_> {
-    /// The first record that may be a delete which an earlier compaction kept and this one removes. Such deletes end
-    /// where the last walk stopped.
+    /// Where to start looking for tombstones that the previous compaction kept for watches, and that can now be
+    /// removed. They all precede the record at which that compaction stopped.
     fn kept_deletes(&self) -> Option<RecordId> {
         let RemovalProgress { removed: RemovedRecords { next, .. }, rest, kept_from, .. } = self.progress;
         let first = kept_from.max(RecordId::first_of(next.revision));
         (rest.is_none() && next.revision < self.kept? && first < next).then_some(first)
     }
 
-    /// Removes kept deletes from `first` on. A delete with a newer version is removed when the walk reaches that
-    /// version.
+    /// Removes the tombstones that were kept for watches, from `first` on. If a key has a newer version, its tombstone
+    /// is removed when compaction reaches that version.
     fn remove_kept_deletes(&mut self, first: RecordId) -> Result<(), Error> {
         let next = self.progress.removed.next;
         let limit = self.records_max.min((BATCH_WRITES_MAX - 1) / 2);

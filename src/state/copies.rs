@@ -1,5 +1,5 @@
-//! The data that a transaction stores although its log entry lacks it: the values that it keeps, and the records in a
-//! stored response. The disk reserve must count these too. No outcome depends on them.
+//! Estimates the bytes that a transaction stores beyond its log entry: values that `ignore_value` puts write again, and
+//! records in a stored response. The free disk space check must count these copies too. No outcome depends on them.
 
 use std::sync::atomic::Ordering;
 
@@ -50,7 +50,7 @@ impl Command {
 }
 
 impl Store {
-    /// Counts the copies of a command that is being applied, by an upper estimate.
+    /// Adds an upper estimate of the bytes that an applied command has copied to `copied_bytes`.
     pub(super) fn count_copies(&self, command: &Command, effects: &TxnEffects) {
         if command.keeps_values() {
             let bytes: usize = effects.records.iter().map(VersionedRecord::payload_len).sum();
@@ -83,7 +83,7 @@ impl StateReader {
             let (key, view) = (key.as_ref(), self.view());
             let has =
                 |permission| self.applied().users.check(&command.principal, permission, KeySpan::one(key)).is_ok();
-            // Otherwise `apply` denies the command, and a rejection for its size would reveal that size.
+            // Skip keys that the caller may not access: a rejection for lack of disk space would reveal their size.
             if has(Permission::Read) && has(Permission::Write) {
                 let live = self.store.users.find(key, view.revision())?;
                 let applied = live.map(|live| self.store.users.value_len(key, &live)).transpose()?;

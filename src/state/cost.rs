@@ -15,10 +15,10 @@ const UNBOUNDED: usize = INLINE_COST_MAX + 1;
 /// The cost of reading a value, which may have several megabytes.
 const VALUE_READ: usize = 128;
 
-/// The cost of changing a setting of the cluster, of which there are at most a thousand.
+/// The cost of changing a cluster setting, such as a quota. There are at most about a thousand settings.
 const SETTING: usize = 128;
 
-/// The bytes of a command that are hashed and copied for one unit.
+/// Hashing and copying this many bytes of a command costs as much as one key lookup.
 const BYTES_PER_UNIT: usize = 4_096;
 
 impl Command {

@@ -77,14 +77,14 @@ impl Bucket {
     }
 }
 
-/// What the index knows about the front of an interval.
+/// The result of adding up the consecutive buckets at the start of an interval.
 struct IndexStep {
-    /// The keys in the buckets at the front.
+    /// The number of keys in those buckets.
     keys: u64,
     buckets: usize,
     /// The part after those buckets whose keys must be read. It may be empty.
     unknown: Option<Interval>,
-    /// Whether `unknown` may become buckets. It may not if it is a part of one.
+    /// Whether new buckets may be created for `unknown`. False if it lies inside an existing bucket.
     is_indexable: bool,
 }
 
@@ -123,7 +123,7 @@ impl CountIndex {
         before.map(|(_, bucket)| bucket).filter(|bucket| bucket.ends_after(edge))
     }
 
-    /// Adds a bucket in place of those inside its interval, unless a bucket reaches into the interval.
+    /// Adds a bucket, replacing the buckets inside `interval`. Does nothing if a bucket straddles one of its bounds.
     fn add(&mut self, interval: &Interval, bucket: Bucket) {
         if self.across(&interval.start).or_else(|| self.across(interval.end.as_ref()?)).is_some() {
             return;
@@ -160,8 +160,7 @@ impl CountIndex {
             let Some(keys) = bucket.keys_at(at).filter(|_| bucket.ends_within(rest)) else {
                 return IndexStep { unknown: part(start, bucket), ..step };
             };
-            // Neighbours that deletes have nearly emptied are read as one, so that the buckets of a queue do not pile
-            // up.
+            // Merge adjacent, nearly empty buckets by recounting them, or a queue workload would pile them up.
             let (mut last, mut together) = (None, bucket.keys());
             while let Some((_, next)) = buckets.next_if(|(start, next)| {
                 last.unwrap_or(bucket).end.as_ref() == Some(*start)

@@ -35,7 +35,7 @@ impl Placement {
     }
 }
 
-/// The disk space that one checkpoint may take before it measures again.
+/// The disk space that a checkpoint may use before it measures the free space again.
 pub(super) struct DiskBudget<'a> {
     engine: &'a dyn Engine,
     wait_for_space: WaitForSpace<'a>,

@@ -184,7 +184,8 @@ impl Gaps {
         Some((Interval { start: start.max(&rest.start).clone(), end: Some(end.clone()) }, gap))
     }
 
-    /// Whether a scan of `rest` can skip `gap`. If so, its live keys there are among [`Gap::live`] and `deleted`.
+    /// Whether a scan of `rest` can skip the rows of `gap`. If so, the scan only has to look up the keys in
+    /// [`Gap::live`] and in `deleted`.
     pub(super) fn can_skip(&self, gap: &Gap, rest: &Interval, deleted: &mut DeletedSince, rows_read: usize) -> bool {
         deleted.catch_up(&self.recent, gap.since, rest, rows_read)
     }

@@ -148,7 +148,7 @@ pub(super) fn chain_at(engine: &dyn Engine, key: &[u8], at: Revision) -> Result<
     if chain.newest().is_none_or(|newest| newest.revision <= at) {
         return Ok(chain);
     }
-    // A checkpoint was interrupted here. The links of the older versions give their chain.
+    // An interrupted checkpoint left versions above `at`. Restart the chain at the newest version up to `at`.
     Ok(search(engine, key, &chain, at)?.map_or_else(VersionChain::default, VersionChain::starting_at))
 }
 
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_restarts_at_the_newest_version_up_to_the_given_revision() {
+    fn the_version_chain_at_a_revision_excludes_later_versions() {
         let (engine, chain) = history(9);
         assert_eq!(chain_at(&engine, b"k", Revision::new(9)).unwrap(), chain);
         assert_eq!(chain_at(&engine, b"k", Revision::new(6)).unwrap(), VersionChain::starting_at(record_id(6)));

@@ -12,7 +12,7 @@ use super::view::{StateView, ViewError};
 use crate::storage::Error;
 use crate::types::Revision;
 
-/// The history from one compaction revision on. It stays until this is dropped.
+/// Keeps the history from one compaction revision on readable, until the hold is dropped.
 pub(crate) struct HistoryHold {
     reader: StateReader,
     oldest: Revision,
@@ -37,7 +37,7 @@ impl StateReader {
 }
 
 impl HistoryHold {
-    /// `oldest` is called while nothing can be removed.
+    /// Calls `oldest` after physical compaction is held back, so that the returned revision stays readable.
     fn new(reader: &StateReader, oldest: impl FnOnce() -> Revision) -> Self {
         let (hold, _) = CompactionHold::begin(&reader.store);
         let oldest = oldest();

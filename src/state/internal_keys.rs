@@ -75,8 +75,8 @@ impl InternalKey<'_> {
     }
 }
 
-/// The key of an internal record. Kinds that no other crate reads have a type of their own instead of an
-/// [`InternalKey`].
+/// The key of an internal record. Record kinds that are private to this crate implement this trait instead of adding a
+/// variant to the public [`InternalKey`].
 pub(super) trait RecordKey {
     fn into_bytes(self) -> Bytes;
 }

@@ -21,7 +21,7 @@ use crate::types::{Key, Revision};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HistoryRead {
     pub(crate) limit: usize,
-    /// The page ends before the version that would exceed this, unless that is the first.
+    /// The size limit of a page, in bytes. A page always includes its first version, however large.
     pub(crate) bytes_max: usize,
     /// Leave the values out.
     pub(crate) keys_only: bool,
@@ -68,7 +68,7 @@ pub(crate) struct KeyHistory {
 }
 
 impl RecordSpace {
-    /// The revision of a key's last change at or below `at`. One at or below the compaction revision may be missing.
+    /// The revision of a key's last change at or below `at`. May be `None` if that change was compacted.
     fn last_change(&self, key: &[u8], at: Revision) -> Result<Option<Revision>, Error> {
         let in_overlay = self.layers().newest_first().find_map(|layer| Some(layer.find(key, at)?.revision));
         if in_overlay.is_some() {
@@ -84,7 +84,7 @@ impl StateView {
     /// The versions of a key, from the one in effect at this view's revision backwards. Blocks on the disk.
     pub(crate) fn key_history(&self, key: &Key, read: HistoryRead, size: EntrySize) -> Result<KeyHistory, Error> {
         let (space, key, applied) = (&self.store.users, key.as_bytes(), self.store.published.load_full());
-        // A compaction may have passed this view, which keeps its own revision readable.
+        // The compaction revision may have passed this view's revision, which stays readable while the view exists.
         let compacted = applied.compacted.min(self.revision());
         let (mut versions, mut bytes, mut at) = (Vec::<KeyVersion>::new(), 0, self.revision());
         loop {

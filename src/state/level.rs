@@ -54,13 +54,14 @@ impl Level {
     pub const CHECKED_APPLY: Self = Self(9);
     /// The first level whose `apply` lets a caller without the `read` permission read only their own lock claims.
     pub const OWN_CLAIMS: Self = Self(10);
-    /// Every member answers the requests that confirm data for an archive or a mirror.
+    /// The first level at which every member answers the requests that confirm data for an archive or a mirror.
     pub(crate) const CONFIRMATIONS: Self = Self(10);
     /// The first level whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
-    /// A promotion keeps TTLs above 90 days, and takes its next revision from the clock if the source is lost.
+    /// The first level at which promoting a mirror keeps TTLs above 90 days, and takes the next revision from the clock
+    /// if the source is lost.
     pub(crate) const EXACT_PROMOTION: Self = Self(10);
-    /// The cluster records that a replica has served wrong data, and skips its revisions.
+    /// The first level that records that a replica has served wrong data, and skips the revisions that it served.
     pub(crate) const REPLICA_FAULTS: Self = Self(10);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);

@@ -31,7 +31,7 @@ use crate::types::Revision;
 /// cache and all threads have work from the start.
 const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
 
-/// The memory of a record in a chunk, in addition to its key and value, including that to encode it.
+/// The memory overhead of a record in a chunk, in bytes, including the memory needed to encode the record.
 const RECORD_EXTRA_BYTES: usize = 320;
 
 /// The capacity of each of the two queues of chunks between threads.
@@ -55,7 +55,7 @@ const FILTER_WORDS: usize = if cfg!(test) { 2 } else { 512 * 1024 };
 /// at first, so that the other threads wait little, and rarer later, because each flush examines the whole store.
 const CHUNKS_PER_FLUSH: (usize, usize) = if cfg!(test) { (2, 16) } else { (32, 256) };
 
-/// Within those bounds, the interval is the number of chunks so far divided by this.
+/// Within `CHUNKS_PER_FLUSH`, the flush interval is the number of chunks so far divided by this.
 const FLUSH_DIVISOR: usize = 8;
 
 /// Why loading failed. The engine has no marker then, and must be discarded.
@@ -83,9 +83,9 @@ pub enum LoadError<E> {
         found: u128,
         /// The newest revision received.
         found_revision: Revision,
-        /// The hash that was announced.
+        /// The hash in the state's applied marker.
         expected: u128,
-        /// The revision that was announced.
+        /// The revision in the state's applied marker.
         expected_revision: Revision,
     },
 }
@@ -99,7 +99,7 @@ impl<E> From<LayerError> for LoadError<E> {
     }
 }
 
-/// As [`fill`], and makes it durable.
+/// Like [`fill`], then flushes the engine.
 ///
 /// # Errors
 /// [`LoadError`]; the engine must be discarded then.
@@ -270,7 +270,7 @@ fn read<E>(
         if bytes >= CHUNK_BYTES {
             let next = Chunk::with_capacity(chunk.len());
             if ready.send(std::mem::replace(&mut chunk, next)).is_err() {
-                // The writing thread reports the reason.
+                // A later stage of the load has failed, and reports its own error.
                 return Ok(sum);
             }
             bytes = 0;
@@ -341,7 +341,7 @@ fn encode_rows(
 /// The pointers that are not written yet.
 #[derive(Default)]
 struct PendingPointers<'a> {
-    /// The engine, once pointers were written to it. They all come from this load.
+    /// The engine, once this load has written pointers to it. Until then there are none to look up.
     written_to: Option<&'a dyn Engine>,
     /// The keys are copies, because a record's key keeps its whole block in memory.
     buffered: BTreeMap<Box<[u8]>, Vec<u8>>,

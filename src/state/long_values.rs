@@ -30,7 +30,7 @@ use crate::storage::{
     BATCH_OPERATIONS_MAX, Engine, Error, LinkedFile, Location, LoggedValue, ValueOwner, Values, Write,
 };
 
-/// The most chunks that one checkpoint links: each file takes a write in the batch of the marker.
+/// The most log chunks that one checkpoint links as value files. Each adds a usage row to the applied marker's batch.
 const LINKED_CHUNKS_MAX: usize = BATCH_OPERATIONS_MAX / 2;
 
 /// The most bytes that a file stores beside a value, with encryption.
@@ -109,7 +109,7 @@ impl UsageDeltas {
 pub(super) struct UpdatedUsage(BTreeMap<u64, FileUsage>);
 
 impl UpdatedUsage {
-    /// The writes that store it.
+    /// The engine writes that store the updated usage.
     pub(super) fn rows(&self) -> impl Iterator<Item = Write> + use<'_> {
         self.0.iter().map(|(file, used)| used.row(*file))
     }

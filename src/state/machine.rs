@@ -30,7 +30,7 @@ use super::{authorize, internal, leases, mirrors, responses, users};
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term, WallTime};
 
-/// The cache of internal records is that of user records divided by this.
+/// The cache size for internal records is the cache size for user records divided by this.
 const INTERNAL_CACHE_DIVISOR: usize = 8;
 
 impl Applied {
@@ -44,8 +44,8 @@ impl Applied {
         self.level = self.level.max(level);
     }
 
-    /// Sets the compacted revision, unless it is already higher. From [`Level::CHECKED_APPLY`] on that is a rejection,
-    /// which etcd's clients expect.
+    /// Advances the compaction revision. From [`Level::CHECKED_APPLY`] on, a revision that is already compacted is
+    /// rejected, as etcd's clients expect.
     fn compact(&mut self, revision: Revision) -> Result<(), Rejection> {
         if self.level < Level::COMPACTION {
             return Err(Rejection::LevelTooLow { level: self.level, needed: Level::COMPACTION });
@@ -64,17 +64,16 @@ impl Applied {
 }
 
 impl Command {
-    /// Whether this is the command that makes a store at revision 0 take revision 1, where an empty etcd starts: an
-    /// empty transaction of the cluster itself, without an idempotency key. It has that effect from
-    /// [`Level::CHECKED_APPLY`] on.
+    /// Whether this command moves an empty store from revision 0 to 1, where an empty etcd starts. From
+    /// [`Level::CHECKED_APPLY`] on, an empty transaction by the system principal without an idempotency key does so.
     fn takes_first_revision(&self, txn: &Txn) -> bool {
         self.principal == Principal::System && self.request.is_none() && *txn == Txn::default()
     }
 }
 
-/// Whether a state may lack a record of its newest revision. Compaction may have removed a delete, a restore may have
-/// moved the revision and the compacted revision ahead together, and neither the first revision nor that of a replica's
-/// `fault` has a change.
+/// Whether a valid state may have no record at its newest revision. Compaction may have removed a tombstone, or a
+/// restore may have bumped the revision. Revision 1 and the revision of a replica `fault` may also exist without a
+/// write.
 pub(super) fn may_lack_newest_record(revision: Revision, compacted: Revision, fault: Revision, level: Level) -> bool {
     compacted >= revision || revision == fault || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
 }
@@ -283,7 +282,7 @@ impl StateMachine {
         }
     }
 
-    /// Pauses all mirrors and feeds. A state taken from another cluster needs this.
+    /// Pauses all mirrors and feeds, so that a restored or recovered cluster does not act in place of the original.
     ///
     /// # Errors
     /// The local disk failed.

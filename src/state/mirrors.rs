@@ -157,11 +157,11 @@ pub enum MirrorChange {
         name: String,
         /// The progress that the proposer saw.
         was: MirrorProgress,
-        /// The source's changes since then. A step that a quota rejects is skipped with all later ones, unless it is
-        /// the first.
+        /// The source's changes since `was`. Applying stops at a step that exceeds a quota. If that is the first step,
+        /// the command is rejected.
         steps: Vec<MirrorStep>,
     },
-    /// Replaces the settings of an existing sync that writes the same local keys. It starts again with all keys.
+    /// Replaces the settings of an existing mirror or feed, and starts a full comparison of its keys.
     Declare {
         /// Its name.
         name: String,
@@ -175,7 +175,7 @@ pub enum MirrorChange {
     TakeLeased {
         /// The name of the mirror.
         name: String,
-        /// The progress that the steps follow.
+        /// The mirror's progress before the steps, as the proposer saw it.
         was: MirrorProgress,
         /// The steps, in order.
         steps: Vec<LeasedStep>,
@@ -272,7 +272,7 @@ impl MirrorChange {
     }
 }
 
-/// A key that a command names. An invalid one is the command's fault, not the disk's.
+/// Validates a key in a mirror command. An invalid key rejects the command; it is not a storage error.
 fn written_key(key: &Bytes) -> Result<Key, Rejection> {
     Key::new(key.clone()).map_err(|error| Rejection::Malformed(format!("a sync cannot write this key: {error}")))
 }

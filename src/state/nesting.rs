@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::types::limits::TXN_DEPTH_MAX;
 
-/// The deepest nesting that is decoded. It is above the limit of `Txn::check`, so that this check reports the error.
+/// The deepest nesting that is decoded. It exceeds the limit of `Txn::check`, so that `Txn::check` reports the error.
 const DECODED_DEPTH_MAX: usize = 4 * TXN_DEPTH_MAX;
 
 /// Decodes a recursive field, and limits the depth of the recursion.

@@ -41,10 +41,10 @@ const CARRIED: &str = "\0past reads\0";
 /// The most memory for one range while it is read. A sorted range whose response is within the limit takes less.
 const WORKING_BYTES_MAX: usize = 6 * TXN_REPLY_BYTES_MAX;
 
-/// Once the results of all branches take this much, further ranges that return records stay in the transaction.
+/// Once the results of all branches take this many bytes, further ranges that return records are left to `apply`.
 const HELD_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 
-/// The same for results that a command carries.
+/// Replaces `HELD_BYTES_MAX` if the command carries the results through the log.
 const CARRIED_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 
 /// The results that were read for a transaction: one entry for each operation of each branch.
@@ -54,7 +54,7 @@ pub(crate) struct PastReads {
     failure: Vec<Slot>,
 }
 
-/// The order of the variants is stored in the log.
+/// The result of one operation, or `Applied` if `apply` computes it. Stored in the log: do not reorder the variants.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Slot {
     Applied,
@@ -63,7 +63,7 @@ enum Slot {
 }
 
 impl PastReads {
-    /// A request that carries these results to `apply`.
+    /// Encodes these results into the request's idempotency key, which carries them to `apply`.
     pub(crate) fn attach(&self, request: RequestId) -> RequestId {
         let encoded = postcard::to_stdvec(self).expect("plain data is always serialized");
         RequestId { key: format!("{CARRIED}{}\0{}", BASE64_STANDARD.encode(encoded), request.key), ..request }
@@ -97,7 +97,7 @@ impl PastReads {
         }
     }
 
-    /// Replaces the rejection of a placeholder by that of its range.
+    /// Translates the rejection of a placeholder's impossible revision into the limit that the original range exceeded.
     pub(crate) fn explain(rejection: Rejection) -> Rejection {
         match rejection {
             Rejection::NotWritten { requested: TOO_MANY_KEYS, .. } => Rejection::TooManyKeys { limit: KEYS_MAX as u64 },
@@ -197,7 +197,7 @@ impl PastReader<'_> {
             return Ok(Slot::Applied);
         }
         let QueryResult { records, count, more } = match self.read(query) {
-            // `apply` rejects it at once, if its branch runs.
+            // Leave a compacted or future revision to `apply`, which rejects it without a scan if this branch runs.
             Err(QueryError::Revision(_)) => return Ok(Slot::Applied),
             Err(QueryError::OverBudget) if (self.has_time)() => {
                 query.revision = REPLY_TOO_LARGE;

@@ -114,7 +114,7 @@ pub struct ScopedGrant {
 }
 
 impl ScopedGrant {
-    /// The same as a [`Grant`], if it is on a prefix.
+    /// Converts to a [`Grant`]; `None` unless the scope is a prefix.
     pub(crate) fn on_prefix(&self) -> Option<Grant> {
         let KeyScope::Prefix(prefix) = &self.scope else { return None };
         Some(Grant { right: self.right, prefix: prefix.clone() })
@@ -136,7 +136,7 @@ pub struct KeySpan<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End<'a> {
-    /// It is one key.
+    /// The span is a single key.
     Single,
     Before(&'a [u8]),
     Open,
@@ -267,7 +267,8 @@ pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'
     }
 }
 
-/// Whether the `lock` permission covers `key` as a claim of `lease`. Earlier levels reject an id with a sign.
+/// Whether the `lock` permission covers `key` as a claim of `lease`. Below level 10, the id in the key must be
+/// unsigned.
 pub(super) fn is_claim_at(level: Level, lease: LeaseId, key: &[u8]) -> bool {
     lease.is_claim(key) && (level >= Level::OWN_CLAIMS || key.ends_with(format!("/{:x}", lease.get()).as_bytes()))
 }
@@ -344,7 +345,8 @@ mod tests {
             let is_allowed = |key: &[u8]| roles.iter().flatten().any(|prefix| key.starts_with(prefix.as_bytes()));
             prop_assert_eq!(covers(&coverages, Permission::Read, KeySpan::one(start.as_bytes())), is_allowed(start.as_bytes()));
             prop_assume!(start < end);
-            // All keys of up to five of the letters 0, a, b and c: enough to meet every gap between prefixes of three.
+            // All keys of up to five characters from 0, a, b and c. Every gap between three-character prefixes contains
+            // one of them.
             let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
             let mut last = keys.clone();
             for _ in 0..5 {

@@ -25,7 +25,7 @@ use crate::types::{Revision, prefixes_of};
 /// The most quotas that can be declared.
 pub const QUOTAS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
 
-/// The most bytes of all their prefixes together.
+/// The maximum total length of all quota prefixes, in bytes.
 pub const QUOTA_PREFIXES_BYTES_MAX: usize = 64 * 1024;
 
 /// The most bytes that a quota takes in a header beside its prefix: five numbers and two flags.
@@ -77,7 +77,7 @@ pub enum QuotaChange {
         prefix: Bytes,
         /// The revision at which the keys were counted.
         since: Revision,
-        /// Their size. `None` if that revision was compacted, which restarts the count.
+        /// The size of the counted keys and values. `None` if `since` was compacted, which restarts the count.
         bytes: Option<u64>,
     },
 }
@@ -114,7 +114,7 @@ struct QuotaRule {
 struct PendingCount {
     /// Changes after this revision are tracked.
     since: Revision,
-    /// Whether the quota stays if more was stored than it allows.
+    /// Whether to keep the quota even if the counted usage exceeds its limit.
     force: bool,
 }
 

@@ -26,12 +26,12 @@ impl Txn {
         !self.has(&|operation| !matches!(operation, TxnOp::Get { .. } | TxnOp::Query(_)))
     }
 
-    /// Whether it reads a range at a given revision, in any branch.
+    /// Whether any branch reads a range at an explicit revision.
     pub(crate) fn reads_past_ranges(&self) -> bool {
         self.reads_past_ranges_after(Revision::ZERO)
     }
 
-    /// Whether it reads a range at a later revision than this one, in any branch.
+    /// Whether any branch reads a range at an explicit revision above `revision`.
     pub(crate) fn reads_past_ranges_after(&self, revision: Revision) -> bool {
         self.history_reads().iter().any(|(_, at)| *at > revision)
     }
@@ -41,7 +41,7 @@ impl Txn {
         self.history_reads().len() > 1
     }
 
-    /// The ranges that it reads at a given revision, in all branches.
+    /// The ranges that the transaction reads at an explicit revision, in all branches.
     fn history_reads(&self) -> Vec<(&KeyRange, Revision)> {
         let mut reads = Vec::new();
         for operation in self.success.iter().chain(&self.failure) {
@@ -117,11 +117,10 @@ impl StateReader {
         };
         let (mut total, mut longest) = (0, 0);
         for (range, revision) in txn.history_reads() {
-            // Running the transaction reports a revision that can't be read.
+            // Skip a compacted or future revision: `apply` reports that error.
             let Ok(_view) = self.view_at(revision) else { continue };
             let mut scan = LiveScan::new(&self.store.users, range, revision, Order::Ascending, usize::MAX);
-            // A replica that started after that revision can't skip the same gaps, so count the rows that it would
-            // read.
+            // A replica that restarted after `revision` can't use its gap index for this read. Count that worst case.
             if revision < newest {
                 scan.ignore_gaps();
             }

@@ -208,7 +208,7 @@ fn quota_usage(used_bytes: u64, wanted_bytes: u64) -> String {
     }
 }
 
-/// Name and prefix of a mirror are empty for a caller who may not read its keys.
+/// The message for a mirror rejection. The mirror's name and prefix are empty if the caller may not read its keys.
 fn mirror_refusal(refusal: &MirrorRejection) -> String {
     match refusal {
         MirrorRejection::ReadOnly { name, .. } if name.is_empty() => {
@@ -315,7 +315,7 @@ pub enum MirrorRejection {
         /// The limit.
         limit: u64,
     },
-    /// The progress differs from what the proposer saw.
+    /// The mirror's progress or status has changed since the command was proposed.
     #[error("the progress of the sync {name} was changed concurrently")]
     Moved {
         /// The name of the sync.

@@ -17,12 +17,12 @@ use crate::types::{Key, Revision, WallTime};
 
 const KEY: &str = "\0replica fault\0";
 
-/// More revisions than a lost replica has made since its hash was last compared.
+/// An upper bound on the revisions that a lost replica can have created since its last hash comparison.
 const UNOBSERVED_REVISIONS: u64 = 200_000;
 
 impl Command {
-    /// `returned` is the highest revision that the wrong replica is known to have served. If it `is_lost`, it may have
-    /// served more.
+    /// Builds the command that records a replica fault. `returned` is the highest revision that the faulty replica is
+    /// known to have served. If the replica `is_lost`, it may have served higher ones.
     pub(crate) fn replica_fault(returned: Revision, is_lost: bool) -> Self {
         let operator = if is_lost { CompareOperator::Greater } else { CompareOperator::Equal };
         let key = Key::new(KEY).expect("it is short and not empty");
@@ -41,7 +41,7 @@ impl Command {
         };
         let is_fault = txn.success.is_empty() && txn.failure.is_empty() && key.as_bytes() == KEY;
         let next = applied.mirrors.next_revision(applied.revision);
-        // A revision that is far ahead is itself corrupt, and must not use up those of the other replicas.
+        // Treat a `returned` revision that is far ahead as corrupt. Skipping to it could exhaust the revisions.
         let is_plausible = returned.get().saturating_sub(next.get()) < UNSEEN_REVISIONS;
         let is_new = applied.level >= Level::REPLICA_FAULTS && *returned >= applied.mirrors.fault_revision();
         let margin = if *operator == CompareOperator::Equal { 0 } else { UNOBSERVED_REVISIONS };

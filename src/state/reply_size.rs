@@ -13,10 +13,10 @@ use super::view_query::{QueryError, RECORD_OVERHEAD_BYTES};
 use crate::storage::Order;
 use crate::types::{Key, Selector};
 
-/// Limits the work of finding a size. Beyond a limit the result is `bytes_max`.
+/// Limits the work of estimating a response's size. If a limit is exceeded, the estimate is `bytes_max`.
 pub(crate) struct SizeLimits<'a> {
     pub(crate) bytes_max: usize,
-    /// Includes the rows of deleted keys.
+    /// The most rows to read, including those of deleted keys.
     pub(crate) rows_max: usize,
     /// Called for each range and each key. Returns whether to continue.
     pub(crate) has_time: &'a mut dyn FnMut() -> bool,
@@ -25,7 +25,7 @@ pub(crate) struct SizeLimits<'a> {
 }
 
 impl Txn {
-    /// Whether its response may have records.
+    /// Whether the response may contain records.
     pub(crate) fn returns_records(&self) -> bool {
         self.has(&|operation| {
             matches!(
@@ -55,7 +55,7 @@ pub(crate) fn put_replies_bytes(txn: &Txn) -> usize {
 }
 
 impl OpReply {
-    /// The memory that it takes, in bytes by estimate.
+    /// The estimated memory use of this response, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let of_record = |record: &Record| RECORD_OVERHEAD_BYTES + record.key.as_bytes().len() + record.value.len();
         match self {
@@ -79,7 +79,7 @@ impl StateView {
 
     /// The memory for the response of a transaction on this state, whichever branch runs. Blocks on the disk.
     pub(crate) fn txn_bytes(&self, txn: &Txn, limits: SizeLimits<'_>) -> Result<usize, QueryError> {
-        // `past_reads` holds results for all branches.
+        // A write reads the past ranges of all its branches in advance (`past_reads`), so their sizes add up.
         let (bytes_max, adds_branches) = (limits.bytes_max, txn.reads_past_ranges() && !txn.is_read_only());
         capped(Measure { view: self, limits, adds_branches }.txn(txn, &mut Vec::new()), bytes_max)
     }
@@ -153,7 +153,7 @@ impl Measure<'_, '_> {
     }
 
     fn query(&mut self, query: &Query) -> Result<usize, QueryError> {
-        // Running the query reports a revision that cannot be read.
+        // A compacted or future revision returns no records. The query itself reports that error.
         let Ok(at) = self.view.revision_of(query) else { return Ok(0) };
         if query.limit == 0 || !(self.limits.may_read)(&query.selector) {
             return Ok(0);

@@ -29,8 +29,8 @@ use crate::types::{InternalRevision, WallTime};
 /// How long a response is kept at least, in milliseconds.
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1_000;
 
-/// The most time that counts between two commands, in milliseconds. A clock jump, or the clock of a new leader, must
-/// not expire responses.
+/// The most that the expiry clock advances between two commands, in milliseconds. A clock jump, or the clock of a new
+/// leader, must not expire responses.
 const PASSED_MS_MAX: u64 = 10_000;
 
 /// The most responses of one user; below [`Level::CHECKED_APPLY`], of all users together. Tests use a small limit.
@@ -42,13 +42,13 @@ pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 300 } else { 64 * 1
 /// Like [`RESPONSES_MAX`], in bytes.
 const RESPONSES_BYTES_MAX: u64 = if cfg!(test) { 900 } else { 512 * 1024 * 1024 };
 
-/// The longest name of a response: it must fit into the key of a record, after the byte for its kind.
+/// The longest name of a stored response (idempotency key and user). It must fit a record key, after the kind byte.
 const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - 1;
 
-/// How many expired responses one command removes. It is more than one, so that their number shrinks.
+/// How many expired responses one command removes. More than one, so that removal outpaces new responses.
 const REMOVED_AT_ONCE: usize = 2;
 
-/// How many it removes from [`Level::CHECKED_APPLY`] on if its own response does not fit yet.
+/// Replaces `REMOVED_AT_ONCE` while the new response does not fit, from [`Level::CHECKED_APPLY`] on.
 const REMOVED_WHEN_FULL: usize = 256;
 
 /// A stored response, with the fingerprint of its request and the time at which it was applied.
@@ -71,8 +71,7 @@ struct ResponseIndex {
     newest_at: WallTime,
 }
 
-/// The index entry of a response. From [`Level::CHECKED_APPLY`] on, the name of the user whose share it uses follows
-/// it.
+/// The index entry of a stored response. From [`Level::CHECKED_APPLY`] on, its encoding ends with the user's name.
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
     at: WallTime,
@@ -91,7 +90,7 @@ impl IndexEntry {
     }
 }
 
-/// The number and size of some responses.
+/// The number and total size of the stored responses of one user, or of all users.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct ResponseShare {
     count: u64,
@@ -135,8 +134,8 @@ impl IndexUpdate<'_> {
 
     /// Whether a response of this size does not fit.
     ///
-    /// With shares the capacity is twice the limit, and a user may hold as much as remains free. A single user thus
-    /// reaches the limit, and leaves half of it to the next user.
+    /// With per-user shares, the total capacity is twice the limit, and a user may hold as much as remains free. The
+    /// first user can thus reach the limit, and a second user half the limit.
     fn is_full(&mut self, bytes: u64) -> Result<bool, Error> {
         let all = ResponseShare { count: self.index.next - self.index.oldest, bytes: self.index.bytes };
         let own = match self.owner {
@@ -158,7 +157,7 @@ impl IndexUpdate<'_> {
                 internal::get(self.space, InternalKey::AnswerNumber(self.index.oldest), self.internal_revision)?;
             let oldest = oldest.ok_or_else(|| Error::Damaged("the oldest stored response is missing".to_owned()))?;
             let (oldest, owner) = IndexEntry::decode(&oldest)?;
-            // `passed` stops advancing while the store is full, so the timestamps decide then.
+            // `passed` stalls while new responses are rejected for lack of space, so compare timestamps then.
             let is_expired = self.index.passed - oldest.passed >= RETENTION_MS
                 || is_full && at.get().abs_diff(oldest.at.get()) >= RETENTION_MS;
             if !is_expired {
@@ -235,7 +234,7 @@ pub(super) fn store(
     update.remove_expired(at, response.len() as u64)?;
     if update.is_full(response.len() as u64)? {
         if owner.is_some() && !update.removed.is_empty() {
-            // Otherwise every retry would find the same expired responses and be rejected again.
+            // Commit the removals despite the rejection, or every retry would find the same expired responses.
             let mut removal = InternalChanges::default();
             update.finish(&mut removal);
             internal::change(space, applied, removal)?;

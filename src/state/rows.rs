@@ -190,7 +190,7 @@ pub(super) fn decode_links(body: &[u8]) -> Result<(&[u8], VersionLinks), Error> 
     decode_head(body).map(|(head, _)| (head.key, head.links))
 }
 
-/// Decodes the key and value length of a record. A value in a file takes `overhead` bytes more there.
+/// Decodes the key and value length of a record. `overhead` is the bytes that a value file adds to each value.
 pub(super) fn decode_value_len(body: &[u8], overhead: u32) -> Result<(&[u8], u64), Error> {
     let (head, value) = decode_head(body)?;
     if body[0] == FILE_REF_FORMAT {
@@ -230,14 +230,14 @@ pub(super) struct Pointer {
     pub(super) chain: VersionChain,
 }
 
-/// The stored form.
+/// A pointer as it is encoded in the engine.
 #[derive(Serialize, Deserialize)]
 struct PointerRow {
     put: Option<PutHead>,
     chain: VersionChain,
 }
 
-/// The stored form of the pointer to a version, which `chain` ends with.
+/// Encodes a key's pointer. `change` is the key's newest version, and the last one in `chain`.
 pub(super) fn encode_pointer(change: &Change, chain: VersionChain, level: Level) -> Vec<u8> {
     let value_len = match change {
         Change::Put { value, .. } if level >= Level::QUOTAS => Some(value.len() as u64),

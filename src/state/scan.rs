@@ -38,14 +38,14 @@ enum Candidate {
     Known(Option<LiveValue>),
     /// The engine's pointer, not resolved yet.
     Pointer(Pointer),
-    /// It is in a gap and may be live.
+    /// The key is inside a gap, and must be looked up.
     InGap,
 }
 
 /// The result of [`LiveScan::next_within`].
 pub(super) enum ScanStep {
     Key(Bytes, LiveValue),
-    /// The scan has used up its rows before this part of the range.
+    /// The scan has reached its row limit. The interval is the unread part of the range.
     Paused(Interval),
     End,
 }
@@ -108,7 +108,7 @@ impl<'a> LiveScan<'a> {
     ) -> Result<(Option<Interval>, usize), Error> {
         let start = interval.start.clone();
         let mut scan = Self::over(store, interval, at, Order::Ascending, rows);
-        // The step before may have ended in the middle of a run, and so may this one.
+        // A run of deleted keys may span sweep steps. Treat both ends as gap edges, so that its parts are merged.
         scan.run.start_at_gap(start);
         while let Some(rest) = scan.rest.take() {
             if scan.rows >= rows {
@@ -202,7 +202,7 @@ impl<'a> LiveScan<'a> {
                 Some(edge) => rest.before(edge.clone(), order),
                 None if layers.gaps.can_skip(gap, &rest, &mut self.deleted_since, self.rows) => {
                     let keys = self.keys_in_gap(gap, &part);
-                    // Adding the run as a gap takes the same lock.
+                    // Release the overlay lock first: adding the run of deleted keys to the gap index takes it again.
                     drop(layers);
                     self.skip_gap(rest, &part, keys);
                     return Ok(());
@@ -268,7 +268,7 @@ impl<'a> LiveScan<'a> {
         self.advance(rest, &covered, keys.into_iter().map(|key| (key, Candidate::InGap)).collect());
     }
 
-    /// Reads up to a chunk of each layer, and cuts `covered` where one has more.
+    /// Reads up to a chunk of keys from each overlay layer. If a layer has more, shrinks `covered` to the part read.
     fn read_layers(&mut self, layers: &Overlay, covered: &mut Interval) -> Vec<(Bytes, Candidate)> {
         let mut found = Vec::new();
         for layer in layers.newest_first() {
@@ -288,7 +288,7 @@ impl<'a> LiveScan<'a> {
         found
     }
 
-    /// Reads up to a chunk of the engine's pointers, and cuts `covered` if there may be more.
+    /// Reads up to a chunk of the engine's pointers. If there may be more, shrinks `covered` to the part read.
     fn read_pointers(&mut self, covered: &mut Interval, found: &mut Vec<(Bytes, Candidate)>) -> Result<(), Error> {
         let start = StorageKey::Latest { key: &covered.start }.encode();
         let end = covered.end.as_deref().map_or(StorageKey::LatestEnd, |key| StorageKey::Latest { key }).encode();
@@ -330,7 +330,7 @@ impl<'a> ChangeScan<'a> {
         Self { store, next: Some(RecordId::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
     }
 
-    /// Skips keys with another first byte, without reading their values.
+    /// Restricts the scan to keys whose first byte is `kind`. The values of other keys are not read.
     pub(super) fn only(self, kind: u8) -> Self {
         Self { kind: Some(kind), ..self }
     }

@@ -45,8 +45,8 @@ impl KeyScope {
         }
     }
 
-    /// The one form in which these keys are stored: a range that equals a prefix is that prefix. `None` if the scope
-    /// holds no key, or a bound is too long.
+    /// The canonical form of the scope: a range that equals a prefix becomes that prefix. `None` if the scope holds no
+    /// key, or a bound is too long.
     pub(crate) fn normalized(self) -> Option<Self> {
         let range = self.range()?;
         let Self::Range { start, end } = self else { return Some(self) };
@@ -72,8 +72,8 @@ impl KeyScope {
         }
     }
 
-    /// The range that a grant on this scope covers. No key is empty, so one from the smallest key starts at the empty
-    /// bound, as requests for "all keys before" do.
+    /// The range that a grant on this scope covers. A start of `\0` becomes the empty bound, so that the grant also
+    /// covers requests without a lower bound. That adds no keys, because no key is empty.
     pub(super) fn covered(&self) -> Option<KeyRange> {
         match self {
             Self::Range { start, end } if *start == ZERO => KeyRange::new(Bytes::new(), end.clone()).ok(),

@@ -53,7 +53,8 @@ impl ScrubStep {
     }
 }
 
-/// Where a scrub continues. Internal records come first, because their old versions pile up while they are held.
+/// Where a scrub continues. Internal records come first, because their old versions pile up while the scrub holds their
+/// compaction back.
 enum Cursor {
     InternalRecords(Revision),
     InternalIndex(Bytes),
@@ -104,7 +105,7 @@ impl StateReader {
 }
 
 impl RecordScrub {
-    /// The revisions that were read, and all revisions, both counted from the compacted one.
+    /// The number of revisions scrubbed so far, and the total. Both count from the compaction revision.
     pub(crate) fn progress(&self) -> (u64, u64) {
         let oldest = self.applied.compacted.get();
         let reached = if let Cursor::UserRecords(next) = self.cursor { next.get() } else { 0 };

@@ -23,7 +23,7 @@ use crate::types::Revision;
 const ENTRIES_MAX: usize = if cfg!(test) { 3 } else { 8_192 };
 const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// An entry names its key by this many bytes at most. Its hash covers the whole key.
+/// An entry includes at most this many bytes of its key. Its hash covers the whole key.
 const KEY_BYTES_SHOWN: usize = 200;
 
 /// A part of the state.
@@ -130,7 +130,8 @@ impl StateReader {
                 let mut scan = LiveScan::over(space, interval, at, Order::Ascending, ENTRIES_MAX);
                 while let Some((key, live)) = scan.next()? {
                     if contents.is_full() {
-                        // An equal replica has no key between the last entry and this one.
+                        // End before the first unread key, so that another replica's extra keys up to there are
+                        // detected.
                         contents.covered = Slice::Keys { at, start, end: Some(key), values };
                         break;
                     }

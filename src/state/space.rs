@@ -35,7 +35,7 @@ pub(super) struct RecordSpace {
     cache: LatestCache,
     layers: RwLock<Overlay>,
     pub(super) paged_counts: Mutex<PagedCounts>,
-    /// The rows and buckets that ranges have read. It only measures work.
+    /// How many rows and count buckets range reads have visited. No result depends on it.
     rows_read: AtomicU64,
 }
 
@@ -55,9 +55,9 @@ pub(super) struct Overlay {
     generation: u64,
     /// Every record after this revision is in a layer; `None` while the store is being opened.
     complete_after: Option<Revision>,
-    /// Under the same lock as the layers, so that it always agrees with them.
+    /// The gap index. It shares the layers' lock, so that it always agrees with them.
     pub(super) gaps: Gaps,
-    /// Under that lock for the same reason.
+    /// The count index. It shares the layers' lock, so that it always agrees with them.
     pub(super) counts: CountIndex,
 }
 
@@ -140,8 +140,8 @@ impl RecordSpace {
         (layers.complete_after, layers.gaps) = (Some(revision), Gaps::new(revision));
     }
 
-    /// Adds an interval to the gap index in which a scan at `at` has passed `deleted` keys and no live one. Does
-    /// nothing if the overlay no longer has all that changed there since.
+    /// Adds an interval to the gap index, after a scan at revision `at` found `deleted` tombstones and no live key in
+    /// it. Does nothing if the overlay no longer has all changes after `at`.
     pub(super) fn add_gap(&self, start: &Bytes, end: &Bytes, at: Revision, deleted: usize) {
         let mut layers = self.layers.write();
         if !layers.has_all_after(at) {
@@ -287,7 +287,7 @@ impl RecordSpace {
         hashes.into_iter().fold(0, u128::wrapping_add)
     }
 
-    /// See [`Layer::note_origins`]. Only the writer calls it, within the entry.
+    /// See [`Layer::note_origins`]. Only the writer calls it, while it applies the log entry with those values.
     pub(super) fn note_origins(&self, after: Revision, origins: ValueOrigins) {
         self.layers.write().active.note_origins(after, origins);
     }

@@ -20,7 +20,7 @@ use crate::types::Revision;
 pub(super) struct Store {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) config: StateConfig,
-    /// The users' records.
+    /// The records of clients' keys.
     pub(super) users: RecordSpace,
     /// The internal records, which have their own revisions.
     pub(super) internal: RecordSpace,
@@ -31,12 +31,13 @@ pub(super) struct Store {
     pub(super) boundary: Mutex<Applied>,
     /// Held while a checkpoint runs. The value is the engine's durable marker.
     pub(super) durable: Mutex<Arc<Applied>>,
-    /// The same marker, for threads that must not wait for a checkpoint.
+    /// A copy of `durable`, for threads that must not wait for a checkpoint.
     pub(super) checkpointed: ArcSwap<Applied>,
     /// Wakes the checkpointer, and a writer that waits for capacity. Locked before `layers`, never after.
     pub(super) signal: Mutex<CheckpointSignal>,
     pub(super) signalled: Condvar,
-    /// Held while versions are removed, and to start a copy. Locked after `durable` and `signal`, never before.
+    /// Held while versions are removed, and to start a compaction hold. Locked after `durable` and `signal`, never
+    /// before.
     pub(super) compaction: Mutex<CompactionState>,
     /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared. Separate from
     /// `compaction`, which is held while the engine writes.

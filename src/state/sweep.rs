@@ -42,7 +42,8 @@ impl Checkpointer {
     }
 }
 
-/// `newest` is the revision that is applied, published or not: it includes the deletes that made the step due.
+/// Runs one sweep step, if one is due. `newest` returns the last applied revision, even if unpublished, so that the
+/// scan sees the deletes that triggered the step.
 fn step(store: &Arc<Store>, space: &RecordSpace, newest: fn(&Store) -> Revision) -> Result<bool, Error> {
     let Some(interval) = space.plan_sweep(SweepPlan::begin_step) else { return Ok(false) };
     let _read_epoch = store.read_epoch();

@@ -8,7 +8,7 @@ use crate::types::Revision;
 /// A pass is due after this many deletes. Fewer rows than that are read in about a millisecond.
 const DELETES_MIN: usize = if cfg!(test) { 4 } else { 4_096 };
 
-/// Deletes that are scattered among many live keys must not keep the sweep running.
+/// The rows that a pass may read per delete, so that deletes scattered among many live keys cause no long sweep.
 const ROWS_PER_DELETE: usize = 8;
 
 /// The rows that one step reads. It may read more to finish its last chunk.
@@ -32,7 +32,7 @@ impl SweepPlan {
         Self { pass: (revision > Revision::ZERO).then(Interval::default), credit: usize::MAX, ..Self::default() }
     }
 
-    /// There are deleted keys from `first` to `last` that no gap covers.
+    /// Schedules a sweep from `first` to `last`, where keys were deleted outside any gap.
     pub(super) fn note_deleted(&mut self, first: &Bytes, last: &Bytes, deletes: usize) {
         let (least, greatest) = self.next.get_or_insert_with(|| (first.clone(), last.clone()));
         if *first < *least {
@@ -49,7 +49,7 @@ impl SweepPlan {
         if self.pass.is_some() { self.credit >= STEP_ROWS } else { self.next_deletes >= DELETES_MIN }
     }
 
-    /// Takes the interval at whose start the next step reads, if one is due.
+    /// Takes the interval that remains to be swept; `None` if no step is due.
     pub(super) fn begin_step(&mut self) -> Option<Interval> {
         if !self.is_due() {
             return None;

@@ -17,9 +17,9 @@ const SAMPLE_INTERVAL_MIN_MS: u64 = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Sample {
     at: WallTime,
-    /// The newest revision then.
+    /// The newest revision at the time of the sample.
     revision: Revision,
-    /// Bytes written up to then.
+    /// The total bytes written up to the time of the sample.
     written: u64,
 }
 
@@ -94,7 +94,8 @@ impl Timeline {
         self.samples.iter().rev().find(|sample| sample.at <= time).map(|sample| sample.revision)
     }
 
-    /// When a revision was written, provided that the stamps never went back. `newest` is the current revision.
+    /// Bounds the time at which a revision was written, assuming monotonic timestamps. `newest` is the current
+    /// revision.
     pub(super) fn bounds_of(&self, revision: Revision, newest: Revision) -> TimeBounds {
         let next = self.samples.partition_point(|sample| sample.revision < revision);
         let now = Sample { at: self.latest, revision: newest, written: self.written };
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_reduces_the_bytes_that_are_kept() {
+    fn compaction_reduces_the_estimated_size_of_the_retained_history() {
         let mut timeline = written(100);
         assert_eq!(timeline.kept_bytes(), 990);
         timeline.forget_before(Revision::new(90));

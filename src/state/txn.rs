@@ -37,8 +37,8 @@ use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, WallTime};
 /// is replicated behaviour: every replica must reject the same transactions.
 pub const TXN_REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The most bytes of values that a transaction may read without returning them: to keep, sort or compare them over
-/// ranges.
+/// The most bytes of values that a transaction may read without returning them: for `ignore_value` puts, sorting by
+/// value, and range comparisons.
 pub(super) const READ_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX;
 
 /// The bytes that each put, delete and record adds to a response, in addition to key and value.

@@ -16,12 +16,12 @@ pub(super) type AccessCheck<'a, E> = &'a mut dyn FnMut(Permission, KeySpan<'_>, 
 
 /// A get or a comparison of one key that has the form of a lock claim.
 ///
-/// The `lock` permission allows it if the caller owns the lease. If the lease has no owner or does not exist, it allows
-/// only a guard: every operation on a claim needs one.
+/// The `lock` permission allows the read if the caller owns the lease. If the lease has no owner or does not exist,
+/// only a comparison of the create revision is allowed, because every lock operation needs that guard.
 pub(super) struct ClaimRead<'a> {
     pub(super) key: &'a [u8],
     pub(super) lease: LeaseId,
-    /// Whether it only compares the revision that created the key.
+    /// Whether the read is only a comparison of the key's create revision.
     pub(super) is_guard: bool,
 }
 
@@ -43,7 +43,7 @@ impl Txn {
             match op {
                 TxnOp::Get { selector: Selector::Key(key), .. } => reads.extend(read(key, false)),
                 TxnOp::Txn(inner) => reads.extend(inner.claim_reads()),
-                // Whatever these read needs the `read` permission.
+                // The `lock` permission never covers reads by these operations.
                 TxnOp::Get { selector: Selector::Range(_), .. }
                 | TxnOp::Query(_)
                 | TxnOp::Update { .. }

@@ -22,7 +22,8 @@ impl Operation {
     pub(super) fn check_storable(&self) -> Result<(), Rejection> {
         let is_too_long = |value: &Bytes| value.len() > STORABLE_BYTES_MAX;
         let is_too_large = |step: &MirrorStep| {
-            // The position of a comparison shares its record with the declaration of the mirror.
+            // The cursor of a full comparison is stored in the mirror's record, so it must leave space for the
+            // settings.
             let position = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
             position.is_some_and(|key| key.len() > STORABLE_BYTES_MAX / 2)
                 || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))

@@ -435,13 +435,13 @@ fn unknown(kind: &str, name: &str) -> Denial {
     Denial::Unknown { kind: kind.to_owned(), name: name.to_owned() }
 }
 
-/// A name that is safe in paths and logs.
+/// Checks that a name is safe in paths and logs.
 fn valid_name(kind: &str, name: &str) -> Result<String, Denial> {
     let invalid = |error| Denial::Invalid(format!("the name of a {kind}: {error}"));
     name.parse::<Name>().map(|name| name.to_string()).map_err(invalid)
 }
 
-/// Members from before level 9 accept only a [`Name`].
+/// Validates a user name. Below level 9 it must be a [`Name`], because older members accept nothing else.
 fn valid_user_name(name: &str, level: Level) -> Result<String, Denial> {
     if level < Level::CHECKED_APPLY {
         return valid_name("user", name);

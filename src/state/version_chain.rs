@@ -96,8 +96,8 @@ impl VersionChain {
         VersionLinks { previous, jump }
     }
 
-    /// Where the search for the newest version at or below a revision begins: the oldest root above it, or the
-    /// newest one if that is not above. `None` without a version.
+    /// The first record to read in a search for the newest version at or below `at`: the oldest root above `at`, or the
+    /// newest version if no root is above `at`. `None` if the chain is empty.
     pub(super) fn towards(&self, at: Revision) -> Option<RecordId> {
         let above = self.roots.partition_point(|root| root.record_id.revision <= at);
         self.roots.get(above).map(|root| root.record_id).or_else(|| self.newest())
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version_is_found_without_a_step_back() {
+    fn the_newest_version_is_found_without_following_a_link() {
         let (chain, links) = history(1_000, None);
         assert_eq!(find(&chain, &links, 5_000), (Some(2_000), 1));
     }

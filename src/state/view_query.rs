@@ -85,8 +85,8 @@ impl StateView {
         ViewReader { view: self, budget, held_bytes: 0 }.txn(txn)
     }
 
-    /// The view's read epoch keeps every version from the compacted revision on, so the view can read earlier
-    /// revisions.
+    /// The revision that a query reads. It may precede the view's revision, because the view's read epoch keeps every
+    /// version from the compaction revision on.
     pub(super) fn revision_of(&self, query: &Query) -> Result<Revision, ViewError> {
         let (requested, newest) = (query.revision, self.revision());
         if requested == Revision::ZERO {

@@ -55,8 +55,8 @@ impl fmt::Display for Name {
     }
 }
 
-/// `host:port`, where the host is a name, an IPv4 address, or an IPv6 address in brackets. The port is never 0: an
-/// address that others must know can't be left to the system.
+/// `host:port`, where the host is a name, an IPv4 address, or an IPv6 address in brackets. The port is never 0, because
+/// peers and clients could not know which port the operating system picks.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct HostPort {
     host: String,

@@ -26,7 +26,7 @@ pub(crate) fn reported_version() -> String {
     COMMIT.map_or_else(|| VERSION.to_owned(), |commit| format!("{VERSION}+{commit}"))
 }
 
-/// A reported version and its newest format level for people: `0.2.0 (commit abc1234, format level 9)`.
+/// Formats a node's version and newest format level for display: `0.2.0 (commit abc1234, format level 9)`.
 pub(crate) fn describe(reported: &str, newest_level: Option<u8>) -> String {
     let (version, commit) = reported.split_once('+').map_or((reported, None), |(version, rest)| (version, Some(rest)));
     let commit = commit.map(|commit| format!("commit {commit}"));
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_description_omits_unknown_details() {
+    fn the_version_string_omits_an_unknown_commit_or_format_level() {
         assert_eq!(describe("0.2.0+abc1234", Some(9)), "0.2.0 (commit abc1234, format level 9)");
         assert_eq!(describe("0.2.0+abc1234", None), "0.2.0 (commit abc1234)");
         assert_eq!(describe("0.2.0", Some(9)), "0.2.0 (format level 9)");

@@ -1,16 +1,16 @@
 //! The revision at which a cluster continues after a recovery, a restore or the loss of a mirror's source.
 //!
-//! The data at hand can't show which revisions clients have seen: writes are lost, and the cluster may have had other
-//! successors. So each successor starts at a revision that follows from the clock, and that rises faster than a cluster
-//! writes. Promotions use these constants in `apply`, so changing one needs a format level.
+//! The surviving data can't show which revisions clients have seen: writes may be lost, and the same data may have been
+//! restored before. So the new cluster starts at a revision computed from the clock, which rises faster than any
+//! cluster writes. Mirror promotions use these constants in `apply`, so changing one needs a new format level.
 
 use super::limits::JSON_INTEGER_MAX;
 use super::{Revision, WallTime};
 
-/// 2025-01-01. Revisions keep to 14 digits until 2056, which is all that Lua's clients print exactly.
+/// 2025-01-01. Clock-based revisions then have at most 14 digits until 2056, the most that Lua clients print exactly.
 const EPOCH_MS: u64 = 1_735_689_600_000;
 
-/// Above the average write rate of any cluster.
+/// How fast the clock-based revision rises: faster than the average write rate of any cluster.
 const REVISIONS_PER_MS: u64 = 100;
 
 /// The revision bump if the clock gives no higher revision, as etcd's manual advises: more than a week of 1,500 writes
@@ -18,14 +18,15 @@ const REVISIONS_PER_MS: u64 = 100;
 pub(crate) const UNSEEN_REVISIONS: u64 = 1_000_000_000;
 
 impl Revision {
-    /// No cluster reaches this revision before `now`, unless an operator or a wrong clock has moved it ahead.
+    /// The clock-based revision for `now`. No cluster reaches it earlier, unless an operator or a wrong clock has
+    /// bumped the cluster's revision.
     pub(crate) fn at_time(now: WallTime) -> Self {
         Self::new(now.get().saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS).min(JSON_INTEGER_MAX / 2))
     }
 
-    /// A revision above all that clients can have seen by `now`, if this is the highest that is known.
+    /// A revision above any that clients can have seen by `now`. `self` is the highest known revision.
     pub(crate) fn above_unseen(self, now: WallTime) -> Self {
-        // No margin is added to the clock: it would put this cluster ahead of its own successors.
+        // No margin is added to the clock-based revision, or a later restore could start below this cluster.
         let by_clock = Self::at_time(now);
         if by_clock > self { by_clock } else { Self::new(self.get().saturating_add(UNSEEN_REVISIONS)) }
     }

@@ -98,14 +98,14 @@ impl LeaseId {
         self.0.cast_signed()
     }
 
-    /// The id as the key of a lock has it: in hexadecimal, with a sign if it is negative, as etcd's clients write it.
+    /// The id as etcd's clients write it in a lock key: in hexadecimal, with a sign if it is negative.
     pub(crate) fn to_hex(self) -> String {
         let sign = if self.signed() < 0 { "-" } else { "" };
         format!("{sign}{:x}", self.signed().unsigned_abs())
     }
 
-    /// The lease that a claim to a lock or an election names: its key is `<name>/<lease in hexadecimal>`. Go's client
-    /// writes a negative id with a sign, and others write it as an unsigned number.
+    /// Parses the lease id from a claim: a lock or election key of the form `<name>/<lease in hexadecimal>`. etcd's Go
+    /// client writes a negative id with a sign, and other clients write it as an unsigned number.
     pub(crate) fn of_claim(key: &[u8]) -> Option<Self> {
         let text = str::from_utf8(&key[key.iter().rposition(|byte| *byte == b'/')? + 1..]).ok()?;
         let signed = |_| i64::from_str_radix(text, 16).map(Self::from_signed);
@@ -113,7 +113,7 @@ impl LeaseId {
         (id != Self::ZERO && (id.to_hex() == text || format!("{:x}", id.0) == text)).then_some(id)
     }
 
-    /// Whether `key` has the form of this lease's claim.
+    /// Whether `key` is a lock or election key that ends with this lease's id.
     pub(crate) fn is_claim(self, key: &[u8]) -> bool {
         Self::of_claim(key) == Some(self)
     }

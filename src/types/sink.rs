@@ -158,7 +158,7 @@ fn split_options(text: &str) -> (&str, &str) {
 }
 
 fn brokers(rest: &str, port: u16, is_encrypted: bool, is_name: fn(&str) -> bool) -> Result<Brokers, String> {
-    // The errors below quote parts of the URL.
+    // Reject credentials first, because the errors below quote parts of the URL.
     if redact_url(rest).split('/').next() != rest.split('/').next() {
         return Err("has credentials or a query in place of its servers".to_owned());
     }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_read_and_printed_as_it_was_written() {
+    fn every_kind_of_sink_url_round_trips() {
         for text in [
             "https://hooks.example/quorate?shop=1",
             "http://127.0.0.1:8080",
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_in_the_fragment_and_stay_visible() {
+    fn sink_options_are_parsed_from_the_url_fragment_and_are_not_redacted() {
         let plain: Sink = "kafka://a/t".parse().unwrap();
         assert!(!plain.has_options() && !plain.has_option(Sink::TOMBSTONES));
         let sink = [Sink::TOMBSTONES, Sink::STRICT_DATAREF, Sink::TOMBSTONES]

@@ -32,7 +32,7 @@ impl Quantity {
         }
     }
 
-    /// If a value can be understood in two ways: how it is read, and how to write it clearly.
+    /// A warning for an ambiguous value, which says how the value is parsed and how to write it unambiguously.
     pub(crate) fn ambiguity(self, text: &str) -> Option<String> {
         let number = text.trim_end_matches("/s").trim_end_matches(char::is_alphabetic).trim();
         match self {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_value_that_was_never_accepted_is_refused() {
+    fn an_ambiguous_m_unit_is_rejected_unless_earlier_releases_accepted_it() {
         assert!(parse_duration("1H30M").unwrap_err().to_string().contains("is in months"));
         assert!(parse_unambiguous_duration("5M").unwrap_err().to_string().starts_with("'5M' is in months"));
         assert!(parse_unambiguous_size("30m").unwrap_err().to_string().contains("looks like minutes"));

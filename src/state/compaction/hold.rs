@@ -15,7 +15,7 @@ pub(in crate::state) struct CompactionHold {
 }
 
 impl CompactionHold {
-    /// Also returns what compaction has already removed from each space.
+    /// Starts a hold. Also returns what compaction has already removed from each record space.
     pub(in crate::state) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
         let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
         let mut compaction = store.compaction.lock();

@@ -33,7 +33,7 @@ impl RemovedRecords {
         *self == Self::default()
     }
 
-    /// The progress row for an engine that is loaded from such a replica.
+    /// Encodes the compaction progress for an engine that is loaded from a snapshot without these records.
     pub(in crate::state) fn row(self) -> Bytes {
         RemovalProgress { removed: self, ..RemovalProgress::default() }.encode()
     }
@@ -81,7 +81,7 @@ impl SpaceCompaction {
     fn open(space: &RecordSpace, compacted_to: Revision) -> Result<Self, Error> {
         let row = space.engine.get(&StorageKey::Removed.encode())?;
         let mut progress = row.as_deref().map(RemovalProgress::decode).transpose()?.unwrap_or_default();
-        // A finished walk stops inside the compaction revision. It must not count as pending work after a restart.
+        // A finished compaction stops inside the compaction revision. That is not pending work after a restart.
         let next = progress.removed.next;
         if next.revision == compacted_to && !has_record_from(&*space.engine, next)? {
             progress.examined = compacted_to;
@@ -106,7 +106,7 @@ fn has_record_from(engine: &dyn Engine, first: RecordId) -> Result<bool, Error> 
     Ok(!engine.scan(Scan { start, end, order, limit: 1, bytes_max: RECORD_BYTES_MAX })?.is_empty())
 }
 
-/// For each space, the oldest revision that a copy may still need.
+/// For each record space, the oldest revision that one snapshot, scrub or watch may still read.
 #[derive(Debug, Default)]
 pub(super) struct CopyProgress(pub(super) [AtomicU64; 2]);
 
@@ -114,9 +114,9 @@ pub(super) struct CopyProgress(pub(super) [AtomicU64; 2]);
 pub(in crate::state) struct CompactionState {
     /// In the order of `Store::spaces`.
     pub(super) removals: [SpaceCompaction; 2],
-    /// Copies of the state that are in progress.
+    /// The progress of each snapshot, scrub or watch that holds compaction back.
     pub(super) copies: Vec<Arc<CopyProgress>>,
-    /// Ended epochs that readers may still hold.
+    /// Read epochs that a compaction has ended, but that readers may still hold.
     pub(super) ended: Vec<Weak<ReadEpoch>>,
     /// The pages on which something was removed since the last flush.
     pub(super) unflushed: BTreeSet<u64>,

@@ -52,7 +52,7 @@ impl RecordSpace {
     /// How many keys an interval holds at a revision. Blocks on the disk.
     pub(in crate::state) fn count(&self, interval: &Interval, at: Revision) -> Result<u64, Error> {
         let keys = self.count_from_nearest(interval, at)?;
-        // A count at a revision before the last checkpoint adds no buckets, so the next page would read all keys again.
+        // A count at a revision before the last checkpoint adds no buckets. Cache it for the listing's next page.
         if keys >= BUCKET_KEYS as u64 && !self.layers().has_all_after(at) {
             self.remember_count(interval, Bytes::copy_from_slice(&interval.start), at, keys);
         }
@@ -62,7 +62,7 @@ impl RecordSpace {
     fn count_from_nearest(&self, interval: &Interval, at: Revision) -> Result<u64, Error> {
         let nearest = self.paged_counts.lock().nearest(interval, at);
         let Some(ListCount { interval: known, keys, .. }) = nearest else { return self.count_by_index(interval, at) };
-        // The pages in between may have been served by other members.
+        // The cached count may start at another key, because other members may have served pages of this listing.
         let between = |start: &Bytes, end: &Bytes| {
             self.count_by_index(&Interval { start: start.clone(), end: Some(end.clone()) }, at)
         };

@@ -1,4 +1,4 @@
-//! The keys that were deleted last, for views from before those deletes.
+//! The most recently deleted keys, which views at earlier revisions must still find.
 //!
 //! A gap lists the keys that are live now. An older view also sees the keys that were deleted since. The list takes at
 //! most [`BYTES_MAX`] of memory. A view that is older than the oldest delete kept here reads the rows of a gap instead.
@@ -14,8 +14,8 @@ use crate::types::Revision;
 /// The most memory for one space, in bytes by estimate: about 200,000 keys of 20 bytes.
 const BYTES_MAX: usize = if cfg!(test) { 1_000 } else { 16 * 1024 * 1024 };
 
-/// A scan goes through this many deletes at once, and [`DELETES_PER_ROW`] more for each row that it has read in vain.
-/// So it never spends much more on the deletes than it would on the rows.
+/// A scan may examine this many recent deletes, plus [`DELETES_PER_ROW`] for each row that it could not skip. Skipping
+/// a gap thus never costs much more than reading its rows.
 const DELETES_MIN: usize = if cfg!(test) { 4 } else { 256 };
 const DELETES_PER_ROW: usize = 8;
 
@@ -27,9 +27,9 @@ const DELETES_PER_STEP: usize = if cfg!(test) { 8 } else { 4_096 };
 pub(super) struct RecentDeletes {
     deletes: VecDeque<(Revision, Bytes)>,
     bytes: usize,
-    /// How many were dropped from the front.
+    /// How many of the oldest deletes were evicted.
     dropped: usize,
-    /// Every delete after this revision is here.
+    /// The list has every delete after this revision.
     complete_after: Revision,
 }
 
@@ -59,12 +59,12 @@ impl RecentDeletes {
     }
 }
 
-/// The keys of one scan that were deleted after its revision, as far as it has needed them.
+/// The keys in a scan's range that were deleted after the scan's revision. Collected on demand.
 #[derive(Debug)]
 pub(in crate::state) struct DeletedSince {
     revision: Revision,
-    /// How many deletes, dropped ones included, the scan has gone through. A revision would not do: the writer adds the
-    /// deletes of a large transaction in several steps.
+    /// How many deletes the scan has examined, including evicted ones. A revision can't serve as this cursor, because
+    /// the writer adds the deletes of a large transaction in several steps.
     seen: usize,
     keys: BTreeSet<Bytes>,
 }

@@ -11,7 +11,7 @@ use crate::state::space::RecordSpace;
 use crate::storage::Order;
 use crate::types::Revision;
 
-/// A longer run is reported in parts: the writer waits while a gap is added.
+/// A run of more deleted keys is added to the gap index in parts, because adding a gap blocks the writer.
 const PART_KEYS: usize = if cfg!(test) { 5 } else { 4_096 };
 
 /// The run of deleted keys that a scan is in.
@@ -67,7 +67,7 @@ impl<'a> DeletedRun<'a> {
         self.starts_at_gap || self.keys >= DELETED_MIN
     }
 
-    /// Ends the run, and reports it if there is an edge for its end.
+    /// Ends the run of deleted keys. If `edge` is given, adds the run up to there to the gap index.
     fn finish(&mut self, edge: Option<&Bytes>) {
         if let (Some(first), Some(second)) = (self.start.take(), edge) {
             let (start, end) = if self.order == Order::Ascending { (&first, second) } else { (second, &first) };

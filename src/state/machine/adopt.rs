@@ -40,7 +40,7 @@ impl StateMachine {
         Ok(records)
     }
 
-    /// Adds a lease without an owner, and attaches the keys whose records name it.
+    /// Adds a lease without an owner, and attaches `keys`, whose records already have the lease's id.
     pub(crate) fn adopt_lease(&mut self, id: LeaseId, ttl_ms: u64, keys: &[Key]) -> Result<(), Error> {
         let mut changes = InternalChanges::default();
         changes.set(InternalKey::Lease(id), Some(Lease { ttl_ms, ..Lease::default() }.encode()));

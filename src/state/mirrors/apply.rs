@@ -241,7 +241,7 @@ pub(in crate::state) fn record_fault(store: &Store, applied: &mut Applied) -> Re
     changes.put(FaultKey, &revision);
     for (name, feed) in &mut registry.by_name {
         if feed.is_feed() && feed.progress.source.is_some() {
-            // No cluster has this id, so the feed reports a gap, and then records the real id again.
+            // No cluster has id zero. The mismatch makes the feed report a gap, and then record the real id again.
             feed.progress.source = Some(ClusterId::ZERO);
             changes.put(InternalKey::Mirror(name), feed);
         }

@@ -34,16 +34,16 @@ const META: u8 = 21;
 const KEYS_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_000 };
 const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 
-/// A promotion leaves at least half of all revisions unused, whatever the source reports.
+/// The highest revision that a promotion skips to, so that a faulty source can't exhaust the revisions.
 pub(super) const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
 
-/// The TTL of a key whose source does not reveal it. At level 9 it is also the longest TTL.
+/// The TTL for a lease whose TTL the source does not report. At level 9, longer TTLs are also cut to this.
 const UNKNOWN_TTL_MS: u64 = 90 * 24 * 60 * 60 * 1_000;
 
 /// The TTL of a lock claim whose TTL is unknown. A live holder keeps the lease alive.
 const CLAIM_TTL_MS: u64 = 60_000;
 
-/// How many ids are tried for a lease whose own id is taken.
+/// How many lease ids are tried if an unrelated local lease has the source lease's id.
 const ID_ATTEMPTS: usize = 64;
 
 /// The key of the record that all mirrors share.
@@ -77,7 +77,7 @@ pub(super) fn record(name: &str, key: Key, lease: Option<SourceLease>, changes: 
     }
 }
 
-/// Deletes the record of a key that is overwritten, if there is one.
+/// Deletes the recorded source lease of a key that is overwritten, if there is one.
 pub(super) fn forget(
     store: &Store,
     applied: &Applied,
@@ -126,7 +126,7 @@ pub(super) enum Promotion {
     SourceLost,
 }
 
-/// Attaches the next leases of a mirror, and removes the mirror if none are left.
+/// Attaches the next batch of mirrored keys to their leases. Removes the mirror after the last batch.
 pub(super) fn promote(
     store: &Store,
     applied: &mut Applied,
@@ -135,7 +135,7 @@ pub(super) fn promote(
     at: WallTime,
 ) -> Result<(), TxnAbort> {
     let mirror = applied.mirrors.known(name).map_err(Rejection::from)?.clone();
-    // A copy, so that a rejection leaves the floor unchanged.
+    // Work on a copy, so that a rejection leaves the revision floor unchanged.
     let mut next = applied.clone();
     if !mirror.is_feed() && mirror.progress.source.is_some() {
         let copied = mirror.progress.revision;
@@ -150,8 +150,8 @@ pub(super) fn promote(
     }
     let (mut effects, is_last) = attach_leases(store, &next, name)?;
     if is_last || promotion == Promotion::SourceLost {
-        // Paused, so that no step overwrites a key that has its lease back. If it is resumed instead, a comparison
-        // undoes this.
+        // Pause a partly promoted mirror, so that replication can't overwrite keys that already have their leases. If
+        // the mirror is resumed, a full comparison undoes the partial promotion.
         let progress =
             super::MirrorProgress { comparing: Some(ComparisonProgress::default()), ..mirror.progress.clone() };
         let rest = (!is_last).then_some(Mirror { is_paused: true, is_switching: false, progress, ..mirror });
@@ -170,7 +170,7 @@ pub(super) fn promote(
     Ok(())
 }
 
-/// Computes the puts that give the next keys their leases, and whether these are the last. Changes nothing.
+/// Computes the puts that attach the next batch of keys to leases, and whether it is the last batch. Changes nothing.
 fn attach_leases(store: &Store, applied: &Applied, name: &str) -> Result<(TxnEffects, bool), TxnAbort> {
     let records = internal::page(&store.internal, &lease_prefix(name), None, applied.internal.turn, KEYS_AT_ONCE + 1)?;
     let mut context = TxnContext::new(store, applied);
@@ -220,8 +220,8 @@ fn attach(
     Ok(())
 }
 
-/// Grants or restarts the lease for a key. It keeps its id, so that its holder can keep it alive here, unless an
-/// unrelated lease has that id.
+/// Grants or renews the local lease for a mirrored key. The source's lease id is kept, so that the holder's keep-alives
+/// work on this cluster, unless an unrelated lease has that id.
 fn local_lease(
     context: &mut TxnContext<'_>,
     applied: &Applied,
@@ -246,11 +246,11 @@ fn local_lease(
             context.leases.grant(id, ttl_ms, None)?;
             return Ok(Some(id));
         };
-        // Granted for an earlier key, or left from when this cluster was the source.
+        // The local lease may be the same lease: granted for an earlier key, or when this cluster was the source.
         let has_same_ttl = local.ttl_ms == ttl_ms || (is_claim && !local.is_ending());
         if has_same_ttl && local.key.is_none() && local.owner.as_ref().is_none_or(may_delete) {
-            // A claim names its lease, so it must share an unrelated one. It must not expire earlier than its holder
-            // expects.
+            // A lock claim's key contains its lease id, so the id can't be remapped. Reuse the local lease with that
+            // id, with the longer TTL.
             if source.ttl_ms != 0 {
                 local.ttl_ms = local.ttl_ms.max(ttl_ms);
             }

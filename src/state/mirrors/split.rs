@@ -4,8 +4,8 @@ use super::{MirrorChange, MirrorProgress};
 use crate::state::command::{Command, Operation};
 
 impl Command {
-    /// One command for each step, if this is a mirror's command with several. Applied in order up to the first
-    /// rejection, they give the same state as this one.
+    /// Splits a mirror command with several steps into one command per step. Applied in order up to the first
+    /// rejection, those commands give the same state as the original.
     pub(crate) fn split_mirror_steps(&self) -> Option<Vec<Self>> {
         let Operation::Mirror(change) = &self.operation else { return None };
         let (MirrorChange::Take { name, was, .. } | MirrorChange::TakeLeased { name, was, .. }) = change else {

@@ -35,7 +35,8 @@ impl ResponseLookup<'_> {
         stored(self.space, name, self.internal_revision)
     }
 
-    /// The responses, with their names, that this request would have had before authentication was enabled or disabled.
+    /// The responses, with their names, stored under this idempotency key before authentication was enabled or
+    /// disabled.
     fn across_auth_change(&self, name: &str) -> Result<Vec<(String, StoredResponse)>, Error> {
         if let Some(user) = self.principal.user() {
             let Some(key) = name.strip_suffix(user).and_then(|rest| rest.strip_suffix('\n')) else {
@@ -43,7 +44,7 @@ impl ResponseLookup<'_> {
             };
             return Ok(self.exact(key)?.map(|response| (key.to_owned(), response)).into_iter().collect());
         }
-        // Without authentication the client may read everything. A cluster without users is spared the scan.
+        // While authentication is disabled, any user's response may be returned. Skip the scan if there are no users.
         let has_users = self.users.users().next().is_some();
         if self.users.auth_enabled()
             || !has_users
@@ -55,7 +56,7 @@ impl ResponseLookup<'_> {
         let prefix = InternalKey::Answer(&format!("{name}\n")).encode();
         let mut found = Vec::new();
         for (key, value) in internal::page(self.space, &prefix, None, self.internal_revision, SAME_KEY_RESPONSES_MAX)? {
-            // Further parts of a request have a number after the idempotency key.
+            // Skip the later parts of a multi-part request, whose names also contain a part number.
             let user = String::from_utf8_lossy(&key[prefix.len()..]);
             if !user.contains('\n') {
                 found.push((format!("{name}\n{user}"), internal::decode(&value)?));
@@ -75,7 +76,7 @@ impl ResponseLookup<'_> {
 
     /// Checks that the caller may read every record in a response, and may read or write every key that it names.
     fn check_readable(&self, responses: &[OpReply]) -> Result<(), Denial> {
-        // The refusal must not name the key either.
+        // The denial must not reveal the key.
         let check = |permissions: &[Permission], key: &[u8]| {
             self.users.check_any(self.principal, permissions, KeySpan::one(key)).map_err(|denial| match denial {
                 Denial::NotAllowed { user, right, .. } => {
@@ -97,7 +98,7 @@ impl ResponseLookup<'_> {
 
     /// Whether a response may be shown to a caller who knows only its idempotency key and is not its recorded author.
     fn may_adopt(&self, reply: &TxnReply) -> bool {
-        // Counts and comparisons do not say which keys they are about.
+        // Counts and comparison results name no keys, so they can't be authorized per key.
         let names_its_keys =
             !reply.responses.is_empty() && reply.responses.iter().all(|op| matches!(op, OpReply::Put { .. }));
         self.users.check(self.principal, Permission::Read, KeySpan::ALL).is_ok()
@@ -141,7 +142,7 @@ impl StateView {
         ResponseLookup { space: &self.store.internal, internal_revision: self.internal_revision, users, principal }
     }
 
-    /// The name under which a response is stored that `apply` at [`Level::CHECKED_APPLY`] would find for this request.
+    /// The name of the stored response that `apply` would find for this request at [`Level::CHECKED_APPLY`].
     pub(crate) fn stored_name(
         &self,
         users: &Users,
@@ -168,7 +169,7 @@ impl StateView {
             let readable = lookup.check_readable(&response.reply.responses);
             return Ok(readable.map(|()| Some((response.at, response.reply))));
         }
-        // If several users chose the same key, nothing says which request is meant.
+        // If several users chose the same idempotency key, the lookup is ambiguous.
         let mut earlier = lookup.across_auth_change(name)?;
         let only = earlier.pop().filter(|(_, response)| earlier.is_empty() && lookup.may_adopt(&response.reply));
         Ok(Ok(only.map(|(_, response)| (response.at, response.reply))))

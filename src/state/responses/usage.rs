@@ -14,7 +14,7 @@ use crate::state::view::StateView;
 use crate::storage::Error;
 use crate::types::WallTime;
 
-/// A user may hold this many times the free capacity. The rest must also absorb the user's writes in flight.
+/// A user's stored responses may take this multiple of the free capacity. The free part must absorb writes in flight.
 const HELD_PER_FREE: u64 = 4;
 
 /// The index is read in pages of this many entries.

@@ -32,7 +32,7 @@ use crate::types::Revision;
 /// The bytes reserved in the header for the membership and all short fields. That is ample for one member.
 const MEMBERSHIP_RESERVED_BYTES: usize = 64 * 1024;
 
-/// The bytes reserved for preamble, header and padding. The most backup targets and quotas fit.
+/// The bytes reserved for preamble, header and padding: enough for the maximum of backup targets and quotas.
 const HEADER_RESERVED_BYTES: usize =
     PREAMBLE_BYTES + BLOCK_HEAD_BYTES + MEMBERSHIP_RESERVED_BYTES + TARGETS_BYTES_MAX + QUOTAS_BYTES_MAX;
 
@@ -46,7 +46,7 @@ pub struct Draft {
     temporary: Option<PathBuf>,
     out: BufWriter<SyncingFile>,
     at: u64,
-    /// The heads of all blocks so far. Their checksum starts with the header, which is written last.
+    /// The heads of all blocks so far. Kept until the end, because the footer's checksum covers the file header first.
     heads: Vec<[u8; BLOCK_HEAD_BYTES]>,
     compressor: Compressor<'static>,
     /// A reusable buffer for the compressed block.
@@ -59,7 +59,7 @@ pub struct Draft {
     copied: Box<CopiedBlocks>,
 }
 
-/// The blocks copied from another file. Their records were verified then, so reading back only compares bytes.
+/// The blocks copied from another file. Their records were verified during the copy, so the read-back only hashes them.
 struct CopiedBlocks {
     blocks: usize,
     digest: Xxh3,
@@ -72,7 +72,7 @@ impl Draft {
     /// # Errors
     /// The file can't be created.
     pub fn create(temporary: &Path) -> io::Result<Self> {
-        // Fsynced only at the end, because a cluster is waiting for it and the disk keeps up by itself.
+        // No periodic fsyncs: a cluster is waiting for this file, and background writeback keeps up.
         let mut file = SyncingFile::new(DataFile::create(temporary)?, None);
         file.write_all(&vec![0; HEADER_RESERVED_BYTES])?;
         Ok(Self {

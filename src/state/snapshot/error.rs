@@ -33,7 +33,7 @@ pub enum SnapshotError {
     Newer {
         /// The version that was found.
         found: u8,
-        /// The newest that can be read.
+        /// The newest version that this program can read.
         newest: u8,
     },
     /// The file has an unknown section that must not be skipped.

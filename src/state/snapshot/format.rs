@@ -23,7 +23,7 @@ use crate::types::{Key, LeaseId, Revision};
 /// can thus read every file whose contents they support.
 pub const FORMAT_VERSION: u8 = 5;
 
-/// The version of a file without backup targets, with them, and with the format level.
+/// The snapshot format versions: without backup targets, with backup targets, and with the format level.
 pub(super) const FORMAT_PLAIN: u8 = 2;
 pub(super) const FORMAT_TARGETS: u8 = 3;
 pub(super) const FORMAT_LEVELS: u8 = 4;

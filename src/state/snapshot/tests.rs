@@ -232,7 +232,7 @@ fn records_that_do_not_match_the_header_are_rejected() {
 }
 
 #[test]
-fn a_revision_whose_record_was_compacted_away_is_fine() {
+fn a_snapshot_may_lack_a_record_of_its_newest_revision_after_compaction() {
     let records = [put("a", 1, "v")];
     let meta = SnapshotMeta { revision: Revision::new(9), compacted: Revision::new(9), ..meta_of(&records) };
     let bytes = encode(Vec::new(), &meta, 0, infallible(&records)).unwrap().1;
@@ -261,7 +261,7 @@ fn the_bytes_of_version_two_stay_readable() {
 }
 
 #[test]
-fn a_snapshot_of_version_one_by_keys_stays_readable() {
+fn a_version_one_snapshot_with_records_in_key_order_stays_readable() {
     let (mut records, _) = fixture();
     records.sort_by(|a, b| (&a.key, a.revision).cmp(&(&b.key, b.revision)));
     assert_eq!(read_all(FIXTURE_V1).unwrap(), records);
@@ -465,7 +465,7 @@ fn a_block_that_decompresses_to_another_length_is_refused() {
 }
 
 #[test]
-fn a_count_that_a_block_cannot_hold_is_refused() {
+fn a_block_with_a_wrong_record_count_is_corrupt() {
     let records = some_records();
     for (items, plain) in [(0, body(&records)), (5, body(&records)), (7, body(&records)), (u32::MAX, body(&records))] {
         let bytes = assembled(&records, |encoder| encoder.block(SECTION_RECORDS, 0, items, &plain).unwrap());

@@ -34,7 +34,7 @@ pub(super) struct RecordTotals {
     pub(super) records: u64,
     hash: u128,
     pub(super) last: Option<LastRecord>,
-    /// Live keys before that of `last`.
+    /// The number of live keys that sort before the key of `last`.
     keys_before: u64,
     greatest: Revision,
     internal: InternalTotals,

@@ -33,7 +33,7 @@ const SYNC_EVERY_BYTES: u64 = 4 * 1024 * 1024;
 /// The fastest zstd level that still compresses well.
 const ZSTD_LEVEL: i32 = 1;
 
-/// A block is compressed only if that saves its size divided by this, because decompression slows every read.
+/// A block is compressed only if that saves at least 1/`SAVING_DIVISOR` of its size: decompression slows every read.
 const SAVING_DIVISOR: usize = 16;
 
 /// Writes a snapshot file. It is written to `<path>.tmp`, fsynced, read back and verified. It is then renamed to
@@ -80,7 +80,7 @@ fn write_temporary<E>(
     })?;
     let file = out.into_inner().map_err(|error| failed("write", temporary, error.into_error()))?.file;
     file.sync_all().map_err(|source| failed("sync", temporary, source))?;
-    // Checksums cover each byte, and the state hash each record; the SHA-256 would take longer than all of that.
+    // Skip the slow SHA-256: checksums already cover each byte, and the state hash each record.
     let found = SnapshotReader::open(temporary).and_then(|reader| reader.without_sha256().finish());
     if (SnapshotSummary { sha256: written.sha256, ..found.map_err(WriteError::ReadBack)? }) != written {
         return Err(WriteError::ReadBackDiffers);
@@ -258,9 +258,8 @@ pub(super) fn compressor() -> io::Result<Compressor<'static>> {
     Compressor::new(ZSTD_LEVEL)
 }
 
-/// The stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed where that is worth it, and its flags.
-/// `packed` is Returns the flags and the stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed if that
-/// saves enough. `packed` is the buffer for the compressed data.
+/// Returns the flags and the stored form of a block of at most [`BLOCK_BYTES_MAX`], compressed if that saves enough.
+/// `packed` is the buffer for the compressed data.
 pub(super) fn pack<'a>(
     compressor: &mut Compressor<'static>,
     plain: &'a [u8],

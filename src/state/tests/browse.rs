@@ -76,7 +76,7 @@ impl Model {
         self.write(self.at(self.revision).into_keys().filter(is_selected).map(|key| (key, None)).collect());
     }
 
-    /// The command of a step, which is applied to the model.
+    /// Applies a step to the model, and returns the equivalent command, if any.
     fn command(&mut self, step: &Step) -> Option<Command> {
         let command = match step {
             Step::Put(name, len) => {
@@ -157,7 +157,7 @@ fn check_listings(view: &StateView, model: &Model, prefix: &[u8], limit: usize) 
     assert!(plain.iter().map(|record| record.key.as_bytes()).eq(keys.keys()));
 }
 
-/// All pages of a history, and what precedes the last.
+/// Reads all pages of a key's history. Also returns what the last page reports about older versions.
 fn history(harness: &Harness, name: &[u8], at: u64, read: HistoryRead) -> (Vec<KeyVersion>, OlderVersions) {
     let (mut older, mut versions) = (OlderVersions::Kept(Revision::new(at)), Vec::new());
     while let OlderVersions::Kept(revision) = older {
@@ -256,7 +256,7 @@ fn listing_by_delimiter_reads_few_rows_per_entry_despite_nested_or_deleted_keys(
         let mut harness = at_level(Level::NEWEST);
         let all = ["a/", "b", "c/", "d/", "e/x/"].into_iter().flat_map(|folder| names(folder, 400));
         harness.enter(Entry::Commands(all.map(|name| put(name, "v")).collect()));
-        // All of one subtree, all but one of the keys of this level, and all but one of another subtree.
+        // Delete all keys under `c/`, and all but one key each of `b` and `d/`.
         let deleted = names("c/", 400).chain(names("b", 399)).chain(names("d/", 399));
         harness.enter(Entry::Commands(deleted.map(delete).collect()));
         if is_checkpointed {

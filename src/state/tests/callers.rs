@@ -409,7 +409,7 @@ fn the_lock_permission_allows_only_a_create_if_absent_of_one_lock_key_with_a_sho
     });
 }
 
-/// The ways to read one key, with the guard of a claim last.
+/// Every way to read one key. The last is the create revision comparison that guards a lock claim.
 fn reads_of(name: &str) -> [Operation; 6] {
     let get = TxnOp::Get { selector: Selector::Key(key(name)), limit: 1, keys_only: false };
     let nested = TxnOp::Txn(Box::new(Txn { failure: vec![get.clone()], ..Txn::default() }));
@@ -428,7 +428,7 @@ fn reads_of(name: &str) -> [Operation; 6] {
 }
 
 #[test]
-fn without_the_read_permission_only_the_callers_own_claim_is_readable() {
+fn without_the_read_permission_only_the_callers_own_lock_key_is_readable() {
     at_each_level(|mut cluster| {
         for op in [grant(1), leased("svc/db/1", 1)] {
             cluster.write(&Principal::Anonymous, op).unwrap();
@@ -461,7 +461,7 @@ fn without_the_read_permission_only_the_callers_own_claim_is_readable() {
 }
 
 #[test]
-fn an_entry_that_reads_the_claim_of_another_user_keeps_its_outcome_below_level_10() {
+fn below_level_10_apply_still_allows_reading_the_lock_key_of_another_user() {
     let mut cluster = Cluster::new(Level::CHECKED_APPLY);
     let (root, ada) = (cluster.enable(), cluster.user("ada", &["write:svc/"]));
     for op in [grant(2), leased("svc/db/2", 2)] {
@@ -614,7 +614,7 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
 }
 
 #[test]
-fn the_lock_permission_covers_a_claim_with_a_signed_id_from_level_10() {
+fn the_lock_permission_covers_a_lock_key_with_a_negative_lease_id_from_level_10() {
     at_each_level(|mut cluster| {
         cluster.enable();
         let (ada, bob) = (cluster.user("ada", &["lock:svc/"]), cluster.user("bob", &["lock:svc/"]));

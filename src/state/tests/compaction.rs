@@ -79,7 +79,7 @@ fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
         harness.done(compact(9));
         harness.checkpoint().unwrap();
         for _ in 0..steps_before_next {
-            // The first step after a restart only looks for kept deletes again.
+            // Two steps, because the first after a restart only rescans the tombstones that were kept for watches.
             for _ in 0..2 {
                 harness.machine.checkpointer().compact().unwrap();
             }
@@ -100,7 +100,7 @@ fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
 }
 
 #[test]
-fn a_revision_that_lost_deletes_at_a_lower_level_is_not_offered_to_watches() {
+fn a_watch_cannot_start_at_a_compaction_revision_whose_tombstones_were_removed_below_level_9() {
     let mut outcomes = Vec::new();
     for steps_before_raise in 0..16 {
         let mut harness = eight_deletes(Level::LINKED_VALUES);
@@ -138,7 +138,7 @@ fn nothing_is_removed_while_a_reader_or_a_copy_may_need_it() {
 }
 
 #[test]
-fn compaction_removes_only_records_that_a_copy_has_already_read() {
+fn compaction_removes_only_records_that_a_snapshot_in_progress_has_already_read() {
     for read_count in 0..=9 {
         let mut harness = history();
         harness.done(compact(9));

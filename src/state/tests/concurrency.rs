@@ -20,7 +20,7 @@ fn name(of: u64) -> String {
     format!("key{of:02}")
 }
 
-/// Revision `r` writes keys `r` and `2r`, modulo their number.
+/// Revision `r` writes keys `r` and `2r`, modulo `KEYS`.
 fn written_by(revision: u64) -> [u64; 2] {
     [revision % KEYS, (2 * revision) % KEYS]
 }
@@ -121,12 +121,12 @@ fn readers_stay_exact(engine: Arc<dyn Engine>, revisions: u64) {
 }
 
 #[test]
-fn readers_stay_exact_over_memory_while_a_writer_and_a_checkpointer_run() {
+fn reads_from_the_memory_engine_stay_correct_during_writes_and_checkpoints() {
     readers_stay_exact(Arc::new(MemoryEngine::new()), 3_000);
 }
 
 #[test]
-fn readers_stay_exact_over_sled_while_a_writer_and_a_checkpointer_run() {
+fn reads_from_sled_stay_correct_during_writes_and_checkpoints() {
     let directory = tempfile::tempdir().unwrap();
     let engine = SledEngine::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
     readers_stay_exact(Arc::new(engine), 1_500);
@@ -256,7 +256,7 @@ fn a_slow_reader_never_puts_an_outdated_record_into_the_cache() {
 }
 
 #[test]
-fn a_reader_whose_long_value_is_moved_before_it_is_read_finds_it() {
+fn a_read_finds_a_long_value_that_garbage_collection_moves_concurrently() {
     let pausing = PausingEngine::new();
     let open = || StateMachine::open(Arc::clone(&pausing) as Arc<dyn Engine>, StateConfig::default()).unwrap();
     let value = |round: u8| Bytes::from(vec![round; 150]);

@@ -15,7 +15,7 @@ const DELETED: u64 = 400;
 /// The most rows that a range with a few live keys may read.
 const FEW_ROWS: u64 = 30;
 
-/// Spread over the prefix, as the lease ids in the keys of a lock are.
+/// A key name. Consecutive numbers are scattered over the prefix, like the lease ids in lock keys.
 fn name(number: u64) -> String {
     format!("q/{:04}", number * 7_919 % 10_000)
 }
@@ -38,7 +38,7 @@ fn delete_all(harness: &mut Harness, numbers: Range<u64>) {
     harness.enter(Entry::Commands(numbers.map(|number| delete(name(number))).collect()));
 }
 
-/// All keys but the first are deleted, in the engine.
+/// A checkpointed state in which all keys but the first are deleted.
 fn emptied(level: Level) -> Harness {
     let mut harness = at_level(level);
     put_all(&mut harness, 0..DELETED + 1);
@@ -66,7 +66,7 @@ fn assert_cheap((live, rows): (usize, u64), expected: usize) {
 }
 
 #[test]
-fn deleted_keys_are_read_once_wherever_they_are_and_at_every_level() {
+fn only_the_first_scan_reads_tombstones_in_the_overlay_or_the_engine_at_every_format_level() {
     for level in [Level::FIRST, Level::LINKED_VALUES, Level::NEWEST] {
         for (checkpoints, first) in [(0, Order::Ascending), (1, Order::Descending), (2, Order::Ascending)] {
             let mut harness = at_level(level);
@@ -142,7 +142,7 @@ fn an_old_view_still_skips_earlier_tombstones_after_newer_deletes_and_a_checkpoi
     harness.sweep();
     assert_cheap(scan_newest(&harness), 1);
     assert_cheap(scan(&harness, &view, Order::Ascending), 4);
-    // Once the deletes since its revision are too many to keep, the view reads the rows again.
+    // Once the list of recent deletes has overflowed, the old view must read the tombstones again.
     put_all(&mut harness, 2_000..2_100);
     delete_all(&mut harness, 2_000..2_100);
     assert_eq!(scan(&harness, &view, Order::Ascending).0, 4);
@@ -241,7 +241,7 @@ fn a_backlog_of_lease_changes_is_detected_without_reading_them() {
 }
 
 #[test]
-fn past_ranges_are_checked_without_the_gap_index_of_the_proposing_node() {
+fn the_cost_check_of_historical_ranges_counts_tombstones_that_the_proposing_node_could_skip() {
     let mut harness = emptied(Level::EXTENDED_TXNS);
     let reader = harness.machine.reader();
     let revision = reader.applied().revision;

@@ -42,7 +42,7 @@ fn an_extended_transaction_is_rejected_below_its_level_and_changes_nothing() {
 }
 
 #[test]
-fn keeping_the_value_of_an_absent_key_is_rejected() {
+fn an_ignore_value_put_of_an_absent_key_is_rejected() {
     let mut harness = at_extended_level();
     let refused = run_txn(&mut harness, vec![put_op("b", "1"), keep("a")]);
     assert_eq!(refused, Err(Rejection::NothingToKeep { key: key("a") }));
@@ -54,7 +54,7 @@ fn keeping_the_value_of_an_absent_key_is_rejected() {
 }
 
 #[test]
-fn a_put_that_keeps_its_lease_changes_the_value_alone() {
+fn an_ignore_lease_put_changes_only_the_value() {
     let mut harness = at_extended_level();
     let lease = LeaseId::new(7);
     let put = TxnOp::Put { key: key("a"), value: "1".into(), lease };

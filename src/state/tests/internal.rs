@@ -121,7 +121,7 @@ fn user_and_internal_records_round_trip_through_a_snapshot() {
 }
 
 #[test]
-fn a_draft_that_extends_an_older_snapshot_has_the_current_internal_records() {
+fn an_incrementally_built_snapshot_has_the_current_internal_records() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (folder.path().join("old"), folder.path().join("new"));
     let mut harness = source();

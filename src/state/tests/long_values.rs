@@ -82,7 +82,7 @@ fn newest(machine: &StateMachine) -> (Applied, Page) {
 }
 
 #[test]
-fn a_crash_at_any_step_of_writing_removing_and_moving_loses_no_value_and_no_count() {
+fn value_files_and_their_usage_counts_survive_a_crash_at_any_step_of_checkpoint_or_compaction() {
     let entries = entries();
     let expected = {
         let mut uninterrupted = Harness::new();
@@ -181,7 +181,7 @@ fn a_file_that_is_mostly_garbage_is_removed_after_its_live_values_are_moved() {
 }
 
 #[test]
-fn values_in_parts_from_a_lower_level_are_read_and_compacted_alongside_value_files() {
+fn values_split_into_rows_at_a_lower_format_level_are_read_and_compacted_alongside_value_files() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::COMPACTION)));
     harness.done(put("k", long("k", 0)));
@@ -229,7 +229,7 @@ fn a_missing_value_file_is_corruption_on_open_and_on_read() {
 }
 
 #[test]
-fn no_value_is_moved_unless_all_live_values_of_its_file_fit() {
+fn a_value_file_is_garbage_collected_only_if_all_its_live_values_fit_the_disk_budget() {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::VALUE_FILES)));
     for name in ["a", "b"].into_iter().chain(["c"; 9]) {

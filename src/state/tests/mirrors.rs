@@ -278,7 +278,7 @@ fn a_snapshot_of_a_state_with_mirrors_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn a_quota_stops_a_command_at_the_exceeding_step_and_rejects_the_next_command() {
+fn a_mirror_command_stops_at_the_step_that_exceeds_a_quota_and_the_next_command_is_rejected() {
     let mut harness = mirrored();
     let set = QuotaChange::Set { prefix: "m/".into(), limit_bytes: 12, force: false };
     harness.done(operation(Operation::Quota(set)));

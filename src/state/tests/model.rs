@@ -112,7 +112,7 @@ impl Model {
 
     fn is_kept(&self, record: &VersionedRecord, for_watches: bool) -> bool {
         record.revision > self.compacted
-            // A watch can start there.
+            // A watch can start at the compaction revision.
             || (record.revision == self.compacted && for_watches)
             || (matches!(record.change, Change::Put { .. })
                 && self.states[self.compacted.get() as usize]
@@ -181,7 +181,7 @@ enum Step {
     },
 }
 
-/// Few keys, so that operations collide. They have the bytes that an encoding might get wrong.
+/// Few keys, so that operations collide. They contain bytes that a key encoding might mishandle.
 pub(super) fn keys() -> impl Strategy<Value = Bytes> {
     prop::sample::select(
         [&b"a"[..], b"a\0", b"a\0\0", b"a\0\xFF", b"a\xFF", b"ab", b"b", b"\0", b"\xFF", b"\xFF\xFF", b"c", b"d"]
@@ -592,7 +592,7 @@ fn check_pages(view: &StateView, state: &Map, mut range: KeyRange, limit: u32) -
 
 proptest! {
     #[test]
-    fn counts_stay_exact_in_old_and_new_views_while_keys_come_and_go(
+    fn range_counts_stay_correct_in_old_and_new_views_during_puts_and_deletes(
         script in prop::collection::vec(
             (prop_oneof![5 => churn(), 1 => rewrites()], churned_ranges(), 1..6u32, any::<prop::sample::Index>()),
             1..50,
@@ -607,7 +607,7 @@ proptest! {
             }
             run(&mut harness, &mut model, step)?;
             views.push(harness.machine.reader().view());
-            // An older view first: a bucket that it adds must be right for the newest state too.
+            // Count on an older view first: the count buckets that it adds must be correct for the newest state too.
             for view in [which.get(&views[views.len().saturating_sub(6)..]), &views[views.len() - 1]] {
                 let state = &model.states[view.revision().get() as usize];
                 let expected = select(state, &Selector::Range(range.clone())).len() as u64;
@@ -629,7 +629,7 @@ proptest! {
             match (harness.machine.reader().view().query_txn(&txn, &mut |_| true), harness.run(command(txn))) {
                 (Ok(read), Ok(Reply::Txn(reply))) => prop_assert_eq!(read, (reply.succeeded, reply.responses)),
                 (Err(QueryError::Revision(ViewError::Future { .. })), Err(Rejection::NotWritten { .. })) => {}
-                // Only the log limits the keys.
+                // The limit on scanned keys applies only to transactions that go through the log.
                 (_, Err(Rejection::TooManyKeys { .. })) => {}
                 different => prop_assert!(false, "{:?}", different),
             }
@@ -667,7 +667,7 @@ proptest! {
     }
 
     #[test]
-    fn ranges_over_many_deleted_keys_read_like_a_map_in_old_and_new_views(
+    fn ranges_over_many_deleted_keys_match_the_model_in_old_and_new_views(
         script in prop::collection::vec((churn(), reads(), any::<prop::sample::Index>()), 1..40),
     ) {
         let (mut harness, mut model) = (Harness::new(), Model::new());
@@ -679,7 +679,7 @@ proptest! {
             }
             run(&mut harness, &mut model, step)?;
             views.push(harness.machine.reader().view());
-            // One view a step, mostly a recent one: which view finds a gap matters.
+            // Read one view per step, usually a recent one, because a gap depends on the view that finds it first.
             let recent = &views[views.len().saturating_sub(4)..];
             let view = if read.keys_only && read.order == Order::Ascending { which.get(&views) } else { which.get(recent) };
             prop_assert_eq!(view.range(&read).unwrap(), page(&model.states[view.revision().get() as usize], &read));

@@ -9,7 +9,7 @@ use crate::types::{KeyRange, Revision, Selector, WallTime};
 
 const DELETED: u64 = 400;
 
-/// `q/` had three keys at the returned revision. Many others came and went since, and one is left.
+/// A state in which `q/` had three keys at the returned revision. Many keys were put and deleted since; one remains.
 fn churned() -> (Harness, Revision) {
     let mut harness = Harness::new();
     harness.done(operation(Operation::Raise(Level::NEWEST)));
@@ -171,7 +171,7 @@ fn the_disk_space_check_of_a_checkpoint_counts_each_ignore_value_put_and_can_def
 }
 
 #[test]
-fn a_checkpoint_counts_the_records_in_a_stored_response() {
+fn the_disk_space_check_of_a_checkpoint_counts_the_records_in_a_stored_response() {
     let (mut harness, past) = churned();
     let checkpointer = harness.machine.checkpointer();
     let txn = Txn { success: vec![put_op("k", "v"), read(query(past, 9))], ..Txn::default() };

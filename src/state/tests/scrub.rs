@@ -96,7 +96,7 @@ fn a_scrub_passes_while_writes_checkpoints_and_compaction_go_on() {
 }
 
 #[test]
-fn a_changed_record_fails_the_scrub_even_if_it_is_cached_or_compacted_since() {
+fn a_corrupt_record_fails_the_scrub_even_if_it_is_cached_or_later_compacted() {
     for value in ["value-4-2", "value-0-2", "settings"] {
         let mut harness = replica();
         harness.checkpoint().unwrap();
@@ -146,7 +146,7 @@ fn key_hashes_compared_between_replicas_do_not_depend_on_compaction_progress() {
 }
 
 #[test]
-fn slices_show_the_key_of_a_changed_record() {
+fn comparing_two_replicas_identifies_the_key_of_a_corrupt_record() {
     let (healthy, changed) = (replica(), replica());
     changed.checkpoint().unwrap();
     change_row(&changed, "value-4-2");

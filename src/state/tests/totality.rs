@@ -22,10 +22,10 @@ use crate::types::{ClusterId, WallTime};
 
 const SEEDS_DEFAULT: u64 = 3;
 
-/// A run on disk takes as long as many in memory.
+/// The most seeds that run on a disk engine, which is much slower than the in-memory engine.
 const DISK_SEEDS_MAX: u64 = 40;
 
-/// Entries of one run, and how many lie between two checkpoints.
+/// The number of log entries in one run, and between two checkpoints.
 const ENTRIES: usize = 120;
 const CHECKPOINT_EVERY: usize = 50;
 

@@ -16,7 +16,7 @@ use crate::types::WallTime;
 /// The ids of session tokens begin with this. All sign-ins of one user through etcd's API share a session token.
 pub(crate) const SESSION_PREFIX: &str = "session-";
 
-/// The most session tokens of one user. Two overlap in normal operation; more need a clock that jumps.
+/// The most session tokens of one user. A user normally has at most two; more occur only after a clock jump.
 pub(super) const SESSIONS_MAX: usize = 4;
 
 /// etcd's name for [`ADMIN_ROLE`].
@@ -37,7 +37,7 @@ pub fn swap_root_role(name: &str) -> &str {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UserEdit {
-    /// Enables authentication, unless it is enabled. The user keeps its password and loses its tokens.
+    /// Enables authentication, if it is disabled. `user` keeps the password, but the user's tokens are revoked.
     Enable {
         /// An existing user with the role [`ADMIN_ROLE`].
         user: String,

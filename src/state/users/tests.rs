@@ -338,7 +338,7 @@ fn no_request_accesses_a_key_outside_the_callers_permissions() {
     };
     let (mut allowed, mut refused) = (0, 0);
     while allowed + refused < requests {
-        // The numbers from `USERS` on have neither a user nor a mapping.
+        // Indexes from `USERS` on stand for users and claim mappings that do not exist.
         let (principal, subjects) = random_caller(&mut random, USERS + 5);
         let granted: Vec<_> = subjects.iter().filter_map(|number| granted.get(*number)).flatten().collect();
         let (one, other) = (text(&mut random, 1), text(&mut random, 1));

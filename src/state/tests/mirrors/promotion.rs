@@ -35,7 +35,7 @@ fn ttl_ms(harness: &Harness, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_switchover_restores_leases_and_tokens_in_bounded_commands_and_survives_restarts() {
+fn a_switchover_restores_leases_and_fencing_tokens_in_batches_and_survives_restarts() {
     let mut harness = leased(&[
         ("m/lock/ff", source_lease(0xff, 5_000, 4_000)),
         ("m/lock/aa", source_lease(0xaa, 0, 4_001)),
@@ -105,7 +105,7 @@ fn from_level_ten_a_promotion_keeps_a_long_ttl_and_takes_its_revision_from_the_c
 }
 
 #[test]
-fn below_level_nine_a_promotion_is_applied_as_before() {
+fn below_level_nine_a_mirror_takes_no_leases_and_its_promotion_skips_no_revisions() {
     let mut harness = mirrored();
     let before = harness.machine.applied().revision;
     assert!(matches!(harness.run(take_leased(10, 11, &[])), Err(Rejection::LevelTooLow { .. })));
@@ -125,7 +125,7 @@ fn a_promotion_does_not_attach_keys_to_an_unrelated_lease_with_the_same_id() {
 }
 
 #[test]
-fn a_claim_keeps_its_ttl_although_an_unrelated_shorter_lease_has_the_same_id() {
+fn a_promoted_lock_key_keeps_its_ttl_although_a_shorter_local_lease_has_the_same_id() {
     let mut harness = leased(&[("m/lock/7", source_lease(7, 600_000, 20))]);
     let grant = Txn { success: vec![TxnOp::Grant { lease: LeaseId::new(7), ttl_ms: 1_000 }], ..Txn::default() };
     harness.done(operation(Operation::Txn(grant)));
@@ -134,7 +134,7 @@ fn a_claim_keeps_its_ttl_although_an_unrelated_shorter_lease_has_the_same_id() {
 }
 
 #[test]
-fn an_unfinished_promotion_pauses_the_mirror_and_only_a_paused_one_is_rolled_back() {
+fn an_unfinished_promotion_pauses_the_mirror_and_remove_paused_rejects_a_running_mirror() {
     let mut harness = leased(&["m/1", "m/2", "m/3", "m/4"].map(|name| (name, source_lease(7, 9_000, 20))));
     let remove_paused = || change(MirrorChange::RemovePaused { name: "m".to_owned() });
     assert!(matches!(refusal(harness.run(remove_paused())), MirrorRejection::Moved { .. }));

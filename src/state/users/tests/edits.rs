@@ -55,7 +55,7 @@ fn grants_on_keys_are_stored_and_do_not_outlive_their_role() {
 }
 
 #[test]
-fn enabling_needs_an_administrator_who_can_sign_in() {
+fn enabling_authentication_needs_an_administrator_who_can_sign_in() {
     let mut machine = Machine::at_level_nine();
     let root = || "root".to_owned();
     machine.edit(UserEdit::AddUser { name: root(), password: None }).unwrap();
@@ -92,7 +92,7 @@ fn concurrent_sign_ins_add_one_session_and_sessions_are_limited() {
 }
 
 #[test]
-fn the_bytes_of_edits_stay_readable() {
+fn the_encoding_of_user_and_role_edits_stays_readable() {
     let (user, role) = (|| "u".to_owned(), || "r".to_owned());
     let range = KeyScope::Range { start: "a".into(), end: Some("c".into()) };
     let edits = [

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_channel_has_no_next_change() {
+    async fn next_change_stays_pending_on_a_closed_channel_once_the_last_value_is_seen() {
         let (sender, mut receiver) = channel(0);
         sender.send(1).unwrap();
         drop(sender);

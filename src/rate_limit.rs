@@ -21,12 +21,12 @@ const NETWORK_BITS: u32 = 64;
 /// The longest that [`ByteRateLimiter::count`] can delay the next waiter.
 const DEBT_MAX: Duration = Duration::from_secs(1);
 
-/// The time at which everything admitted so far is paid for; `None` before the first use.
+/// The time at which the leaky bucket will have drained; `None` before the first use.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket(Option<Instant>);
 
 impl Bucket {
-    /// When the next use starts. Up to `slack` of idle time before `now` can be made up for.
+    /// When the next use may start. Up to `slack` of idle time before `now` counts as credit.
     fn next_start(self, now: Instant, slack: Duration) -> Instant {
         self.0.map_or(now, |paid_at| paid_at.max(now.checked_sub(slack).unwrap_or(now)))
     }
@@ -97,7 +97,7 @@ impl ByteRateLimiter {
         Self::with_slack(bytes_per_second, Duration::ZERO)
     }
 
-    /// Like [`Self::new`], but up to `slack` of idle time can be made up for.
+    /// Like [`Self::new`], but up to `slack` of idle time counts as credit for a later burst.
     pub(crate) fn with_slack(bytes_per_second: Option<u64>, slack: Duration) -> Self {
         Self { bytes_per_second, slack, bucket: Mutex::default() }
     }
@@ -107,7 +107,7 @@ impl ByteRateLimiter {
         self.reserve_capped(bytes, Some(DEBT_MAX));
     }
 
-    /// Counts bytes that cannot wait, at their full cost.
+    /// Counts bytes that are sent without waiting. Unlike with `count`, the delay for later callers is not capped.
     pub(crate) fn charge(&self, bytes: u64) {
         self.reserve(bytes);
     }
@@ -165,7 +165,7 @@ mod tests {
         for part in 1..=3 {
             limit.count(1_000_000);
             limit.turn(1_000).await;
-            // Each waits for the second of debt, and for the part before it.
+            // Each `turn` waits at most one second for the counted bytes, and one for the previous turn's bytes.
             assert!(begin.elapsed() <= Duration::from_secs(2 * part), "{:?}", begin.elapsed());
         }
         assert!(begin.elapsed() >= Duration::from_secs(3));

@@ -24,8 +24,8 @@ pub(crate) mod stages;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
-/// The bucket bounds of every latency histogram, in seconds, from a loopback call to a timeout. They are the same for
-/// all, so that histograms can be compared.
+/// The shared bucket bounds of latency histograms, in seconds, from a loopback call to a timeout. The HTTP and gRPC
+/// request histograms have their own.
 const LATENCY_BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1.0, 2.5,
     10.0,

@@ -30,7 +30,8 @@ const REFUSED_PATH_CHARS_MAX: usize = 256;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-/// Method and path. A client may send a whole token in place of its id, so only an id is recorded.
+/// The method and path to record. A client may put a whole secret token where the token's id belongs, so anything there
+/// that is not an id is omitted.
 fn line(call: &Call) -> String {
     let (method, path) = (&call.head.method, call.head.uri.path());
     let is_id = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -57,7 +58,7 @@ pub(super) fn end(
     let CompletedRequest { call, response, failure } = finished;
     let status = response.status();
     let ended = || {
-        // A rejected request may have a secret in any place.
+        // Only an accepted request has its body and query recorded: a rejected one may have a secret in any field.
         let is_accepted = status.is_success() || status == StatusCode::GATEWAY_TIMEOUT;
         let mut request = line(call);
         if let Some(query) = call.head.uri.query().filter(|_| is_accepted) {
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_stay_out_of_records() {
+    fn audit_records_omit_secrets() {
         let admin_body =
             without_secrets(b"\xef\xbb\xbf{\"user\":\"ada\",\"password\":\"hunter22\",\"token\":\"quorate_1\"}");
         assert_eq!(admin_body, Some(serde_json::json!({"user": "ada"})));

@@ -21,7 +21,7 @@ const PATH_PREFIX: &str = "/v1/backups/";
 
 const RUN_SUFFIX: &str = "/run";
 
-/// A request to start a backup needs no body. One of up to this many bytes is ignored.
+/// The largest body that a request to start a backup may have. The body is ignored.
 const BODY_BYTES_MAX: usize = 1_024;
 
 /// List backup targets
@@ -151,7 +151,7 @@ pub(super) async fn delete_backup(api: &Api, call: &mut Call) -> Result<Response
     change(api, call, BackupChange::Remove(name), options, StatusCode::OK).await
 }
 
-/// The name in the path.
+/// The name of the backup target in the request path.
 fn name(call: &Call) -> &str {
     call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default()
 }

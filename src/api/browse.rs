@@ -36,7 +36,7 @@ const SEARCH_ROWS_MAX: usize = 50_000;
 /// Which keys of the range are listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Mode {
-    /// The range is that of a prefix.
+    /// Lists one level of the key tree under a prefix, splitting keys at this delimiter.
     Delimiter(Bytes),
     Contains(Bytes),
 }

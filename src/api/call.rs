@@ -197,7 +197,7 @@ impl Call {
             .clone()
     }
 
-    /// A redirect to the leader, if the client prefers one and another node is the leader.
+    /// A redirect to the leader, if the client sent `Prefer: redirect` and another node is the leader.
     pub(super) fn redirect(&self, api: &Api) -> Option<Response> {
         if !self.prefers("redirect") {
             return None;

@@ -22,7 +22,7 @@ pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// response.
 pub(crate) const PARSER_FACTOR: usize = 2;
 
-/// The most bytes of a head that hyper reads.
+/// The most bytes of a request's line and headers that hyper reads.
 pub(crate) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
 
 /// The limits and timeouts of the HTTP front end.

@@ -1,6 +1,6 @@
 //! Responses whose size depends on what is stored. Their memory is reserved while they are encoded.
 //!
-//! If there is none, the handler fails, and `dispatch` runs it again once there is.
+//! If that memory is not available, the handler fails, and `dispatch` waits for the memory and runs the handler again.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::wire::size::ESCAPE_BYTES_MAX;
 const FIRST_BYTES: usize = 512;
 
 impl Call {
-    /// The memory of this request's response.
+    /// The memory budget for this request's response.
     pub(super) fn budget(&self, api: &Api) -> &ResponseBudget {
         self.budget.get_or_init(|| api.admission().response_budget(1 + ESCAPE_BYTES_MAX))
     }
@@ -41,7 +41,7 @@ pub(super) async fn scanned_json(
     Ok(json_bytes(StatusCode::OK, body))
 }
 
-/// JSON that is counted until it is sent.
+/// Encodes `value` as JSON. The bytes count against the response memory until they are sent.
 pub(super) fn encode(budget: &ResponseBudget, value: &impl Serialize) -> Result<Bytes, Failure> {
     let failed = |error: serde_json::Error| HttpError::Internal(error.to_string());
     let mut writer = CountedWriter { budget, json: Some(Vec::with_capacity(FIRST_BYTES)), len: 0 };
@@ -58,7 +58,7 @@ pub(super) fn encode(budget: &ResponseBudget, value: &impl Serialize) -> Result<
     Ok(budget.answer(json))
 }
 
-/// Keeps what is written while the budget allows that, and from then on only its length.
+/// Buffers the JSON while the memory budget allows. Once over the budget, it only measures the JSON's length.
 struct CountedWriter<'a> {
     budget: &'a ResponseBudget,
     json: Option<Vec<u8>>,

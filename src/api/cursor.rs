@@ -17,7 +17,7 @@ use crate::wire::Invalid;
 
 const MAGIC: [u8; 4] = *b"qcur";
 
-/// Version 1: postcard of the cursor. Each kind of cursor has its own magic.
+/// The cursor format version. Version 1 is encoded with `postcard`. Each kind of cursor has its own magic bytes.
 const VERSION: u8 = 1;
 
 /// The longest text that can be a cursor: two bounds, a key, a search text and some numbers, in base64.
@@ -40,7 +40,7 @@ pub(super) struct Cursor {
     pub(super) last: Key,
 }
 
-/// The text of a cursor of any kind.
+/// Encodes a cursor as opaque text with a checksum. `magic` identifies the kind of cursor.
 pub(super) fn seal(magic: [u8; 4], cursor: &impl Serialize) -> String {
     // Serializing plain data into a growing vector can't fail.
     let body = postcard::to_stdvec(cursor).unwrap_or_default();
@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_one_stay_readable() {
+    fn a_cursor_in_format_version_1_still_decodes() {
         let text = cursor("c", false).encode();
         assert_eq!(text, "cWN1cgEBYQEBbQABCWQBY7Aowws");
         assert_eq!(Cursor::decode(&text), Ok(cursor("c", false)));
     }
 
     #[test]
-    fn the_longest_cursor_is_read() {
+    fn a_cursor_with_keys_of_the_maximum_length_decodes() {
         let long = |byte: u8| Bytes::from(vec![byte; KEY_BYTES_MAX]);
         let mut end = long(3).to_vec();
         end.push(0);
@@ -162,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn one_changed_character_is_noticed(index in 0_usize..27, with in "[A-Za-z0-9_-]") {
+        fn a_cursor_with_one_changed_character_is_rejected(index in 0_usize..27, with in "[A-Za-z0-9_-]") {
             let text = cursor("c", false).encode();
             let mut changed = text.clone();
             changed.replace_range(index..=index, &with);

@@ -38,7 +38,7 @@ pub(super) fn parse(query: &Query<'_>, local_only: bool) -> Result<Freshness, In
     Ok(Freshness { consistency, min_revision, at_revision, local_only })
 }
 
-/// The name on the wire.
+/// The name of a consistency level in the HTTP API.
 pub(super) fn name(consistency: Consistency) -> &'static str {
     match consistency {
         Consistency::Linearizable => "linearizable",
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_linearizable_unless_less_is_asked_for() {
+    fn reads_are_linearizable_unless_weaker_consistency_is_requested() {
         assert_eq!(parsed(""), Ok(Freshness::default()));
         assert_eq!(parsed("consistency=linearizable"), Ok(Freshness::default()));
         assert_eq!(parsed("consistency=stale").unwrap().consistency, Consistency::Stale);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn contradictory_consistency_parameters_are_rejected() {
         let cases = [
             ("consistency=bounded", "needs max_staleness"),
             ("max_staleness=2s", "only with consistency=bounded"),

@@ -106,7 +106,7 @@ pub(super) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Fail
     let (meta, form) = (record.meta, form_of(call.headers()));
     let mut response = match precondition.evaluate_read(meta.mod_revision, form) {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
-            // The value is held while the request waits for a thread.
+            // The value stays in memory while the request waits for a blocking thread, so reserve memory now.
             call.budget(api).require(2 * record.value.len())?;
             Box::pin(scanned_json(api, call, move |budget| encode(budget, &Record::from_state(record, false)))).await?
         }

@@ -37,7 +37,7 @@ pub(super) const TTL_MAX: Duration = Duration::from_secs(TTL_SECONDS_MAX);
 const PAGE_MAX: usize = 10_000;
 const PAGE_DEFAULT: u64 = 1_000;
 
-/// The same for a page with details.
+/// The most leases in a page that includes each lease's details.
 const DETAILS_MAX: u64 = 1_000;
 const DETAILS_DEFAULT: u64 = 100;
 

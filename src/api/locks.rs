@@ -159,7 +159,7 @@ impl MessageSource for ElectionWatch {
 }
 
 impl ElectionWatch {
-    /// Changes under nested names belong to other elections.
+    /// Whether the changes touch this election's keys. Keys under nested names belong to other elections.
     fn is_affected_by(&self, changes: &ChangeBatch) -> bool {
         changes.iter().any(|(change, _)| !change.record.key.as_bytes()[self.name.len() + 1..].contains(&b'/'))
     }
@@ -230,7 +230,7 @@ pub(super) async fn delete_election(api: &Api, call: &Call) -> Result<Response, 
     release(api, call, ELECTIONS).await
 }
 
-/// The name in the path.
+/// The name of the lock or election in the request path.
 fn name(call: &Call, route: &str) -> Result<Bytes, Invalid> {
     Ok(key_in(call.head.uri.path().strip_prefix(route).unwrap_or_default())?.into_bytes())
 }
@@ -265,7 +265,7 @@ async fn acquire(
     if wait > WAIT_MAX {
         return Err(Invalid::request(format!("`wait_seconds` is {wait}; up to {WAIT_MAX} are allowed")).into());
     }
-    // A waiting request does no work, and must not keep out the request that releases the lock.
+    // Release the in-flight permit: waiters must not fill the limit and block the request that releases the lock.
     call.permit = None;
     let caller = call.caller.clone();
     let claim = Claim {

@@ -102,7 +102,7 @@ fn options(call: &Call) -> Result<ChangeOptions, Invalid> {
     Ok(ChangeOptions { dry_run: flag("dry_run")?, force: flag("force")? })
 }
 
-/// The id in the path.
+/// The member id in the request path.
 fn id(call: &Call) -> Result<NodeId, Invalid> {
     let text = call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
     let id = text.parse().ok().filter(|id| *id <= JSON_INTEGER_MAX && text.bytes().all(|byte| byte.is_ascii_digit()));

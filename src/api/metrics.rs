@@ -22,7 +22,7 @@ const SECONDS: [f64; 16] =
 /// The values of the `method` label. Any other method is counted as `other`.
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
 
-/// The statuses whose counters are cached. That of any other is looked up each time.
+/// The HTTP statuses whose counters are cached. Counters of other statuses are looked up for each request.
 const STATUSES: [u16; 21] =
     [200, 201, 304, 307, 400, 403, 404, 405, 408, 410, 412, 413, 429, 431, 500, 503, 504, 507, 409, 422, 401];
 

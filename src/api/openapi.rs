@@ -133,7 +133,7 @@ pub fn openapi_json() -> Bytes {
 fn generate() -> serde_json::Result<Vec<u8>> {
     let mut document = serde_json::to_value(Document::openapi())?;
     let schemas = document.pointer_mut("/components/schemas").and_then(serde_json::Value::as_object_mut);
-    // Only requests reject unknown fields.
+    // Request schemas are recognized by `additionalProperties: false`, which response schemas never have.
     let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
     requests.for_each(|(_, schema)| wire::spelling::describe(schema));
     wire::lease_id::describe(&mut document["components"]["schemas"]);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_described_with_their_units() {
+    fn request_schemas_include_the_fields_that_take_values_with_units() {
         let document = document();
         let schemas = document["components"]["schemas"].as_object().unwrap();
         let with = |field: &str| {

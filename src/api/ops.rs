@@ -47,7 +47,7 @@ pub(super) fn get_healthz(call: &Call) -> Result<Response, Failure> {
     Ok(text(TEXT, "ok\n"))
 }
 
-/// As [`get_healthz`] for an open node, which also depends on Raft's thread.
+/// As [`get_healthz`], once the node is open. The check then also requires Raft's thread to respond.
 pub(super) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response, Failure> {
     api.service().monitoring.ping_raft_thread().await;
     get_healthz(call)

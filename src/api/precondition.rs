@@ -20,7 +20,7 @@ const TAGS_MAX: usize = 64;
 pub(super) enum Tags {
     /// `*`: any version, as long as the key exists.
     Any,
-    /// One of these.
+    /// Any of these entity tags.
     Listed(Vec<Tag>),
 }
 
@@ -46,7 +46,7 @@ pub(super) enum ReadVerdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GuardedWrite {
     pub(super) txn: Txn,
-    /// The value of `succeeded` with which the write was applied. The other branch reads the key, without its value.
+    /// The write was applied if the transaction's `succeeded` equals this. The other branch reads the key's metadata.
     pub(super) applied_if: bool,
     /// Whether `If-Match` listed a weak tag, for the error message.
     pub(super) had_weak_tag: bool,

@@ -17,7 +17,7 @@ use crate::service::{EventThrottle, RequestKind, RequestTimer, Service, TimedReq
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Starts to time a request for data, unless it is meant to wait: for changes, a lock or an election.
+/// Starts the slow-request timer of a data request. Watches and waits for a lock or an election are not timed.
 pub(super) fn start_timer<'a>(
     service: &'a Service,
     route: Route,
@@ -38,7 +38,7 @@ pub(super) fn start_timer<'a>(
 /// Records a timed request that got a response.
 pub(super) fn finish_timer(timer: RequestTimer<'_>, finished: &CompletedRequest, took: Duration) {
     let status = finished.response.status().as_u16();
-    // Only an id that the client knows is of use.
+    // Log the request id only if the response carries it. Otherwise the client could not search for it.
     let request_id = || finished.response.headers().get(REQUEST_ID)?.to_str().ok().map(str::to_owned);
     timer.finish(took, (&status, status), request_id);
 }

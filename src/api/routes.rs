@@ -328,7 +328,7 @@ impl ApiMetrics {
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::for_routes(registry, Route::TEMPLATES);
-        // An alert on the rate of unknown outcomes sees the first one only if the series existed before.
+        // Create these series at 0. Otherwise an alert on the rate of unknown write outcomes misses the first one.
         for (route, method) in [(Route::Key, "PUT"), (Route::Key, "DELETE"), (Route::Txn, "POST")] {
             metrics.create_series(route.template(), method, 504);
         }

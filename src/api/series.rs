@@ -1,4 +1,4 @@
-//! The handler for the series of the last hour, which the console's Cluster page shows.
+//! The handler for the last hour's metric time series, which the console's Cluster page shows.
 
 use std::time::Duration;
 

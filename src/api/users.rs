@@ -28,7 +28,7 @@ pub(super) const TOKENS: &str = "/v1/auth/tokens/";
 /// The largest body of a role. Only a few prefixes of the maximum length fit.
 const ROLE_BYTES_MAX: usize = 256 * 1024;
 
-/// The name in the path.
+/// The part of the request path after `folder`: a user name, role name or token id.
 fn name<'a>(call: &'a Call, folder: &str) -> &'a str {
     call.head.uri.path().strip_prefix(folder).unwrap_or_default()
 }

@@ -11,7 +11,7 @@ use super::problem::Failure;
 use crate::node::ScrubSpeed;
 use crate::wire::{Problem, VerifyReply};
 
-/// The request has no body. One of up to this many bytes is ignored.
+/// The largest body that a request to start a scrub may have. The body is ignored.
 const BODY_BYTES_MAX: usize = 1024;
 
 /// Get the status of replica verification

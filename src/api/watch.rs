@@ -237,7 +237,8 @@ impl WatchStream {
     /// The messages for these changes, or the last message if the watch ends while it waits for memory.
     async fn encode(&mut self, mut batch: ChangeBatch) -> Result<Result<Bytes, WatchStatus>, ReadError> {
         let (admission, format) = (self.api.admission(), JsonFormat { form: self.form, keys_only: self.keys_only });
-        // Each watcher counts the shared bytes, because any one that does not read keeps them in memory.
+        // Watchers share the encoded bytes, but each reserves memory for all of them: a single stalled watcher keeps
+        // them allocated.
         let bytes = batch.encoded_size(format).await?;
         let memory = if let Some(memory) = admission.reserve_stream_part(bytes).now_or_never() {
             memory

@@ -93,7 +93,7 @@ fn auth_error(error: ServiceError) -> Error {
     }
 }
 
-/// Makes an edit. `conflict` is its expected denial, with etcd's error for it.
+/// Applies an edit of users or roles. If it fails with the denial in `conflict`, returns the etcd error paired with it.
 async fn edit(call: &Call, edit: UserEdit, conflict: Option<(Denial, Error)>) -> Result<Option<ResponseHeader>, Error> {
     call.service.users.edit_users(call.request(edit)).await.map_err(|error| match conflict {
         Some((expected, reported)) if denial(&error) == Some(&expected) => reported,
@@ -126,7 +126,7 @@ async fn disable(call: Arc<Call>, _: pb::AuthDisableRequest) -> Result<pb::AuthD
 
 async fn status(call: Arc<Call>, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Error> {
     let enabled = call.service.users.is_auth_enabled(call.deadline).await?;
-    // The caller is not authenticated, so it does not learn the revision of a cluster that requires that.
+    // This method needs no credentials, so it hides the store's revision while authentication is enabled.
     let header = if enabled { call.header(Revision::ZERO) } else { call.current_header().await };
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 0 })
 }
@@ -168,7 +168,7 @@ async fn get_user(call: Arc<Call>, request: pb::AuthUserGetRequest) -> Result<pb
 }
 
 async fn list_users(call: Arc<Call>, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Error> {
-    // etcd's lists are linearizable.
+    // etcd lists users linearizably, so wait for a read barrier first.
     call.service.read(call.request(Freshness::default()), None).await?;
     let users = call.service.users.list(call.request(())).await?;
     Ok(pb::AuthUserListResponse {
@@ -259,7 +259,7 @@ async fn get_role(call: Arc<Call>, request: pb::AuthRoleGetRequest) -> Result<pb
 async fn list_roles(call: Arc<Call>, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Error> {
     call.service.read(call.request(Freshness::default()), None).await?;
     let mut roles = call.service.users.roles(call.request(())).await?;
-    // A new etcd has no roles, so the one that always exists here is listed only while a user has it.
+    // A new etcd cluster has no roles, so the built-in admin role is listed only while a user has it.
     let users = call.service.users.list(call.request(())).await?;
     if !users.iter().flat_map(|(_, user)| &user.roles).any(|role| role == ADMIN_ROLE) {
         roles.remove(ADMIN_ROLE);

@@ -42,7 +42,7 @@ impl Call {
 
     /// The header of a response at the newest revision here, for a method that neither reads nor writes keys.
     pub(super) async fn current_header(&self) -> Option<ResponseHeader> {
-        // The response does not depend on the first revision, so it is also sent if that can't be taken now.
+        // An empty etcd reports revision 1, so try to advance a store at revision 0. If that fails, respond anyway.
         if !self.service.keys.has_first_revision() && self.service.monitoring.leader().is_some() {
             let _ = self.ensure_ready(None).await;
         }
@@ -66,7 +66,7 @@ impl Call {
         if self.service.keys.has_first_revision() {
             return Ok(());
         }
-        // The deadline of a stream may have passed long ago.
+        // Use a fresh deadline: on a long-lived stream, `self.deadline` may have passed long ago.
         Ok(Box::pin(self.service.keys.take_first_revision(self.stream_request(access))).await?)
     }
 

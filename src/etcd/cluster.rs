@@ -34,7 +34,7 @@ pub(super) fn methods() -> Vec<Method> {
 }
 
 fn encode_members(members: Vec<ListedMember>) -> Vec<pb::Member> {
-    // TLS is on for both listeners or for neither.
+    // A node uses TLS on both listeners or on neither, so the client URLs give the scheme of the peer URLs.
     let has_tls = members.iter().any(|listed| listed.member.client_url.starts_with("https:"));
     let scheme = if has_tls { "https" } else { "http" };
     let encode = |ListedMember { id, member, is_learner }| pb::Member {

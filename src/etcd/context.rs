@@ -48,7 +48,7 @@ impl FrontEndState {
         }
         let code = code_name(error.code);
         let failure = || error.cause.as_ref().map_or_else(|| error.message.to_string(), ToString::to_string);
-        // Errors without a cause in the service are about the request, its deadline or the shutdown.
+        // Warn only of service failures and panics. Other errors come from a bad request, a deadline or a shutdown.
         let has_failed = error.http_status().is_server_error() && (error.cause.is_some() || *error == Error::PANICKED);
         match has_failed.then(|| self.log_throttle.admit()).flatten() {
             Some(left_out) => {

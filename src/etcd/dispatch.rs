@@ -32,7 +32,7 @@ use crate::telemetry::stages::{self, Stage};
 /// etcd's default for `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 1536 * 1024;
 
-/// The records of a response and their encoding take at most this many times the records.
+/// A response's records and their encoded form together take at most this multiple of the records' size.
 const ENCODING_FACTOR: usize = 2;
 
 /// The response of a call.
@@ -41,7 +41,7 @@ pub(super) enum Reply {
     Stream(Messages<Bytes>),
 }
 
-/// As [`Reply`], with the event that ends a stream early.
+/// As [`Reply`], but a stream comes with a future that completes with an error if the stream must end early.
 enum HandlerReply {
     Unary(Bytes),
     Stream(Messages<Bytes>, BoxFuture<'static, Error>),
@@ -147,7 +147,7 @@ impl Dispatcher {
         }
     }
 
-    /// Reads the head of a request and drops it.
+    /// Splits a request into the call options from its headers and a reader for its messages.
     fn open(
         &self,
         kind: RequestKind,
@@ -174,7 +174,8 @@ impl Dispatcher {
     ) -> Result<HandlerReply, Error> {
         let (FrontEndState { service, settings, .. }, method) = (&*self.0, record.method);
         if method.kind == RequestKind::SignIn {
-            // Otherwise one unauthenticated connection could fill the in-flight limit with requests that never arrive.
+            // Receive the message before admission. Otherwise one unauthenticated connection could fill the in-flight
+            // limit with sign-ins whose bodies never arrive.
             Box::pin(reader.read_ahead()).await?;
         }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
@@ -204,7 +205,7 @@ impl Dispatcher {
             }
         };
         let request = decode(method, protocol, reader.only().await?)?;
-        // etcd does not limit the request of a range.
+        // etcd does not apply its request size limit to Range.
         if request.len() > REQUEST_BYTES_MAX && method.path != RANGE {
             return Err(Error::REQUEST_TOO_LARGE);
         }
@@ -224,7 +225,8 @@ impl Dispatcher {
                 error = self.interruption(method, client_deadline, false) => Err(error),
             };
         }
-        // etcd would serve the call at once, so one without a deadline waits for memory as long as any request may.
+        // etcd never rejects a call for lack of response memory, so a call without a deadline waits for that memory up
+        // to the longest allowed timeout.
         let wait_until = if client_deadline.is_some() { deadline() } else { record.started + TIMEOUT_MAX };
         loop {
             let listing = match method.path {

@@ -49,7 +49,7 @@ async fn campaign(call: Arc<Call>, request: CampaignRequest) -> Result<CampaignR
     Ok(CampaignResponse { header: call.header(held.mod_revision), leader: Some(LeaderKey { name, key, rev, lease }) })
 }
 
-/// Runs an operation on a candidate's key, if that is still the one that the campaign created.
+/// Runs an operation on a candidate's key, if the key still has the create revision that its campaign returned.
 async fn if_candidate(call: &Call, leader: LeaderKey, operation: impl FnOnce(Key) -> TxnOp) -> Result<TxnReply, Error> {
     let key = claim_key(leader.key)?;
     // A negative revision wraps to a number so large that it matches no key.
@@ -90,7 +90,7 @@ fn leader_response(call: &Call, held: HeldLock, revision: Revision) -> LeaderRes
 }
 
 async fn ensure_ready(call: &Call, name: &[u8]) -> Result<(), Error> {
-    // The service reports a name that is too long.
+    // A name that is too long is not rejected here: the lock service reports that error afterwards.
     let Ok(keys) = KeyRange::prefix([name, b"/"].concat()) else { return Ok(()) };
     call.ensure_ready(Some((&[Permission::Read], (&keys).into()))).await.map_err(without_code)
 }

@@ -93,9 +93,9 @@ fn set_status(headers: &mut HeaderMap, error: Option<&Error>) {
 struct ResponseBody {
     /// The rest of a large message.
     payload: Option<Bytes>,
-    /// The message after that.
+    /// A message that did not fit into the previous frame. It is sent after `payload`.
     next: Option<Bytes>,
-    /// The messages after that; `None` once they have ended.
+    /// The remaining messages; `None` once their stream has ended.
     messages: Option<Messages<Bytes>>,
     error: Option<Error>,
     has_ended: bool,
@@ -123,7 +123,8 @@ impl ResponseBody {
             return self.payload.take();
         }
         let mut batch = Vec::new();
-        // Once there is a frame to send, a client that does not read keeps this body from being polled again.
+        // Once `batch` holds data, further polls are speculative (`polling_ahead`): if the client does not read that
+        // frame, this body is never polled again.
         while let Some(message) =
             if batch.is_empty() { self.next_message(cx) } else { polling_ahead(|| self.next_message(cx)) }
         {
@@ -138,8 +139,8 @@ impl ResponseBody {
             batch.extend_from_slice(&(message.len() as u32).to_be_bytes());
             batch.extend_from_slice(&message[..copied]);
             if !fits {
-                // With the start of the message the frame is large, so the listener notices if the client does not read
-                // it.
+                // The start of the message was copied to make this frame large, because the listener detects a stalled
+                // client only on large frames. The rest is sent without a copy.
                 self.payload = (copied < message.len()).then(|| message.slice(copied..));
                 break;
             }

@@ -48,7 +48,7 @@ struct Layout {
 
 struct Field {
     number: u32,
-    /// With its quotes and the colon.
+    /// The field's name as JSON, with its quotes and the colon.
     name: String,
     kind: FieldKind,
     is_list: bool,
@@ -62,7 +62,7 @@ enum FieldKind {
     Enum(EnumDescriptor),
     String,
     Bytes,
-    /// Its position in [`LAYOUTS`].
+    /// A nested message, with the index of its type in [`LAYOUTS`].
     Message(usize),
 }
 

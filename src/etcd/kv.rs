@@ -52,7 +52,7 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
     Ok(response::range(call.header(newest), result))
 }
 
-/// Kubernetes falls back to Range when it gets this code.
+/// Not implemented. Kubernetes falls back to Range when it gets `UNIMPLEMENTED`.
 fn range_stream(_: Arc<Call>, _: Messages<RangeRequest>) -> future::Ready<Result<Messages<bytes::Bytes>, Error>> {
     future::err(Error::fixed(Code::Unimplemented, "quorate: RangeStream is not supported; use Range with a limit"))
 }
@@ -86,7 +86,7 @@ async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
     response::txn(call.header(reply.revision), reply)
 }
 
-/// Whether all operations are serializable ranges. Comparisons alone are linearizable.
+/// Whether all operations are serializable ranges. A transaction with only comparisons is linearizable.
 fn is_serializable(txn: &TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).map(|operation| &operation.request).peekable();
     operations.peek().is_some()

@@ -29,8 +29,8 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-/// etcd serves locks and elections with a client of its own, and so loses the codes of its errors. Codes that make a
-/// client retry or authenticate again are kept here.
+/// Changes an error's code to `UNKNOWN`, as etcd's Lock and Election services do, because they use an internal client.
+/// Codes that make a client retry or authenticate again are kept.
 pub(super) fn without_code(mut error: Error) -> Error {
     let is_final = matches!(error.code, Code::NotFound | Code::InvalidArgument | Code::PermissionDenied);
     if is_final && error.message.starts_with("etcdserver: ") {

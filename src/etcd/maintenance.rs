@@ -58,7 +58,7 @@ async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusRespo
     if status.alarms.iter().any(is_no_space) {
         errors.push(format!("memberID:{} alarm:NOSPACE ", status.id));
     }
-    // etcdctl divides by the size.
+    // The size must not be 0, because etcdctl divides by it.
     let db_size = (status.sizes.state_bytes + status.sizes.overlay_bytes).max(1).cast_signed();
     Ok(pb::StatusResponse {
         header,
@@ -84,7 +84,7 @@ async fn alarm(call: Arc<Call>, request: pb::AlarmRequest) -> Result<pb::AlarmRe
         }
     } else {
         call.service.maintenance.authorize_maintenance(call.request(())).await?;
-        // An alarm ends with its cause, so deactivating finds nothing to do.
+        // An alarm clears by itself once its cause is gone, so deactivating it is a no-op.
         if request.action != AlarmAction::Deactivate as i32 {
             return Err(Error::fixed(Code::Unimplemented, "quorate: alarms can't be raised on request"));
         }

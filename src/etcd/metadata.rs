@@ -16,8 +16,7 @@ use crate::service::{Credentials, TraceParent};
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// gRPC allows 11,000 years. A longer timeout than this counts as this one, so that adding it to a time cannot
-/// overflow.
+/// Longer timeouts are capped to this, so that computing a deadline cannot overflow. gRPC allows 11,000 years.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 /// Looks up one item of metadata by its name in gRPC.

@@ -84,7 +84,7 @@ impl Metrics {
         let help = "time from receiving the headers of a unary call to its response";
         registry.register("request_duration_seconds", help, metrics.durations.clone());
         registry.register("streams", "streams of etcd's API that are open", metrics.streams.clone());
-        // An alert on the rate of failures sees the first one only if the series existed before.
+        // Create these series at 0. Otherwise an alert on the failure rate misses the first failure.
         for method in ["etcdserverpb.KV/Put", "etcdserverpb.KV/DeleteRange", "etcdserverpb.KV/Txn"] {
             let code = code_name(Code::Unavailable);
             drop(metrics.requests.get_or_create_owned(&RequestLabels { method, code }));

@@ -105,9 +105,9 @@ impl CallRecord {
         let status = match error {
             None => StatusCode::OK,
             Some(error) if *error == Error::USER_EMPTY || *error == Error::AUTH_FAILED => StatusCode::UNAUTHORIZED,
-            // By its message, because locks and elections send it with the code `Unknown`.
+            // Compare the message, not the code: locks and elections send this error with the code `Unknown`.
             Some(error) if error.message == Error::PERMISSION_DENIED.message => StatusCode::FORBIDDEN,
-            // As over HTTP, where this status means that the outcome is not known.
+            // As in the HTTP API, 504 means that the outcome is unknown.
             Some(error) if *error == Error::TIMEOUT => StatusCode::GATEWAY_TIMEOUT,
             Some(error) => error.http_status(),
         };

@@ -44,7 +44,7 @@ pub(super) struct MessageReader {
     /// The rest of the last frame of the body.
     unread: Bytes,
     timeout: Duration,
-    /// The memory of the last message.
+    /// The memory reservation for the last message that was read.
     permit: Option<Permit>,
     /// Whether the method needs no credentials.
     is_open_to_all: bool,

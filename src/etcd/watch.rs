@@ -29,7 +29,7 @@ use crate::types::{Key, KeyRange, Revision, Selector};
 /// The id in a response for all watches, or for one that was not created.
 const NO_WATCH: i64 = -1;
 
-/// etcd sends the whole text of its gRPC status here.
+/// The `cancel_reason` of a denied watch. etcd puts the whole text of its gRPC status there.
 const PERMISSION_DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -37,9 +37,8 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// The memory of a queued request beside its keys, by estimate.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
-/// What a request uses of Tokio's budget of 128 for one turn of a task. Many streams may each create hundreds of
-/// watches at the same time. `yield_now` would not end the turn, because the stream is polled again after each
-/// response.
+/// How much of Tokio's cooperative budget (128 per poll) each request consumes, so that a stream that creates hundreds
+/// of watches lets other tasks run. `yield_now` is not enough, because the stream is polled again after each response.
 const REQUEST_BUDGET: usize = 16;
 
 /// Changes up to this size are sent without any wait.
@@ -132,7 +131,7 @@ struct Session {
     requests: Option<Messages<WatchRequest>>,
     /// Each request with its share of the memory for reading ahead.
     queue: RequestQueue<(Request, Option<Permit>)>,
-    /// Whether the last request got no such share. Nothing more is read ahead then.
+    /// Whether the last request found no read-ahead memory. If so, no more requests are read ahead.
     lacks_memory: bool,
     watches: WatchStream,
     /// The watches that accept a revision in several responses.
@@ -240,7 +239,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sends an update. Changes are put back for each wait that may be long, so a waiting stream keeps none in memory.
+    /// Sends an update. Before a long wait, changes are dropped and later read again, so a waiting stream holds none.
     async fn report(&mut self, mut update: StreamUpdate) -> Result<(), Error> {
         let (mut has_yielded, mut memory) = (false, None);
         loop {

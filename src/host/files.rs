@@ -25,7 +25,7 @@ pub enum ConnectionKind {
 pub const RAISE_LIMIT: &str = "Raise the hard limit of open files and start the node again: LimitNOFILE=65536 in a systemd unit, --ulimit nofile=65536 for \
                                a container, 'ulimit -n 65536' in a shell";
 
-/// The part of the capacity for clients that is left to [`ConnectionKind::Spare`], as a divisor.
+/// One in this many of the descriptors for clients is reserved for [`ConnectionKind::Spare`].
 const SPARE_PART: usize = 8;
 
 /// This many spare connections are always admitted, so that a node at its limit still passes health checks.

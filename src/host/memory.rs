@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// The file and field names of one cgroup version.
 struct Hierarchy {
-    /// As `/proc/self/cgroup` lists it. It is also the folder below `/sys/fs/cgroup`.
+    /// The controller's name in `/proc/self/cgroup`, which is also its folder below `/sys/fs/cgroup`.
     controller: &'static str,
     limit: &'static str,
     usage: &'static str,
@@ -62,7 +62,7 @@ fn available_below(root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// On a machine with 1 MiB available, and these files below `/sys/fs/cgroup`.
+    /// The memory that is reported on a machine with 1 MiB available and these files below `/sys/fs/cgroup`.
     fn available(cgroups: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {

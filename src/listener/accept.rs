@@ -166,7 +166,7 @@ fn with_tls_facts(mut request: Request, user: Option<&CertificateUser>, is_tls: 
     if let Some(user) = user {
         request.extensions_mut().insert(user.clone());
     }
-    // Only browsers' requests need it, and an extension allocates.
+    // Only the `Origin` check reads `OverTls`, so other requests skip the allocation of an extension.
     if is_tls && request.headers().contains_key(header::ORIGIN) {
         request.extensions_mut().insert(OverTls);
     }
@@ -223,7 +223,7 @@ where
     };
     let overdue = async {
         activity.overdue.cancelled().await;
-        // The client was asked to use another connection. A request that it had sent by then is still answered.
+        // An overdue HTTP/2 connection gets a GOAWAY. Leave time to answer requests that the client sent before it.
         if uses_http2.load(Ordering::Relaxed) {
             tokio::time::sleep(service.config.header_timeout).await;
         }

@@ -45,7 +45,7 @@ pub(super) struct AuthorityFilter<S> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     BeforeFirstRequest,
-    /// The client sends the field again whenever its HPACK table has evicted it.
+    /// Checks every request: the client resends the invalid `:authority` whenever its HPACK table has evicted it.
     Renaming,
     PassThrough,
 }
@@ -76,7 +76,8 @@ fn rename_invalid_authority(block: &mut [u8]) -> bool {
     find_invalid_authority(block).map(|offset| block[offset] = USER_AGENT_FIELD).is_some()
 }
 
-/// The offset of the field in a header block. A malformed block has none; `h2` rejects it.
+/// The offset of an invalid `:authority` field in a header block. `None` also for a malformed block, which `h2`
+/// rejects.
 fn find_invalid_authority(block: &[u8]) -> Option<usize> {
     let mut rest = block;
     loop {
@@ -152,7 +153,7 @@ impl<S: Read + Unpin> Read for AuthorityFilter<S> {
 }
 
 impl<S: Read + Unpin> AuthorityFilter<S> {
-    /// Not inlined, so that a read in pass-through mode does not pay for the array.
+    /// Not inlined, so that reads in pass-through mode do not reserve stack space for this function's buffer.
     #[inline(never)]
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut bytes = [0; READ_BYTES];

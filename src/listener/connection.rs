@@ -26,7 +26,7 @@ use crate::tls::Stream;
 /// otherwise a client that pings but reads no responses would never time out.
 const CONTROL_BYTES_MAX: usize = 64;
 
-/// TCP probes a silent connection with a long call after this time, to find a client whose machine is gone.
+/// The idle time before TCP keepalive probes start during a long call, to detect a client whose machine is gone.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 
 /// A problem document that is sent instead of hyper's bare error response.
@@ -152,7 +152,8 @@ impl hyper::rt::Write for MonitoredStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        // hyper flushes each time it is polled.
+        // hyper flushes each time it is polled, so this is the place to check whether a waiting client has
+        // disconnected.
         if self.activity.is_waiting_in_long_call() && self.first.is_empty() {
             let _ = self.poll_client_gone(cx)?;
         }

@@ -43,8 +43,8 @@ const STREAMS_MAX: u32 = 4_096;
 /// takes the data as it arrives, so the windows bound no memory.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// The same for a connection. `h2` allows one unread small frame for every 512 bytes of it: here 131,072, which is more
-/// than one poll of a [`BatchingStream`] reads.
+/// The flow-control window of a connection. `h2` allows one unread small frame per 512 bytes of window: here 131,072
+/// frames, which is more than one poll of a [`BatchingStream`] reads.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 
 /// A response is not polled for more while this many of its bytes are unsent.

@@ -66,7 +66,7 @@ pub(crate) async fn serve_front_ends(
     accept::run((listener, tls), handler, api.config(), api.metrics(), is_memory_short, shutdown).await;
 }
 
-/// Boxed, so that a request neither copies a large future nor pays for the size of another front end's.
+/// Passes a request to its front end. The future is boxed, so that it is not as large as the largest front end's.
 fn dispatch(
     http: &FrontEnd,
     etcd: &etcd::FrontEnd,

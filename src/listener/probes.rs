@@ -23,7 +23,7 @@ const CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_PER_IP_MAX: usize = 32;
 const SPARE_CONNECTIONS: usize = 32;
 
-/// The node has stopped by then, so no probe is worth waiting for.
+/// Short, because the probe port closes after the node has stopped, when no probe is worth waiting for.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A port that serves only `/healthz`, `/readyz` and `/metrics`, without TLS or authentication. Dropping it closes the

@@ -45,7 +45,7 @@ const FIRST_BYTES: usize = 4 * 1024;
 /// counted apart.
 pub(super) struct SharedMemory {
     bytes: Limiter,
-    /// The buffers that use it, by when they were last read.
+    /// The request buffers that use the shared memory, least recently read first.
     users: Mutex<BTreeMap<u64, Weak<Mutex<Buffer>>>>,
     next_position: AtomicU64,
 }

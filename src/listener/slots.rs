@@ -13,7 +13,7 @@ use crate::api::ApiConfig;
 use crate::host::files::{Connection, ConnectionKind};
 use crate::net::{ConnectionSlot, ConnectionSlots, ExceededLimit, Limiter, Permit};
 
-/// The gRPC calls that share one slot. The first ones of a connection use the slot of the connection.
+/// How many gRPC calls share one slot. A connection's first calls use the connection's own slot.
 const CALLS_PER_SLOT: usize = 16;
 
 /// Which requests a connection may send.

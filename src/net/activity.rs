@@ -18,7 +18,7 @@ use super::stalls::{Stalls, Unsent};
 /// The interval between sweeps, and so the resolution of connection timeouts.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// A response is stalled after the idle timeout divided by this without progress: 3 s by default.
+/// A response counts as stalled after `idle timeout / STALL_DIVISOR` without progress: 3 s by default.
 const STALL_DIVISOR: u32 = 25;
 
 /// No byte of the first request has arrived yet.
@@ -34,11 +34,11 @@ const BUSY: u8 = 3;
 #[derive(Debug)]
 pub(crate) struct Activity {
     phase: AtomicU8,
-    /// In ticks of the [`Sweeper`].
+    /// When the phase began, in ticks of the [`Sweeper`].
     since: AtomicU64,
     /// The number of requests being handled.
     active_requests: AtomicUsize,
-    /// Whether the current HTTP/1.1 request can be silent for any time.
+    /// Whether the current HTTP/1.1 request may stay idle indefinitely, as a watch or a wait for a lock does.
     is_long_call: AtomicBool,
     ticks: Arc<AtomicU64>,
     /// Cancelled when the connection exceeds the timeout of its phase.
@@ -64,12 +64,13 @@ impl Activity {
         self.phase.load(Ordering::Relaxed) == BUSY
     }
 
-    /// Notes whether the current HTTP/1.1 request can be silent for any time.
+    /// Records whether the current HTTP/1.1 request may stay idle indefinitely.
     pub(crate) fn set_long_call(&self, is_long_call: bool) {
         self.is_long_call.store(is_long_call, Ordering::Relaxed);
     }
 
-    /// Whether the client waits for a response that may never come. No failed write would show that it has gone.
+    /// Whether a request that may stay idle indefinitely is being handled. Nothing is written to the socket meanwhile,
+    /// so no write error would reveal that the client has disconnected.
     pub(crate) fn is_waiting_in_long_call(&self) -> bool {
         self.is_long_call.load(Ordering::Relaxed) && self.is_busy()
     }
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_connection_is_forgotten() {
+    fn the_sweeper_stops_tracking_a_closed_connection() {
         let sweeper = Sweeper::new(TICK, TICK);
         drop(sweeper.track());
         assert!(sweeper.connections.lock().is_empty());

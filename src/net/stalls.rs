@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// A client makes progress each time it has read this much. Reading single bytes does not keep a response.
+/// A client makes progress each time it has read this much, so one that reads single bytes still counts as stalled.
 const PROGRESS_BYTES: usize = 4 * 1024;
 
 /// The large responses of one listener that are being sent.

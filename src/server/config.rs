@@ -1,4 +1,4 @@
-//! The whole configuration of a member. It is not exhaustive, so a new setting breaks no program.
+//! The whole configuration of a member. It is `#[non_exhaustive]`, so adding a setting is not a breaking change.
 
 use std::path::PathBuf;
 use std::time::Duration;

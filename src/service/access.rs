@@ -45,12 +45,12 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// How many passwords are hashed at a time: each takes 19 MiB and some tens of milliseconds.
 const CONCURRENT_HASHES_MAX: usize = 2;
 
-/// How many more may wait, so that a flood of passwords does not delay other requests.
+/// How many passwords may wait to be hashed. The limit keeps a flood of passwords from delaying other requests.
 const WAITING_MAX: usize = 16;
 
 /// After this many wrong passwords in a row, the next attempt must wait. The wait doubles each time.
 const FREE_FAILURES: u32 = 3;
-/// The longest wait.
+/// The longest wait that wrong passwords can impose on the next attempt.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The burst of wrong passwords that one address may send, for all users together.
@@ -287,7 +287,7 @@ impl Authenticator {
                 if let Some(principal) = by_token(&users, &text) {
                     return Ok(principal);
                 }
-                // It may have been created a moment ago, through another node.
+                // The token may have just been created through another node, so catch up and look again.
                 Box::pin(self.context.node.read(Freshness::default().options(deadline))).await?;
                 Ok(by_token(&self.context.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }

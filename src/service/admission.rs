@@ -101,13 +101,13 @@ impl Admission {
         tokio::time::timeout_at(deadline, self.listings.wait(1)).await.map_err(|_| OverloadReason::Requests)
     }
 
-    /// The budget for the response of one request. Records and their encoding take at most `encoding_factor` times the
-    /// records.
+    /// The memory budget for one request's response. Its records and their encoded form together take at most
+    /// `encoding_factor` times the records' size.
     pub(crate) fn response_budget(&self, encoding_factor: usize) -> ResponseBudget {
         ResponseBudget::new(Arc::clone(&self.responses), encoding_factor)
     }
 
-    /// Counts a response that exists already, or rejects it without a wait.
+    /// Reserves memory for a response that is already encoded. Fails at once if there is not enough.
     pub(crate) fn answer(&self, bytes: impl Into<Bytes>) -> Result<Bytes, OverloadReason> {
         let (bytes, budget) = (bytes.into(), self.response_budget(1));
         budget.require(bytes.len()).map(|()| budget.answer(bytes))
@@ -121,7 +121,7 @@ impl Admission {
         self.responses.reserve(Share::Streams, bytes).await
     }
 
-    /// The same for a message that the gateway converts to JSON.
+    /// Reserves memory for a stream message that the gateway converts to JSON, waiting in order of arrival.
     pub(crate) async fn reserve_gateway_line(&self, bytes: usize) -> ResponseReservation {
         self.responses.reserve(Share::GatewayLines, bytes).await
     }

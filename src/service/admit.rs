@@ -136,7 +136,7 @@ impl Admitter {
         // The error must reach the client before its own deadline.
         let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         loop {
-            // This node may lag.
+            // Catch up first: this node may not have applied the newest format level.
             self.context.node.read(Freshness::default().options(deadline)).await?;
             let result = self.context.node.require_level(needed);
             if result.is_ok() || !self.context.node.is_new_cluster() || clock::now() >= wait_until {

@@ -90,7 +90,7 @@ impl AuditEvent {
 impl Drop for AuditEvent {
     fn drop(&mut self) {
         let Some(record) = self.take(false) else { return };
-        // Anonymous clients can start any number of requests.
+        // Records without a user are throttled, because anonymous clients can start any number of requests.
         let admitted = if record.user.is_some() { Some(0) } else { self.auditor.refusals.admit() };
         if let Some(left_out) = admitted {
             self.auditor.log.try_append(Record { left_out, ..record });

@@ -70,13 +70,13 @@ impl BackupService {
         let permit = self.context.admission.streams.enter(1)?;
         self.context.authorize_export(&request.caller, request.deadline).await?;
         let snapshot = self.context.node.snapshot(request.deadline).await?;
-        // The file may hold writes from after the first check.
+        // Authorize again: the snapshot may include writes made after the caller lost the permission.
         self.context.authorize_export(&request.caller, request.deadline).await?;
         Ok((snapshot, permit))
     }
 
-    /// Whether a snapshot download may send its next piece. The age of the permissions does not matter: the file is
-    /// older than the last check, and a cluster that loses its quorum is when the download is needed most.
+    /// Whether a snapshot download may send its next piece. Stale permissions are accepted: the snapshot predates the
+    /// last full authorization, and the download must continue if the cluster loses its quorum.
     pub(crate) fn check_download(&self, caller: &Caller) -> Result<(), ServiceError> {
         self.context.node.check_not_quarantined()?;
         Ok(self.context.node.applied_users()?.check_admin(&caller.principal, clock::wall())?)

@@ -140,8 +140,8 @@ fn without_leading_zeros(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-/// A coordinate that was written as a plain number, with the leading zeros that its curve requires. One that is much
-/// shorter belongs to another curve, and stays too short.
+/// Pads an EC coordinate to `size` bytes, because some issuers drop its leading zeros. A much shorter coordinate
+/// belongs to another curve, and is not padded.
 fn with_size(bytes: &[u8], size: usize) -> Vec<u8> {
     let number = without_leading_zeros(bytes);
     let padding = if bytes.len() + 2 >= size { size.saturating_sub(number.len()) } else { 0 };
@@ -193,7 +193,7 @@ impl Key {
                 DecodingKey::from_ed_components(&BASE64.encode(sized("x", bytes("x")?, 32, 32)?)),
                 vec![Algorithm::EdDSA],
             ),
-            // Including symmetric keys: anyone who can read the file could sign with one.
+            // Symmetric keys are skipped too: anyone who can read the key file could sign tokens with one.
             _ => return Ok(None),
         };
         algorithms.retain(|algorithm| named.is_none_or(|named| named == *algorithm));
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejection_has_the_compared_values_for_the_log_and_not_for_the_client() {
+    fn a_jwt_rejection_shows_expected_and_actual_values_in_the_log_but_not_to_the_client() {
         let issuer = Issuer::new();
         let keys = open(&json!({"keys": [issuer.jwk("a")]}).to_string()).unwrap();
         let claims = json!({"sub": "ada", "iss": "https://id.example/", "aud": "quorate", "exp": u32::MAX});
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn leading_zeros_in_the_numbers_of_a_key_do_not_matter() {
+    fn a_jwk_is_accepted_with_extra_or_missing_leading_zeros() {
         let padded = |bytes: &[u8]| BASE64.encode([&[0], bytes].concat());
         let rsa = Key::of(&json!({"kty": "RSA", "n": padded(&[0xFF; 256]), "e": padded(&[1, 0, 1])})).unwrap().unwrap();
         let DecodingKeyKind::RsaModulusExponent { n, e } = rsa.key.kind() else { panic!("not an RSA key") };

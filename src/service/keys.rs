@@ -40,7 +40,7 @@ impl KeyService {
             self.context.node.require_level(Level::STORED_RESPONSES.max(Level::EXTENDED_TXNS))?;
         }
         if txn.grants_large_lease_id() {
-            // A member of an earlier release could neither renew nor revoke such a lease.
+            // A member of an earlier release could neither renew nor revoke a lease with such a large id.
             self.context.node.require_level(Level::CHECKED_APPLY)?;
         }
         let offsite = offsite || self.context.node.must_be_offsite(&txn);

@@ -45,7 +45,7 @@ pub(crate) struct Renewals {
     /// The TTL of each lease, in order; `None` if it does not exist. A leader of an earlier release renews only the
     /// first few.
     pub(crate) ttls: Vec<Option<Duration>>,
-    /// Why the lease after those was not renewed.
+    /// The denial that stopped the renewals, for the first lease that has no entry in `ttls`.
     pub(crate) denial: Option<ServiceError>,
 }
 

@@ -80,7 +80,7 @@ pub(crate) enum LockError {
     Taken(Duration),
     #[error("the name is too long for a lock: {0}")]
     Name(String),
-    /// Holds only the prefix of the lock if the caller may not read the key.
+    /// A key under the lock's name is not a claim. `key` is only the lock's prefix if the caller may not read the key.
     #[error("a key that begins with '{key}' is under the name of this lock but is not a lock key; choose another name")]
     Mixed { key: Key },
     #[error(transparent)]
@@ -106,7 +106,7 @@ fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
 /// Whether a key is a claim that lost its lease. A mirror below format level 9 leaves these, and so did
 /// `restore --prefix` of earlier releases. Such a claim has no holder and never expires, so it must not block the lock.
 fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
-    // The length of a random lease id. A shorter suffix is more likely a client's own key.
+    // A random lease id has 10 to 16 hexadecimal digits. A shorter suffix is more likely a client's own key.
     let is_id =
         |id: &[u8]| (10..=16).contains(&id.len()) && id.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
     lease == LeaseId::ZERO && key.get(name.len() + 1..).is_some_and(is_id)
@@ -270,7 +270,7 @@ impl LockService {
         }
     }
 
-    /// Puts the claim if its key was created at this revision, or is absent for zero. `None` if that is not so.
+    /// Puts the claim if its key's create revision is `created` (zero: the key is absent). Otherwise returns `None`.
     async fn put_claim(
         &self,
         claim: &Claim,

@@ -52,7 +52,7 @@ impl MaintenanceService {
     pub(crate) async fn keys_hash(&self, request: Request<Option<Revision>>) -> Result<KeysHash, ServiceError> {
         let Request { caller, deadline, operation: at_revision } = request;
         let read = self.context.node.read(Freshness { at_revision, ..Freshness::default() }.options(deadline)).await;
-        // An error names revisions, so it is authorized too.
+        // Authorize before returning a read error, because the error discloses revisions.
         self.context.check_admin(&caller)?;
         let view = read?.view;
         let (mut hasher, mut rest) = (Box::new(Xxh3::new()), Some(KeyRange::all()));

@@ -99,7 +99,7 @@ impl MemberService {
     /// Waits while a member that is being removed has this peer address. Such a member is no longer listed, so the
     /// client expects its address to be free.
     async fn await_removal_at(&self, address: &str, deadline: Instant) -> Result<(), ServiceError> {
-        // The rest of the time is for the change, or for its error.
+        // Leave a quarter of the time to make the membership change, or to report its error.
         let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
         let is_leaving = |member: &Member| member.wish == DesiredRole::Leave && member.peer_addr == address;
         loop {

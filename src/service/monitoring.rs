@@ -88,7 +88,7 @@ impl Visibility {
         for line in text.split_inclusive('\n') {
             let is_quota_alarm = line.starts_with("quorate_alarm{name=\"quota_");
             let label = if is_quota_alarm { ",subject=\"" } else { "{prefix=\"" };
-            // The label is the last of its series.
+            // The quota's label comes last in the line, so its value ends at the closing brace.
             let parts = line.split_once(label).and_then(|(start, rest)| Some((start, rest.rsplit_once("\"}")?)));
             match parts {
                 Some((start, (quota, value))) if !self.shows_quota(quota) => {
@@ -197,7 +197,7 @@ impl MonitoringService {
         Some(self.context.node.mirrors().fault_revision().get()).filter(|revision| *revision > 0)
     }
 
-    /// The revision of the next write, unless it directly follows the current one.
+    /// The revision of the next write if the store will skip revisions; `None` if it is the current revision plus one.
     pub(crate) fn revision_after_skip(&self) -> Option<u64> {
         let current = self.context.node.revision();
         Some(self.context.node.mirrors().next_revision(current))
@@ -230,11 +230,13 @@ impl MonitoringService {
         Ok(status)
     }
 
-    /// To be called after the data was collected, so that the permissions are at least as new.
+    /// What the caller may see. Call it after collecting the data, so that the permissions are at least as new as the
+    /// data.
     fn visibility(&self, caller: &Caller) -> Result<Visibility, ServiceError> {
         let users = self.context.node.users();
         if !users.auth_enabled() {
-            // A joining node replays states from before authentication was enabled.
+            // On a joining node, authentication may only seem disabled, because the node is still replaying old
+            // entries.
             let is_open = self.context.node.has_member_state();
             return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
         }
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn only_alarms_known_to_quote_no_data_keep_their_details() {
+    fn non_administrators_see_the_details_of_public_alarms_only() {
         for (name, is_kept) in [("disk_low", true), ("sync_stuck", false), ("backup_mismatch", false), ("new", false)] {
             let (subject, detail, action) = ("s".to_owned(), "secret".to_owned(), String::new());
             let mut alarm = Alarm { name: name.to_owned(), subject, since: WallTime::ZERO, detail, action };

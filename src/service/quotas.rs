@@ -14,7 +14,7 @@ pub(crate) struct SetQuota {
     /// Empty for the whole store.
     pub(crate) prefix: Bytes,
     pub(crate) limit_bytes: u64,
-    /// Whether it applies even if more is stored already.
+    /// Whether to set the quota even if the usage already exceeds it.
     pub(crate) force: bool,
 }
 
@@ -28,7 +28,7 @@ impl QuotaService {
         Self { context }
     }
 
-    /// All quotas, and the bytes stored in all if no quota counts them.
+    /// All quotas. Also returns the total bytes stored, unless a quota on the whole store already reports them.
     pub(crate) async fn list(&self, request: Request<()>) -> Result<(Quotas, Option<u64>), ServiceError> {
         let quotas = self.context.node.quotas(request.deadline).await?;
         self.context.check_admin(&request.caller)?;

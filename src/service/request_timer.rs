@@ -157,7 +157,7 @@ impl Drop for RequestTimer<'_> {
     }
 }
 
-/// A write if the request reached the stage `write`, or else a read if it reached `read`.
+/// Classifies a request: a write if it reached the stage `write`, or else a read if it reached the stage `read`.
 fn class_by(times: &StageTimes, write: Stage, read: Stage) -> Option<RequestClass> {
     times.get(write).map(|_| RequestClass::Write).or_else(|| times.get(read).map(|_| RequestClass::Read))
 }
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_of_zero_disables_the_log() {
+    fn a_threshold_of_zero_disables_the_slow_request_log() {
         let log = SlowRequestLog::default();
         assert!(log.is_slow(SLOW_REQUEST_DEFAULT) && !log.is_slow(SLOW_REQUEST_DEFAULT / 2));
         log.threshold.store(0, Ordering::Relaxed);

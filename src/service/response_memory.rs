@@ -39,12 +39,12 @@ pub(super) enum Share {
     Oversized,
     /// Parts of watches and streamed listings.
     Streams,
-    /// Messages of a stream as JSON for the gateway. A message holds its part of [`Self::Streams`] while it waits for
-    /// this.
+    /// Stream messages converted to JSON for the gateway. A message keeps its reservation in [`Self::Streams`] while it
+    /// waits for this share.
     GatewayLines,
-    /// Only small parts, so that clients which read large parts slowly do not delay them.
+    /// Small parts of streams, kept apart so that clients which read large parts slowly do not delay them.
     SmallParts,
-    /// The same for [`Self::GatewayLines`].
+    /// Small gateway messages, kept apart from [`Self::GatewayLines`] so that large ones do not delay them.
     SmallGatewayLines,
 }
 
@@ -60,7 +60,7 @@ impl Share {
         Self::SmallGatewayLines,
     ];
 
-    /// Together they are twice the configured limit. One response alone may exceed its share.
+    /// The size of this share in bytes. All shares add up to twice `limit`. A single response may exceed its share.
     const fn size(self, limit: usize) -> usize {
         match self {
             Self::MediumReads | Self::SmallParts => limit / 8,
@@ -105,8 +105,8 @@ impl ResponseMemory {
             (Share::Writes, is_write && fits(Share::Writes)),
             (Share::Large, fits(Share::Large)),
             (Share::Oversized, bytes > Share::Large.size(self.limit) / 4),
-            // The response then has this share to itself. Slow readers can fill `Large` and `Oversized`, and must not
-            // make a write fail.
+            // A write's response that exceeds the `Writes` share may still use it alone, because slow readers can fill
+            // `Large` and `Oversized` and must not make a write fail.
             (Share::Writes, is_write && !fits(Share::Writes)),
         ]
         .into_iter()
@@ -187,7 +187,7 @@ struct Budget {
 #[derive(Debug, Default)]
 struct BudgetState {
     held: Option<(Share, Permit)>,
-    /// What the last attempt needed and did not get.
+    /// The bytes that the request's last attempt failed to reserve.
     wanted: Option<usize>,
     is_write: bool,
 }
@@ -207,7 +207,7 @@ impl ResponseBudget {
         if is_counted(bytes) { bytes.saturating_mul(self.0.encoding_factor) } else { 0 }
     }
 
-    /// Holds at least this many bytes, if that needs no wait. Otherwise keeps what it has.
+    /// Grows the reservation to at least `bytes` without waiting. On failure, the reservation is unchanged.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
         if !is_counted(bytes) {
             return true;
@@ -239,7 +239,7 @@ impl ResponseBudget {
         if self.try_hold(bytes) { Ok(()) } else { Err(self.retry_with(bytes)) }
     }
 
-    /// Ends an attempt. The next one starts with this many bytes.
+    /// Records that the request's next attempt needs `bytes` reserved, and returns the error that ends this attempt.
     pub(super) fn retry_with(&self, bytes: usize) -> OverloadReason {
         self.0.state.lock().wanted = Some(bytes);
         OverloadReason::AnswerBytes
@@ -249,7 +249,7 @@ impl ResponseBudget {
     /// again.
     pub(crate) async fn wait_to_retry(&self, deadline: Instant) -> bool {
         let Some(wanted) = self.0.state.lock().wanted.take() else { return false };
-        // The next attempt reads a newer state.
+        // Reserve a little extra: the next attempt reads a newer state, so its response may be larger.
         clock::now() < deadline && Box::pin(self.wait_for(wanted + wanted / 16, deadline)).await
     }
 
@@ -302,7 +302,7 @@ mod tests {
 
     const MIB: usize = 1024 * 1024;
 
-    /// Large responses have 7 MiB.
+    /// Response memory in which `Share::Large` is 7 MiB.
     fn memory() -> Arc<ResponseMemory> {
         Arc::new(ResponseMemory::new(&Limits {
             in_flight_max: 2,
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_ends_before_the_deadline() {
+    async fn a_wait_for_response_memory_gives_up_before_the_request_deadline() {
         let (memory, deadline) = (memory(), in_a_minute());
         let _unread = holding(&memory, 7 * MIB);
         assert!(!budget(&memory).wait_for(MIB, deadline).await);

@@ -16,7 +16,7 @@ use crate::types::Revision;
 pub(crate) struct SyncStatus {
     pub(crate) name: String,
     pub(crate) mirror: Mirror,
-    /// Known to the leader only.
+    /// The status of the sync's source, which only the leader knows.
     pub(crate) seen: Option<SourceStatus>,
     /// The source revision up to which everything is replicated.
     pub(crate) reached: Revision,
@@ -30,7 +30,7 @@ pub(crate) struct SyncStatus {
 pub(crate) struct DeclareSync {
     pub(crate) name: String,
     pub(crate) add: MirrorChange,
-    /// Proposed instead if the name is taken.
+    /// The change to propose instead if a sync with this name exists.
     pub(crate) replace: Option<MirrorChange>,
 }
 
@@ -148,8 +148,8 @@ impl SyncService {
         Ok(SyncStatus { lost_leases, ..self.sync_status(name).unwrap_or(before) })
     }
 
-    /// Whether a mirror has not recorded its leases although the level allows it: the source was lost before the level
-    /// rose.
+    /// Whether a mirror has not recorded its source's leases although the format level allows it. That happens if the
+    /// source became unreachable before the level was raised.
     fn lacks_leases(&self, status: &SyncStatus) -> bool {
         let has_copied = !status.mirror.is_feed() && status.mirror.progress.source.is_some();
         has_copied

@@ -23,7 +23,7 @@ use crate::state::{
 
 /// The shortest password, in characters.
 const PASSWORD_CHARS_MIN: usize = 8;
-/// The longest, in bytes.
+/// The longest password, in bytes.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 /// The default lifetime of a token from a sign-in.
@@ -79,7 +79,7 @@ pub(crate) enum NewPassword {
 
 /// Creates a token.
 pub(crate) struct CreateToken {
-    /// The caller by default.
+    /// The token's user; the caller by default.
     pub(crate) user: Option<String>,
     pub(crate) ttl_seconds: Option<u64>,
     pub(crate) note: String,
@@ -397,8 +397,8 @@ impl UserService {
         Ok(before)
     }
 
-    /// The node raises the format level as far as authentication needs. A higher one would rule out a downgrade, so the
-    /// operator must raise it.
+    /// Fails if the change needs a format level above `Level::USERS` that the cluster lacks. Only the operator may
+    /// raise the level that far, because it rules out a downgrade.
     fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
         let needed = change.required_level();
         if needed > Level::USERS {

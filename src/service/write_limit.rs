@@ -49,7 +49,7 @@ const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The shortest time between two adjustments of the limit.
 const WINDOW: Duration = Duration::from_millis(100);
 
-/// The completed writes that an adjustment needs before [`WINDOW_MAX`].
+/// Until [`WINDOW_MAX`] has passed, the limit is adjusted only after this many writes have completed.
 const SAMPLES_MIN: usize = 16;
 
 /// After this time, the limit is adjusted however few writes have completed.
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_that_is_not_retried_waits_in_order_until_shortly_before_its_deadline() {
+    async fn a_write_whose_client_does_not_retry_is_queued_until_shortly_before_its_deadline() {
         let limiter = WriteLimiter::new(128 * MIB, TARGET);
         let (stuck, began) = (limiter.begin(4 * MIB, 0).unwrap(), clock::now());
         let deadline = began + Duration::from_secs(30);

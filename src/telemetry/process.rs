@@ -78,7 +78,7 @@ fn line_value(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse().ok()
 }
 
-/// Open descriptors, without the one that counts them.
+/// The number of open file descriptors, without the one that is opened to list them.
 fn open_descriptors() -> Option<usize> {
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
 }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_parsed_whatever_the_program_name() {
+    fn proc_stat_times_are_parsed_whatever_the_program_name() {
         let rest = "S 1 1 1 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1234 1000000 500 18446744073709551615";
         for name in ["quorate", "a b", "x) (y", ")"] {
             let stat = Stat::parse(&format!("42 ({name}) {rest}"));

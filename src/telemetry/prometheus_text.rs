@@ -14,7 +14,7 @@ pub fn plain_text(open_metrics: &str) -> String {
     let mut plain = String::with_capacity(open_metrics.len());
     let (mut help, mut is_left_out) = ("", false);
     for line in open_metrics.lines() {
-        // HELP precedes TYPE, and both carry the family's name, which here is that of the series.
+        // Hold HELP back until TYPE is read: in this format both lines need the series' suffix, such as `_total`.
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ').map_or("", |(_, help)| help);
         } else if let Some((family, kind)) = line.strip_prefix("# TYPE ").and_then(|typed| typed.split_once(' ')) {

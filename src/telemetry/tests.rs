@@ -44,7 +44,7 @@ fn sample(line: &str) -> Result<(&str, &str, f64), String> {
 }
 
 #[test]
-fn every_line_is_a_sample_or_a_description_and_the_end_is_marked() {
+fn openmetrics_output_has_only_samples_and_metadata_and_ends_with_eof() {
     let text = example().encode();
     let body = text.strip_suffix("# EOF\n").expect("the end mark is the last line");
     for line in body.lines() {
@@ -95,7 +95,7 @@ fn the_prometheus_text_format_has_the_openmetrics_series_with_types_for_older_sc
 }
 
 #[test]
-fn names_carry_the_prefix_and_the_unit() {
+fn metric_names_have_the_quorate_prefix_and_a_unit_suffix() {
     let text = example().encode();
     let mut types = 0;
     for line in text.lines() {
@@ -174,7 +174,7 @@ fn an_invalid_filter_is_quoted_in_the_error() {
 }
 
 #[test]
-fn logging_is_set_up_once() {
+fn initializing_logging_twice_is_an_error() {
     // Another test of this process may have been first; that does not matter to the second call here.
     let _ = init(LogFormat::Json, "off");
     assert!(matches!(init(LogFormat::Text, "off"), Err(TelemetryError::Twice(_))));

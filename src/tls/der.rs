@@ -24,7 +24,7 @@ pub(super) fn public_key_info(certificate: &[u8]) -> Option<&[u8]> {
     field(certificate, 5)
 }
 
-/// The fields are serial number, signature algorithm, issuer, validity, subject and public key.
+/// A certificate's field by position: serial number, signature algorithm, issuer, validity, subject, public key.
 fn field(certificate: &[u8], position: usize) -> Option<&[u8]> {
     let fields = elements(content(content(certificate)?)?);
     fields.filter(|(tag, _)| *tag != VERSION).nth(position).map(|(_, content)| content)

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unrelated_or_renewed_root_does_not_count() {
+    fn chain_expiry_ignores_unrelated_and_superseded_root_certificates() {
         let root_key = key();
         let (old, _) = issue("root", 2001, KeyPair::from_pem(&root_key.serialize_pem()).unwrap(), None);
         let (renewed, by_root) = issue("root", 2100, root_key, None);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_certificate_has_no_expiry() {
+    fn reading_the_expiry_of_a_truncated_certificate_returns_none() {
         let (der, _) = issue("root", 2100, key(), None);
         assert!((0..der.len()).all(|length| not_after(&der[..length]).is_none()));
     }

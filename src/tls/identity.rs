@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_the_key_comes_first_in_whichever_order_the_chain_is() {
+    fn the_certificate_that_matches_the_private_key_is_moved_to_the_front_of_the_chain() {
         let keys = [&PKCS_ED25519, &PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384];
         let keys = keys.map(|kind| KeyPair::generate_for(kind).unwrap());
         let chain = keys.each_ref().map(certificate);

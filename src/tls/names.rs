@@ -74,7 +74,7 @@ pub(super) fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option
 /// The user in `CLUSTER/client/NAME`.
 fn user_in(name: &str, cluster: &Name) -> Option<UserName> {
     let encoded = name.strip_prefix(cluster.as_str())?.strip_prefix('/')?.strip_prefix(CLIENTS)?;
-    // These end a path segment, so a CA may have approved only the part before them.
+    // These characters end a URI's path segment, so a CA may have approved only the name before them.
     if encoded.contains(['/', '?', '#']) {
         return None;
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_certificate_can_name_the_subject_of_a_provider() {
+    fn a_client_certificate_can_name_a_user_by_email_address_or_oidc_subject() {
         let user = |name: &str| user_in(name, &"test".parse().unwrap()).map(|user| user.to_string());
         assert_eq!(user("test/client/ada@corp.example").as_deref(), Some("ada@corp.example"));
         assert_eq!(user("test/client/auth0%7C5f%2F7").as_deref(), Some("auth0|5f/7"));

@@ -318,7 +318,7 @@ impl LoadedTls {
         let server = server.with_protocol_versions(&[&TLS13]).map_err(broken)?;
         let server = server.with_client_cert_verifier(verifier.clone());
         let mut from_members = server.with_single_cert(chain.clone(), key.clone_key()).map_err(broken)?;
-        // Connections are long-lived and need no resumption. A ticket would be data that no RPC asked for.
+        // Peer connections are long-lived and need no TLS resumption. A session ticket would arrive as unexpected data.
         from_members.send_tls13_tickets = 0;
 
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider));

@@ -45,7 +45,7 @@ impl Block<'_> {
     }
 }
 
-/// An error about a file. A path that is PEM text is not shown.
+/// An error that names the file. If PEM text was given in place of a path, it is not shown: it may be a key.
 pub(super) fn file_error(path: &Path, why: impl std::fmt::Display) -> InvalidValue {
     let path = path.to_string_lossy();
     if path.contains(BEGIN) {
@@ -80,7 +80,7 @@ fn other_format(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
             "a Java keystore (JKS)",
             "keytool -importkeystore -srckeystore FILE -destkeystore NEW.p12, then openssl pkcs12 -in NEW.p12 -nodes",
         ),
-        // The second form has an indefinite length.
+        // PKCS#12. The second pattern matches its BER encoding with an indefinite length.
         ([SEQUENCE, ..], [(INTEGER, [3]), ..]) | ([SEQUENCE, 0x80, INTEGER, 1, 3, ..], _) => pkcs12,
         ([SEQUENCE, ..], [(INTEGER, [0 | 1]), _] | [(SEQUENCE, _), (OCTET_STRING, _)]) => {
             ("a private key in DER", "openssl pkey -inform der -in FILE -out NEW")
@@ -111,7 +111,8 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
         if number == 0 || before.contains('\n') {
             in_comment = is_comment(prefix);
         }
-        // A marker after other text may have been disabled on purpose, unless the whole block is on that line.
+        // Skip a BEGIN marker that follows other text, as it may be commented out, unless the whole block is on that
+        // line.
         let begins_line = prefix.ends_with(DASHES) || prefix.chars().all(is_padding);
         let is_one_line = part.split('\n').next().is_some_and(|line| line.contains(END));
         if !in_comment && (begins_line || is_one_line) {
@@ -217,7 +218,7 @@ mod tests {
     use crate::tls::CertificateAuthority;
 
     #[test]
-    fn a_file_is_read_however_it_was_saved() {
+    fn a_pem_file_is_read_whatever_its_text_encoding_and_whitespace() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let ca = CertificateAuthority::new("prod".parse().unwrap(), 10).unwrap();
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_what_the_file_holds_instead() {
+    fn the_error_for_a_missing_pem_block_says_what_the_file_contains() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let error_of = |bytes: &[u8], read: fn(&Path) -> Result<(), InvalidValue>| {

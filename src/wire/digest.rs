@@ -15,13 +15,13 @@ use super::kv::schema_of;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "DigestReplyFields")]
 pub struct DigestReply {
-    /// The revision at which they were read.
+    /// The revision at which the keys were read.
     pub revision: u64,
     /// How many keys.
     pub keys: u64,
-    /// Their hash, as 32 hexadecimal digits.
+    /// The hash of the keys and values, as 32 hexadecimal digits.
     pub digest: String,
-    /// The last of them, if there are more.
+    /// The last key that was hashed, if the range has more keys.
     pub last: Option<Bytes>,
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::types::LeaseId;
 use crate::types::limits::JSON_INTEGER_MAX;
 
-/// The names of the two fields of a response.
+/// The names of a lease id's two fields in a response: the number and the string.
 pub(super) type Fields = (&'static str, &'static str);
 
 pub(super) const LEASE: Fields = ("lease", "lease_string");
@@ -29,13 +29,14 @@ const RESPONSES: [(&str, Fields); 7] = [
 const REQUESTS: [(&str, Fields); 4] =
     [("TxnPut", LEASE), ("LockRequest", LEASE), ("CampaignRequest", LEASE), ("GrantLeaseRequest", ID)];
 
-/// Writes the id of a response.
+/// Writes a lease id into a response.
 pub(super) fn put<S: SerializeStruct>(out: &mut S, (number, text): Fields, id: u64) -> Result<(), S::Error> {
     out.serialize_field(number, &id)?;
     if id == 0 { out.skip_field(text) } else { out.serialize_field(text, &LeaseId::new(id).signed().to_string()) }
 }
 
-/// The id of a request. It is written as a number where it can be, which earlier releases require.
+/// A lease id in a request. It is written as a number if it is below 2^53, because earlier releases accept only
+/// numbers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RequestedId(pub(super) u64);
 
@@ -73,7 +74,7 @@ impl de::Visitor<'_> for IdVisitor {
     }
 }
 
-/// For `deserialize_with`.
+/// Reads a lease id from a number or a string, for `deserialize_with`.
 pub(super) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     Ok(RequestedId::deserialize(from)?.0)
 }
@@ -83,7 +84,7 @@ pub(super) fn read_optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option
     read(from).map(Some)
 }
 
-/// For `serialize_with`.
+/// Writes an optional lease id of a request, for `serialize_with`.
 pub(super) fn write_optional<S: Serializer>(id: &Option<u64>, to: S) -> Result<S::Ok, S::Error> {
     id.map(RequestedId).serialize(to)
 }
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_a_number_only_where_no_parser_rounds_it() {
+    fn a_lease_id_is_a_json_number_only_if_no_parser_would_round_it() {
         for (id, written) in [(7, json!(7)), (1 << 53, json!("9007199254740992")), (u64::MAX, json!("-1"))] {
             assert_eq!(json!(RequestedId(id)), written);
             assert_eq!((read(written).unwrap(), read(json!(id.to_string())).unwrap()), (id, id));

@@ -214,7 +214,7 @@ mod tests {
     use crate::wire::{MemberInfo, QuorumInfo};
 
     #[test]
-    fn a_zone_may_fail_now_only_if_the_reachable_voters_elsewhere_are_a_quorum() {
+    fn losing_a_zone_is_reported_as_safe_only_if_the_reachable_voters_elsewhere_are_a_quorum() {
         let member = |(zone, role, reachable): (&str, &str, bool)| {
             let fields = json!({ "id": 1, "name": "n", "peer_addr": "", "client_url": "",
                 "zone": zone, "role": role, "reachable": reachable });

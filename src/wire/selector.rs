@@ -12,7 +12,7 @@ use crate::types::{self, KeyRange};
 pub enum Selector {
     /// One key.
     Key(Bytes),
-    /// Every key with this prefix; the empty one is that of every key.
+    /// Every key with this prefix. The empty prefix selects all keys.
     Prefix(Bytes),
     /// Every key from `start` (empty: the first) up to, not including, `end` (`None` or empty: no upper bound).
     Range {

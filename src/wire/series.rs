@@ -1,4 +1,4 @@
-//! JSON types for the series of the last hour, and for the round-trip times between members.
+//! JSON types for the last hour's metric time series, and for the round-trip times between members.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

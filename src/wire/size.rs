@@ -17,7 +17,7 @@ const TEXT_PREFERENCE_BYTES: usize = 64;
 pub(crate) enum Encoding {
     /// As a JSON string.
     Text,
-    /// As base64 where escapes make the string longer than that.
+    /// As base64 if escapes would make the JSON string much longer; otherwise as text.
     Shortest,
 }
 

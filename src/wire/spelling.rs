@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_target_is_stored_as_older_members_read_it() {
+    fn a_backup_target_is_normalized_so_that_older_members_can_parse_it() {
         let mut block = json!({"url": "s3://B", "flush_interval": "5S", "keep": {"window": "6M", "object_lock": "7D"}});
         let warnings = normalize_backup(block.as_object_mut().unwrap());
         assert_eq!(

@@ -10,7 +10,7 @@ use crate::wire::{
 };
 
 impl BackupChangeReply {
-    /// Converts a node's result.
+    /// Converts the result of changing a backup target.
     #[must_use]
     #[doc(hidden)]
     pub fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {

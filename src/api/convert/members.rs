@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_update_is_rejected() {
+    fn a_member_update_without_changes_is_rejected() {
         let id = NodeId::new(2);
         assert!(UpdateMemberRequest::default().into_change(id).unwrap_err().detail.contains("changes nothing"));
         let request: UpdateMemberRequest = serde_json::from_str(r#"{"role":"learner","priority":7}"#).unwrap();

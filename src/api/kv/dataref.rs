@@ -21,7 +21,7 @@ use crate::wire::{Invalid, Record, WatchEvent};
 pub(super) enum Dataref {
     /// The same response as a plain read.
     Value,
-    /// The `data` of the event, with the key that the feed gave it if that differs.
+    /// The `data` field of the feed's event. `key` is the key's name in the event, if the feed renamed it.
     Data { key: Option<Bytes> },
 }
 
@@ -43,7 +43,7 @@ impl Dataref {
     }
 }
 
-/// Reads a key at a revision. If that revision is compacted, looks for the record that it wrote.
+/// Reads a key at a revision. If the revision is compacted, returns the record written at it, if that still exists.
 pub(super) async fn read(
     api: &Api,
     call: &mut Call,
@@ -54,14 +54,16 @@ pub(super) async fn read(
         Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { oldest, .. }))) => (oldest, error),
         view => return Ok(view?.get(key).map_err(ReadError::from)?),
     };
-    // A record that survived compaction is visible at the oldest revision. That revision can be compacted meanwhile.
+    // A record that survived compaction is visible at the oldest readable revision. If another compaction removes that
+    // revision meanwhile, read the newest one.
     for at_revision in [Some(oldest), None] {
         let view = match call.read(api, Freshness { at_revision, ..freshness }, Some(KeySpan::one(key.as_ref()))).await
         {
             Err(Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => continue,
             view => view?,
         };
-        // An older record is another value: the cluster may have been restored to a point before the event.
+        // Accept only the record written at the event's revision. After a restore to an earlier point, the key may have
+        // an older value.
         let record = view.get(key).map_err(ReadError::from)?;
         let record = record.filter(|record| Some(record.meta.mod_revision) == freshness.at_revision);
         return record.map(Some).ok_or(compacted);
@@ -76,7 +78,7 @@ pub(super) async fn data_response(
     record: state::Record,
     key: Option<Bytes>,
 ) -> Result<Response, Failure> {
-    // The value is held while the request waits for a thread.
+    // The value stays in memory while the request waits for a blocking thread, so reserve memory now.
     call.budget(api).require(2 * record.value.len())?;
     let record = Record::from_state(record, false);
     let record = Record { key: key.unwrap_or(record.key), ..record };

@@ -80,7 +80,7 @@ fn previous_len(previous: Option<&state::Record>, encoding: Encoding) -> usize {
 }
 
 impl<'a> Messages<'a> {
-    /// Measures the changes.
+    /// Chooses the encoding of each revision's message, and computes the size of the output.
     fn new(batch: &'a ChangeBatch, keys_only: bool) -> Self {
         let changes: Vec<_> = batch.iter().collect();
         let (mut layouts, mut omitted, mut bytes, mut first) = (Vec::new(), Vec::new(), 0, 0);

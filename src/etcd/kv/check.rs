@@ -45,7 +45,7 @@ pub(super) fn put(put: &PutRequest, value_bytes_max: usize) -> Result<(), Error>
     if put.value.len() > value_bytes_max { Err(Error::REQUEST_TOO_LARGE) } else { Ok(()) }
 }
 
-/// Returns how many of its operations have an empty range.
+/// Validates a transaction, and returns how many of its operations have an empty range.
 pub(super) fn txn(txn: &TxnRequest, value_bytes_max: usize) -> Result<usize, Error> {
     operations(txn, TXN_OPERATIONS_MAX, value_bytes_max)?;
     let (mut compares, mut empty_ranges) = (txn.compare.len(), 0);
@@ -67,7 +67,7 @@ pub(super) fn txn(txn: &TxnRequest, value_bytes_max: usize) -> Result<usize, Err
 #[derive(Default)]
 struct BranchTotals {
     operations: usize,
-    /// Counted for the whole transaction, as in the log.
+    /// The comparisons of the whole transaction, not of one branch, as the limit on a Raft log entry counts them.
     compares: usize,
     empty_ranges: usize,
 }

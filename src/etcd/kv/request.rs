@@ -89,7 +89,8 @@ pub(super) fn query(range: RangeRequest) -> Result<Query, Error> {
     })
 }
 
-/// A plain read of one key has a shorter form in the log. Each of Kubernetes' updates carries one.
+/// Translates a range inside a transaction. A plain read of one key, which every Kubernetes update has, gets a shorter
+/// form in the Raft log.
 fn read(range: RangeRequest) -> Result<TxnOp, Error> {
     let query = query(range)?;
     let is_plain = query.limit > 0 && query.revision == Revision::ZERO && !query.is_filtered();

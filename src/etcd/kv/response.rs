@@ -10,7 +10,8 @@ use crate::etcd_proto::etcdserverpb::{
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::state::{OpReply, QueryResult, Record, TxnReply};
 
-/// A fault in this program. The write was applied, so the code must not invite a retry.
+/// The error for a result that does not match its request, which is a bug. The write was applied, so the status code
+/// must not make the client retry.
 pub(super) const MISMATCH: Error = Error::fixed(Code::Internal, "quorate: the response belongs to another operation");
 
 pub(super) fn key_value(Record { key, value, meta }: Record) -> KeyValue {
@@ -56,7 +57,8 @@ fn has_changes(reply: &OpReply) -> bool {
     }
 }
 
-/// The revision in the header of each operation. It becomes the transaction's own with the first change.
+/// Tracks the revision for each operation's response header: the revision before the transaction until an operation
+/// changes a key, and the transaction's revision from then on.
 struct Revisions {
     current: i64,
     after: i64,

@@ -22,7 +22,7 @@ const RESPONSE_BYTES_MAX: usize = 1_536 * 1024;
 /// The most bytes of a response beside its events.
 const OVERHEAD_BYTES: usize = 128;
 
-/// The most bytes of events in such a response.
+/// The most bytes of events in a response of `RESPONSE_BYTES_MAX`.
 const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX - OVERHEAD_BYTES;
 
 /// Other tasks run after each slice of this size that is copied.
@@ -33,7 +33,7 @@ const EVENTS_TAG: u32 = 11;
 
 /// Changes for one watch.
 pub(super) struct Events {
-    /// With the revision up to which the watch has all changes after these.
+    /// Its revision is the one up to which the watch is complete once these batches are sent.
     pub(super) header: ResponseHeader,
     pub(super) id: i64,
     pub(super) batches: Vec<ChangeBatch>,
@@ -148,7 +148,7 @@ impl Events {
         Ok(total)
     }
 
-    /// All responses in a row, and where each ends.
+    /// Returns the encoded responses in one buffer, and the end offset of each.
     pub(super) async fn encode(self) -> Result<(Vec<u8>, Vec<usize>), ServiceError> {
         let mut encoded = Vec::with_capacity(self.batches.len());
         for batch in self.batches {
@@ -158,7 +158,8 @@ impl Events {
         let mut out = Vec::with_capacity(responses.iter().map(|response| OVERHEAD_BYTES + response.bytes).sum());
         let (mut ends, mut yielded_at) = (Vec::with_capacity(responses.len()), 0);
         for Response { events, last, .. } in &responses {
-            // Some clients resume after the revision in the header.
+            // Some clients resume after the header's revision, so each response but the last carries the revision of
+            // its own last event.
             let is_last = ends.len() + 1 == responses.len();
             let revision = if is_last { self.header.revision } else { last.revision.get().cast_signed() };
             let (header, fragment) = (Some(ResponseHeader { revision, ..self.header }), last.is_fragment);

@@ -22,7 +22,7 @@ const BURST_TIME_MAX: Duration = Duration::from_secs(1);
 
 struct Waiting<R> {
     request: R,
-    /// For a watch without a start revision: how many rounds must have finished.
+    /// For a watch without a start revision: how many catch-up rounds must have finished before it starts.
     rounds: Option<u64>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct RequestQueue<R> {
 }
 
 impl<R> RequestQueue<R> {
-    /// Each call of `catch_up` is a round.
+    /// `catch_up` runs one round: it waits until this node has caught up with the leader.
     pub(super) fn new(catch_up: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
         Self { waiting: VecDeque::new(), catch_up: Box::new(catch_up), round: None, finished_rounds: 0, burst: None }
     }

@@ -90,7 +90,7 @@ impl http_body::Body for TrackedBody {
     }
 }
 
-/// A frame that notes each part of it that the connection takes.
+/// A data frame that records progress whenever the connection sends a part of it.
 pub(in crate::listener) struct TrackedData {
     data: Bytes,
     unsent: Option<Unsent>,

@@ -1,7 +1,7 @@
 //! Searches the audit logs of all members, and merges their records, newest first.
 //!
-//! Each member examines a bounded part of its log for a page. A page ends where the first member's part ends, so no
-//! later page has a newer record, as far as the members' clocks agree.
+//! For each page, every member examines a bounded part of its log. The page ends as soon as one member's part is used
+//! up, so no later page has a newer record, as far as the members' clocks agree.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// One step in a log of times, oldest first. Odd times match.
+    /// Simulates one member's search of `examined` records. `log` holds their times, oldest first; odd times match.
     fn step(log: &[u32], from: Option<SearchPosition>, examined: usize) -> AuditMatches {
         let end = from.map_or(log.len(), |from| from.offset as usize);
         let start = end.saturating_sub(examined);

@@ -22,14 +22,15 @@ const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// A scan checks its deadline after this many records.
 const KEYS_PER_DEADLINE_CHECK: usize = 1_024;
 
-/// The most memory for the response of a transaction in the log. Its limit counts less overhead for each record.
+/// The most memory for the response of a transaction that goes through the Raft log. It exceeds `TXN_REPLY_BYTES_MAX`,
+/// because that limit counts less overhead per record.
 const TXN_RESULT_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 
 /// To estimate the response of a transaction, at most this many rows are read. Beyond that, the maximum is reserved.
 const ESTIMATE_ROWS_MAX: usize = 20_000;
 
 impl KeyService {
-    /// Runs a query. Also returns the newest revision, which is later than that of a query of the past.
+    /// Runs a query. Also returns the store's newest revision, even if the query reads a past one.
     pub(crate) async fn query(
         &self,
         request: Request<(Query, Consistency)>,
@@ -87,7 +88,7 @@ impl KeyService {
         memory: &ResponseBudget,
     ) -> Result<(), ServiceError> {
         let Request { caller, deadline, operation: txn } = request;
-        // A reader must not take the memory of writes by adding a put that will be denied.
+        // A read-only user must not get the response memory of writes by adding a put that will be denied.
         if !(txn.is_read_only() || txn.returns_records() && self.is_denied_every_write(&caller, txn)) {
             memory.mark_as_write();
         }
@@ -101,7 +102,7 @@ impl KeyService {
             Consistency::Stale
         };
         let freshness = Freshness { consistency, ..Freshness::default() };
-        // The write itself reports a node that is not ready.
+        // If the node is not ready, skip the estimate. The write that follows reports the error.
         let (Ok(read), Ok(users)) =
             (self.context.node.read(freshness.options(deadline)).await, self.context.node.applied_users())
         else {
@@ -146,7 +147,7 @@ impl KeyService {
         checked
     }
 
-    /// Whether this node has applied a revision. Cheap.
+    /// Whether this node's store is past revision 0. Cheap.
     pub(crate) fn has_first_revision(&self) -> bool {
         self.context.node.revision() > Revision::ZERO
     }
@@ -165,7 +166,7 @@ impl KeyService {
             return Ok(());
         }
         self.context.node.require_level(Level::CHECKED_APPLY)?;
-        // `apply` gives the first revision to an empty transaction of the cluster itself.
+        // An empty transaction from `Principal::System` advances the store to revision 1.
         self.context.node.write(Txn::default(), Principal::System, None, deadline).await?;
         Ok(self.context.node.catch_up_before_change(deadline).await?)
     }
@@ -193,7 +194,8 @@ fn within_budget<T>(
     let (mut keys, mut last_bytes, mut lacks_memory) = (0_usize, 0, false);
     let result = query(&mut |bytes| {
         keys += 1;
-        // A call without a new record may follow the count of a whole range.
+        // If `bytes` did not grow, the query may just have counted a whole range, which is slow. Check the deadline
+        // then too.
         let is_check_due =
             std::mem::replace(&mut last_bytes, bytes) == bytes || keys.is_multiple_of(KEYS_PER_DEADLINE_CHECK);
         lacks_memory = bytes <= RESULT_BYTES_MAX && !memory.try_hold(memory.with_encoding(bytes));

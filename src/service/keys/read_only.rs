@@ -71,7 +71,8 @@ impl KeyService {
             let reads = reader.read_past_ranges(&mut txn, request.is_some(), (&principal, now), has_time);
             let reads = reads.map_err(read_error)?.map_err(WriteError::Rejected)?;
             Ok(match request {
-                // `apply` completes the response, or returns that of an earlier attempt.
+                // With an idempotency key, `apply` adds these reads to the response, or returns the stored response of
+                // an earlier attempt.
                 Some(request) => (txn, Some(reads.attach(request)), Some(PastReads::default())),
                 None => (txn, None, Some(reads)),
             })
@@ -96,7 +97,7 @@ impl KeyService {
     }
 }
 
-/// The outcome of a write as if `apply` had read its past ranges.
+/// Merges the ranges that were read at past revisions before the write into the write's outcome.
 pub(super) fn with_past_reads(
     outcome: Result<TxnReply, WriteError>,
     reads: Option<PastReads>,

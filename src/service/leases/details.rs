@@ -22,7 +22,7 @@ const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub(crate) struct ListedLease {
     pub(crate) id: LeaseId,
     pub(crate) lease: Lease,
-    /// `None` if the leader did not report it.
+    /// The remaining TTL; `None` if the leader did not report it.
     pub(crate) left: Option<Duration>,
     pub(crate) keys: Vec<Bytes>,
     pub(crate) key_count: usize,

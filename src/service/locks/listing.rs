@@ -34,7 +34,7 @@ const CLAIM_OVERHEAD_BYTES: usize = 256;
 pub(crate) struct ListLocks {
     /// The range of a prefix. A lock is listed if all its keys have that prefix.
     pub(crate) prefix: KeyRange,
-    /// The part of it that earlier pages have not covered.
+    /// The part of `prefix` that earlier pages have not covered.
     pub(crate) rest: KeyRange,
     pub(crate) limit: usize,
 }
@@ -44,11 +44,11 @@ pub(crate) struct ListedClaim {
     pub(crate) key: Key,
     pub(crate) lease: LeaseId,
     pub(crate) token: Revision,
-    /// `None` if it is too long.
+    /// The claim's value; `None` if it is too long to be listed.
     pub(crate) value: Option<Bytes>,
     pub(crate) value_bytes: u64,
     pub(crate) ttl: Duration,
-    /// `None` if the leader did not report it.
+    /// The remaining TTL of the claim's lease; `None` if the leader did not report it.
     pub(crate) left: Option<Duration>,
 }
 
@@ -105,7 +105,7 @@ fn claims_of_leases(view: &StateView, range: &KeyRange) -> Result<Option<Vec<(Ke
 fn queue_of(view: &StateView, name: &[u8], examined: &mut usize) -> Result<Queue, LockError> {
     let mut keys = Vec::new();
     match each_direct_key(view, name, |record| keys.push(record)) {
-        // No client can acquire such a lock.
+        // No client can acquire a lock with this many keys under its name, so treat it as not held.
         Err(LockError::Service(ServiceError::Write(WriteError::Rejected(Rejection::TooManyKeys { .. })))) => {
             *examined += TXN_KEYS_MAX;
             return Ok(Queue::default());
@@ -143,7 +143,8 @@ fn read_page(view: &StateView, list: &ListLocks) -> Result<LockPage, LockError> 
     }
     let (mut locks, mut queues, mut examined, mut bytes) = (Vec::new(), BTreeMap::new(), 0, 0);
     for (key, lease) in &claims {
-        // The caller is authorized for the prefix only, and a longer prefix does not cover the whole queue.
+        // Skip a lock if the requested prefix covers only some of its claims: the caller may not be authorized to read
+        // the others.
         let name = lock_name(key.as_bytes(), *lease).filter(|name| name.len() + 1 >= list.prefix.start().len());
         let Some(name) = name else { continue };
         if !queues.contains_key(name) && examined < TXN_KEYS_MAX {

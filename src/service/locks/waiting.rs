@@ -78,7 +78,8 @@ impl LockService {
                     () = tokio::time::sleep(RETRY_PAUSE) => {}
                 },
                 error => match (lost_claim_reason(&error), &queued) {
-                    // The claim was that of an earlier request, whose withdrawal came after this retry.
+                    // This request reused the claim of an earlier, cancelled request, which then withdrew it. Queue
+                    // again.
                     (Some(Rejection::Denied(_)), Some(own)) if own.token <= began => queued = None,
                     (Some(_), Some(_)) => return Ok(None),
                     _ => break error,
@@ -86,7 +87,7 @@ impl LockService {
             }
         };
         if let Some(own) = queued {
-            // If that fails, the claim ends with its lease.
+            // If the withdrawal fails, the claim is deleted when its lease ends.
             let _ = Box::pin(self.withdraw(&claim, &own)).await;
         }
         Err(error)

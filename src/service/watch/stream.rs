@@ -26,7 +26,7 @@ const STREAM_WATCHES_MAX: usize = 10_000;
 /// How often an idle watch gets a progress notification if it asks for that. Kubernetes recommends this interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Further progress requests share a response while this many wait.
+/// The most progress requests that wait on one stream. Further ones share the response of an earlier one.
 const PROGRESS_REQUESTS_MAX: usize = 64;
 
 /// How long a watch without a start revision waits for this node to catch up.
@@ -88,12 +88,13 @@ pub(crate) enum StreamUpdate {
 
 struct OpenWatch {
     selector: Selector,
-    /// No progress below this revision is reported: a client would resume from there.
+    /// The lowest revision for a progress notification. After a lower one, a client would resume before the watch's
+    /// start.
     floor: Revision,
-    /// It filters out both puts and deletes.
+    /// Whether the watch filters out both puts and deletes.
     is_muted: bool,
     notifies: bool,
-    /// Whether it had changes in this interval.
+    /// Whether the watch delivered changes in the current progress interval.
     was_active: bool,
     is_progress_due: bool,
     _permit: Permit,
@@ -336,7 +337,8 @@ impl WatchStream {
             updates.resize_with(answered, || StreamUpdate::Progress { id: None, revision });
         }
         for (id, watch) in &mut self.watches {
-            // A watch that starts in the future must not keep the others from their response.
+            // A watch with a future start revision prevents a stream-wide progress response, so the other watches each
+            // get their own.
             let is_owed = std::mem::take(&mut watch.is_progress_due) || answered > 0 && !have_all_started;
             if is_owed && watch.floor <= revision {
                 updates.push(StreamUpdate::Progress { id: Some(*id), revision });

@@ -114,7 +114,7 @@ fn mismatched_files_are_rejected_with_the_reason() {
 }
 
 #[tokio::test]
-async fn new_files_are_loaded_once_they_match() {
+async fn a_new_certificate_and_key_are_reloaded_once_they_match() {
     let ca = new_ca("prod");
     let ((one, dir), (two, _two)) = (member(&[&ca], "n1"), member(&[&ca], "n2"));
     let expires = one.0.expires.get();

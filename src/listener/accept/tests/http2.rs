@@ -128,7 +128,7 @@ async fn pings_do_not_keep_an_idle_or_stalled_connection_open() {
 }
 
 #[tokio::test]
-async fn a_stop_does_not_wait_for_an_idle_client_that_answers_nothing() {
+async fn shutdown_does_not_wait_for_an_idle_unresponsive_client() {
     let server = start(ApiConfig { drain_timeout: 2 * TEST_TIMEOUT, ..ApiConfig::default() }).await;
     let mut stream = server.connect().await;
     // The preface, and a frame without settings.

@@ -1,4 +1,4 @@
-//! What every part of a node depends on: its identity, timers, transport and tasks, and Raft once it runs.
+//! What all components ("parts") of a node share: its identity, timers, transport and tasks, and Raft once it runs.
 //!
 //! The context refers to no part, so a part can reach only the parts that it was given.
 
@@ -35,7 +35,8 @@ pub(super) struct Context {
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
-    /// Whether read leases are enabled. Locked while `raft` is set, so that either order of the two works.
+    /// Whether read leases are enabled. `set_raft` holds the lock, so that a concurrent `enable_read_leases` is not
+    /// lost.
     read_leases: Mutex<bool>,
 }
 
@@ -106,7 +107,7 @@ impl Context {
         })
     }
 
-    /// A part that is created at startup, if this node can serve requests, or else the reason why it can't.
+    /// Returns a component that startup creates, or the reason why this node can't serve requests.
     pub(super) fn running<'a, T>(&self, part: &'a OnceLock<T>) -> Result<&'a T, String> {
         self.raft()?;
         self.member_part(part)
@@ -152,7 +153,7 @@ impl Context {
             return Err(reason);
         }
         raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))?;
-        // The barrier needs only calls to the leader. A rolling restart must not go on before calls from it arrive too.
+        // The barrier proves only that this node reaches the leader. A rolling restart also needs the other direction.
         if raft.is_reached_by_leader(deadline).await {
             return Ok(());
         }

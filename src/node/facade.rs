@@ -191,8 +191,8 @@ impl Node {
         leases.ask_leader(lease, true, deadline).await
     }
 
-    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`. Under a
-    /// leader of an earlier release, only the first leases have a result, and at least one has.
+    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`. If the
+    /// leader runs an earlier release, the results may cover only a non-empty prefix of the leases.
     pub(crate) async fn keep_leases_alive(
         &self,
         leases: &[LeaseId],
@@ -229,8 +229,8 @@ impl Node {
     /// is counted, or at the deadline.
     ///
     /// # Errors
-    /// As [`Self::write`]. Without `force`, a limit below the existing data is rejected. If the count ends after the
-    /// deadline, only the leader's log reports that.
+    /// As [`Self::write`]. Without `force`, a limit below the size of the existing data is rejected. If counting ends
+    /// after the deadline, the rejection is only logged by the leader.
     pub async fn set_quota(
         &self,
         prefix: Bytes,
@@ -407,7 +407,7 @@ impl Node {
         self.0.auth.is_starting_or_removed()
     }
 
-    /// Whether the node's state is more than a replay of history from before it became a member.
+    /// Whether the node has caught up at least to the point where it became a member.
     pub(crate) fn has_member_state(&self) -> bool {
         self.0.auth.has_member_state()
     }

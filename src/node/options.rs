@@ -1,4 +1,4 @@
-//! The settings of a node beyond [`NodeConfig`](super::NodeConfig), which is released and can get no new field.
+//! Node settings that are not in [`NodeConfig`](super::NodeConfig), because a new field there would break the API.
 
 use tokio::runtime::Handle;
 
@@ -20,7 +20,7 @@ pub(crate) struct NodeOptions {
     pub(crate) read_leases: bool,
 }
 
-/// The features that programs of earlier releases can also enable on an open node, through `compat`.
+/// The features that can also be enabled after a node is opened, through the older API in `compat`.
 #[derive(Default)]
 pub(crate) struct NodeFeatures {
     pub(crate) audit: Option<AuditLog>,

@@ -85,8 +85,8 @@ impl PeerHandler for PeerRouter {
     }
 
     fn handle_of(&self, caller: &str, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        // Raft's messages and these check the caller themselves, or reveal no data. A removed member must still be able
-        // to request the member status, because that is how it learns of its removal.
+        // Non-members may send Raft messages and the types below, whose handlers check the caller or reveal no data. A
+        // removed member needs `View` to learn of its removal.
         let is_for_members = !matches!(
             MessageType::of(&request),
             None | Some(MessageType::Bootstrap | MessageType::View | MessageType::Membership | MessageType::Probe)
@@ -136,7 +136,7 @@ impl PeerRouter {
                 Some(caller) => running.raft.handle_of(caller, channel, request),
                 None => running.raft.handle(channel, request),
             },
-            // A node that asks to join reports this reason.
+            // A joining node shows this reason to its operator.
             (Some(MessageType::Membership), None) => {
                 let why = if self.bootstrap.is_rejoining() {
                     "its data is corrupt or missing as well"

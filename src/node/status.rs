@@ -173,7 +173,7 @@ impl SnapshotFile {
             }
             error => barrier_error(error),
         })?;
-        // A file from before the last restart is read in full for its digest.
+        // For a snapshot from before the last restart, computing the SHA-256 reads the whole file.
         let file = host::blocking(move || Self::open(handle)).await;
         file.map_err(|error| ReadError::NotReady(error.to_string()))?
     }

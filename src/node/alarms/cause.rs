@@ -6,11 +6,11 @@ use crate::types::WallTime;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct Cause {
     pub(in crate::node) name: &'static str,
-    /// When it began, if that is known. Otherwise the alarm starts when the cause is first reported.
+    /// When the problem began, if known. Otherwise the alarm starts when the cause is first reported.
     pub(in crate::node) since: Option<WallTime>,
     pub(in crate::node) detail: String,
     pub(in crate::node) action: &'static str,
 }
 
-/// Causes, each with its subject.
+/// Alarm causes, each with the alarm's subject, such as the name of a member.
 pub(in crate::node) type Causes = Vec<(String, Cause)>;

@@ -1,4 +1,4 @@
-//! The alarms for a certificate that expires soon, and for one that is not accepted. Those of clients are not checked.
+//! The alarms for a node certificate that expires soon or is rejected. Client certificates are not checked.
 //!
 //! Open connections outlive a change of certificates, so a mistake would show only at the next restart. Each node
 //! therefore tries a new connection to every member regularly.
@@ -21,7 +21,8 @@ use crate::types::{Member, WallTime};
 /// The pause between two rounds of handshakes, and their timeout.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A rejection counts this long unless a handshake succeeds, because a connection reset can hide the next one.
+/// How long a certificate rejection is remembered, unless a handshake succeeds. Later rejections may look like plain
+/// connection resets, which must not clear the alarm.
 const REJECTION_KEPT: Duration = Duration::from_secs(120);
 
 /// Spawns the tasks that raise and clear the alarms `certificate_expiring` and `certificate_rejected`.
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_alarm_is_active_from_two_weeks_before_expiry_and_names_the_file() {
+    fn the_certificate_alarm_starts_two_weeks_before_expiry_and_names_the_file() {
         const DAY: u64 = 24 * 60 * 60;
         let files =
             TlsFiles { certificate: "n1.crt".into(), key: "n1.key".into(), authority: "ca.crt".into(), clients: None };

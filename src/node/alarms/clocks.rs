@@ -1,6 +1,6 @@
 //! The alarm for clock skew between this node and the other members.
 //!
-//! If a majority of the clocks agree, only the other nodes raise it.
+//! If a majority of the clocks agree, only the nodes outside that majority raise the alarm.
 
 use std::time::Duration;
 

@@ -47,7 +47,7 @@ const HYSTERESIS_PERCENT: u64 = 2;
 /// `disk_low` is also raised while the free space beyond the reserve is less than the reserve divided by this.
 const LOW_RESERVE_PART: u64 = 4;
 
-/// The disk of this node.
+/// The state of this node's disk space alarms.
 #[derive(Debug)]
 pub(super) struct Disk {
     data_dir: PathBuf,

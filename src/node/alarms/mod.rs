@@ -110,7 +110,7 @@ impl Board {
     }
 }
 
-/// The task that checks for all alarms except those of backups and certificates.
+/// The task that checks for the alarms of `AlarmSource::Node`.
 pub(super) struct AlarmChecks {
     pub(super) context: Arc<Context>,
     pub(super) raft: RaftNode,
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_clears_only_its_own_alarms() {
+    fn an_alarm_source_clears_only_its_own_alarms() {
         let board = Board::default();
         board.update(AlarmSource::Backups, vec![cause("b", None)]);
         board.update(AlarmSource::Node, vec![cause("a", None)]);

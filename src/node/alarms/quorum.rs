@@ -110,7 +110,7 @@ impl QuorumAlarms {
         let view = View { me, roster, reachable, leader: context.leader().map(|(id, _)| id) };
         // After this grace period, the probes have found out which members are unreachable.
         let mut found = self.evaluate(&view, probes::silence(context.timers));
-        // A node that rejects entries does have a leader, and its full disk has its own alarm.
+        // A node that rejects log entries because its disk is full still has a leader. The disk has its own alarm.
         found.retain(|(_, cause)| cause.name != "no_leader" || !raft.rejects_data());
         found.extend(raft.lost_entries().into_iter().map(|one| (view.name(one.id), lost_entries_cause(&one))));
         found

@@ -31,7 +31,8 @@ const LOST_ALARM_FOR: Duration = Duration::from_secs(24 * 3_600);
 const BEHIND_MAX: Duration = Duration::from_secs(60);
 const BEHIND_FLUSHES_MAX: u32 = 10;
 
-/// By default, verifications run nightly and drills weekly. A rarer verification schedule gets two scheduled runs.
+/// How long an archive may go without a verification (nightly by default) and without a restore drill (weekly).
+/// `unverified_max` extends the first limit for a less frequent schedule.
 const UNVERIFIED_MAX: Duration = Duration::from_secs(3 * 24 * 3_600);
 const UNDRILLED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 

@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// A new object is started after this many bytes of records.
 const OBJECT_BYTES: usize = 8 * 1024 * 1024;
 
-/// Copies existing and future records until it is dropped.
+/// Copies existing and new audit records to the backup target until this future is dropped.
 pub(super) async fn run(context: &ArchiverContext, keys: &Recipients, repository: &Repository) {
     let Some(log) = &context.audit else { return pending().await };
     let (folder, mut copied) = (Layout::new(context.cluster).audit(&context.name, log.id()), None);
@@ -113,7 +113,7 @@ mod tests {
     use crate::backup::target::{self, Options};
 
     #[tokio::test]
-    async fn each_record_is_copied_once_and_the_copies_form_a_valid_chain() {
+    async fn each_audit_record_is_copied_once_and_the_copies_form_a_valid_hash_chain() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path(), "n1", 1 << 20).unwrap();
         let store = tempfile::tempdir().unwrap();
@@ -141,9 +141,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_record_is_copied_twice_after_a_file_was_removed() {
+    async fn no_audit_record_is_copied_twice_after_an_audit_file_was_removed() {
         let (dir, store) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        // So small that each long record ends a file.
+        // The size limit is so small that each long record rotates the file.
         let log = AuditLog::open(dir.path(), "n1", 16 * 1024).unwrap();
         for _ in 0..2 {
             log.append(Record { request: "x".repeat(2_048), ..Record::default() }, true).await;

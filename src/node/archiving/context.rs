@@ -16,6 +16,6 @@ pub(super) struct ArchiverContext {
     pub(super) scratch: PathBuf,
     /// Opens the object stores.
     pub(super) stores: StoreProvider,
-    /// Its audit log, if it has one.
+    /// The node's audit log, if it has one.
     pub(super) audit: Option<AuditLog>,
 }

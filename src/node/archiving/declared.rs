@@ -245,7 +245,7 @@ impl Archiving {
         Err(idle(why, status))
     }
 
-    /// Marks the declared targets as such, and appends the idle ones.
+    /// Sets the origin in the statuses of declared targets, and appends a status for each idle target.
     pub(super) fn add_origins(&self, all: &mut Vec<BackupTargetStatus>) {
         for target in self.list().iter() {
             let Some(declaration) = &target.declared else { continue };

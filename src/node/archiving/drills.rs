@@ -48,7 +48,7 @@ const STDERR_BYTES_MAX: u64 = 2_048;
 /// The scratch directory of drills, next to that of verifications.
 const FOLDER: &str = "drill";
 
-/// The restored state failed the integrity check. That is the drill's result, not a failure of this node.
+/// The exit code of a drill whose restored state failed the integrity check. It is not a failure of this node.
 const EXIT_INTEGRITY: i32 = 4;
 
 /// The settings that a node passes to its drill process. They are sent as JSON on standard input, because arguments and
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_process_reports_its_last_error_line_but_a_corrupt_archive_is_not_an_error() {
+    async fn a_failed_drill_process_returns_its_last_stderr_line_unless_it_found_a_corrupt_archive() {
         let (slots, folder) = (Arc::new(Semaphore::new(1)), tempfile::tempdir().unwrap());
         let end = async |script: &str| scripted(script, &slots, folder.path()).await;
         assert_eq!(end("exit 0").await, Ok(()));

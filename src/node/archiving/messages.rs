@@ -78,7 +78,8 @@ pub(super) struct PeerTargetStatus {
     pub(super) objects: u64,
     pub(super) object_bytes: u64,
     pub(super) trouble: Option<ArchivingFailure>,
-    /// The last entry that is archived in a log segment, or bridged by a snapshot. Later entries are still needed.
+    /// The last entry that is archived in a log segment, or lies in a log gap that a snapshot covers. The target still
+    /// needs all later entries.
     pub(super) shipped: Option<LogIndex>,
     /// Failed archiving attempts.
     pub(super) errors: u64,

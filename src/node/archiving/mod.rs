@@ -350,7 +350,7 @@ impl Archiving {
         let needs =
             targets.iter().map(|target| LogNeed { log: target.settings.log, done: self.log_archived_until(target) });
         raft.retain_log_after(selection::purgeable_until(needs));
-        // The two lists differ only if the targets have just changed, and that triggers another selection.
+        // A target has no status only if the targets have just changed, which triggers another selection.
         let own_status_of = |target: &BackupTarget| own.targets.iter().find(|reported| target.matches(reported));
         for (target, reported) in targets.iter().filter_map(|target| Some((target, own_status_of(target)?))) {
             let candidate = |id, leads, applied, reported: &PeerTargetStatus| Candidate {

@@ -93,8 +93,8 @@ impl Archiving {
         targets.values().filter(|archived| **archived >= index).count()
     }
 
-    /// An entry at or after the write that has just returned this revision. The revision itself is no proof, because
-    /// it is wrong if the leader's replica is corrupt.
+    /// The state mark of a log entry at or after the write that returned `revision`. Archives are checked by log index,
+    /// because the revision may be wrong if the leader's replica is corrupt.
     async fn entry_after_write(&self, revision: Revision, deadline: Instant) -> Option<StateMark> {
         let raft = &self.0.peers.raft;
         let is_applied = raft.leads() && raft.applied().borrow().revision >= revision;
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_target_known_only_to_a_dead_peer_does_not_count_for_new_writes() {
+    async fn a_backup_target_known_only_to_a_dead_peer_does_not_count_for_new_offsite_writes() {
         let position = LogPosition { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(8) };
         let archived = Some(ArchivedPosition { position, revision: Revision::new(5) });
         let targets = vec![PeerTargetStatus { durable: true, url_hash: 7, archived, ..PeerTargetStatus::default() }];
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_covers_every_operation_that_may_write_under_its_prefixes() {
+    fn an_offsite_rule_covers_every_operation_that_may_write_under_its_prefixes() {
         let rule = OffsiteRule { min_copies: 1, prefixes: vec![Bytes::from_static(b"money/")] };
         let covers = |op: TxnOp| rule.covers(&Txn { failure: vec![op], ..Txn::default() });
         let put = |key: &str| TxnOp::Put {

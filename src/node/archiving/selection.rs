@@ -53,8 +53,8 @@ pub(super) fn purgeable_until(targets: impl Iterator<Item = LogNeed>) -> Option<
     targets.filter(|target| target.log).map(|target| target.done.unwrap_or(LogIndex::ZERO)).min()
 }
 
-/// Whether a node has enough peer statuses to choose. Of `live` peers, `reporting` have reported on a target that this
-/// node has known for `known`.
+/// Whether a node has enough peer statuses to choose the archiving node. `reporting` of the `live` peers have reported
+/// on the target. `known` is the time since this node learned of the target.
 ///
 /// Peers may not have reported on a newly declared target yet, and each would then think that it is the only candidate.
 /// A configured target may exist on this node only, so there is nothing to wait for.
@@ -62,7 +62,7 @@ pub(super) fn is_settled(declared: bool, reporting: usize, live: usize, known: D
     !declared || reporting >= live || known >= PEER_TIMEOUT
 }
 
-/// Whether a peer counts as able to archive to a target that this node has known for `known`.
+/// Whether a peer counts as able to archive to a target. `known` is the time since this node learned of the target.
 ///
 /// At the start, all nodes test the store at once. If only those that have reported success counted, each would see
 /// itself as the only candidate, and upload its own first snapshot.

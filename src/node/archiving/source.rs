@@ -19,7 +19,7 @@ use crate::types::{LogIndex, LogPosition};
 /// The timeout for creating a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// How long a snapshot waits for a majority, and the pause between two attempts.
+/// How long to wait for a majority to confirm the state hash for a snapshot, and the pause between attempts.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 
@@ -38,8 +38,8 @@ impl RaftSource {
         Self { raft, verifier, runtime: Handle::current() }
     }
 
-    /// Waits until the present state is confirmed. That confirms its earlier snapshots too, because different hashes
-    /// never become equal again.
+    /// Waits until a majority confirms this replica's current state hash. That confirms its earlier snapshots too,
+    /// because hashes that have diverged never become equal again.
     async fn confirm_present_state(&self) -> Result<(), SourceError> {
         let deadline = clock::now() + CONFIRM_TIMEOUT;
         while clock::now() < deadline {

@@ -25,13 +25,13 @@ use crate::types::{NodeId, Revision};
 /// How often a node sends its status.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The least time between two rounds.
+/// The minimum time between two status exchanges.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The minimum response timeout. The election timeout is used if it is longer.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// Exchanges statuses until it is dropped.
+/// Exchanges archiving statuses with the peers until this future is dropped.
 pub(super) async fn run(archiving: Archiving) {
     let shared = &archiving.0;
     let mut ticks = tokio::time::interval(INTERVAL);

@@ -75,7 +75,7 @@ impl BackupTarget {
         reported.name == self.settings.name && reported.url_hash == self.url_hash
     }
 
-    /// Whether a URL means the same store.
+    /// Whether `url` refers to this target's object store.
     pub(super) fn is_at(&self, url: &str) -> bool {
         self.url_hash == url_hash(url)
     }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn two_spellings_of_one_store_have_the_same_hash() {
+    fn equivalent_object_store_urls_have_the_same_hash() {
         assert_eq!(url_hash("s3://bucket/te am"), url_hash("S3://bucket//te%20am/"));
         assert_ne!(url_hash("s3://bucket/team"), url_hash("s3://bucket/te%20am"));
     }

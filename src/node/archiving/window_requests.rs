@@ -17,7 +17,7 @@ pub(crate) struct ArchivePoint {
 /// What can be restored from an archive, and what a restore command needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ArchiveWindows {
-    /// Without secrets.
+    /// The URL of the object store, without secrets.
     pub(crate) url: String,
     /// The name of the cluster's folder.
     pub(crate) cluster: String,

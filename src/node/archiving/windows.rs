@@ -1,4 +1,4 @@
-//! The restorable windows of an archive, read from its manifests on request.
+//! Reads from an archive's manifests its restorable windows: the ranges in which point-in-time recovery is possible.
 //!
 //! The target's archiver thread reads them, so the serving thread neither waits for the store nor parses manifests. The
 //! catalogue is kept for a while, so that a repeated request reads only the new manifests.
@@ -30,7 +30,7 @@ const WAITING_MAX: usize = 64;
 /// The catalogue is dropped after this time without a request.
 const CATALOGUE_KEPT: Duration = Duration::from_secs(300);
 
-/// The store options that a restore may need and that hold no secret, without the name of the cloud in front.
+/// The store options that a restore may need and that hold no secret, without the provider prefix (such as `aws_`).
 const SHOWN_OPTIONS: [&str; 16] = [
     "account_name",
     "allow_http",
@@ -82,7 +82,7 @@ fn summarize(target: &BackupTarget, options: &Options, catalogue: &Catalogue) ->
     }
 }
 
-/// The current catalogue: the known one with its new manifests, or else one that is read from the start.
+/// Updates the `known` catalogue with the new manifests if possible, and otherwise reads all manifests.
 async fn current(known: Option<Catalogue>, repository: &Repository, id: ClusterId) -> Result<Catalogue, String> {
     if let Some(mut known) = known
         && known.head().is_some()
@@ -98,7 +98,7 @@ async fn current(known: Option<Catalogue>, repository: &Repository, id: ClusterI
     Catalogue::read(repository, id).await.map_err(|error| error.to_string())
 }
 
-/// Answers the requests for a target until it is dropped.
+/// Answers requests for a target's restorable windows until this future is dropped.
 pub(super) async fn serve(target: &BackupTarget, cluster: ClusterId, repository: &Repository, options: &Options) {
     let (requests, mut known) = (&target.window_requests, None);
     loop {
@@ -108,7 +108,7 @@ pub(super) async fn serve(target: &BackupTarget, cluster: ClusterId, repository:
             known = None;
             continue;
         }
-        // A request that arrives during the read may know of later manifests, so it waits for the next read.
+        // A request that arrives during this read waits for the next, because its caller may expect newer manifests.
         let waiting = std::mem::take(&mut *requests.waiting.lock());
         let read = current(known.take(), repository, cluster).await;
         let result = read.as_ref().map(|read| summarize(target, options, read)).map_err(Clone::clone);

@@ -1,14 +1,14 @@
-//! A new administrator token for an operator who has the data directory of a running member.
+//! Issues a new administrator token to an operator who has access to the data directory of a running member.
 //!
 //! ```text
 //! admin-recovery-<token id>.request   written by `quorate auth recover`: the user, the token's SHA-256, a deadline
 //! admin-recovery-<token id>.result    written by the node
 //! ```
 //!
-//! No route leads here. The node accepts only a file that its own user owns, and in an encrypted directory only one
-//! that was encrypted with its key. It removes the request before it acts, so a command that removes the request first
-//! knows that nothing was changed. The token is added through the log, as the cluster's own command, between two audit
-//! records.
+//! Recovery is not available through the API. The node accepts only a request file that its own OS user owns, and in an
+//! encrypted directory only one that was encrypted with its key. The node removes the request before it acts, so if the
+//! CLI removes the request first, nothing was changed. The token is added by a system command in the Raft log, with an
+//! audit record before and after.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -99,7 +99,7 @@ impl RequestFiles {
         self.data_dir.join(self.name(extension))
     }
 
-    /// The user that the node runs as. The directory itself may belong to another one, as a mounted volume does.
+    /// The uid that the node runs as. The data directory may have another owner, as a mounted volume often does.
     fn node_user(&self) -> io::Result<u32> {
         Ok(fs::metadata(self.data_dir.join("identity"))?.uid())
     }
@@ -118,7 +118,7 @@ impl RequestFiles {
         submit().inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 
-    /// Removes the request. Returns whether it was still there: only one of the node and the command gets `true`.
+    /// Removes the request file, and returns whether it still existed. If the node and the CLI race, only one wins.
     pub(crate) fn claim(&self) -> bool {
         fs::remove_file(self.path("request")).is_ok()
     }
@@ -182,7 +182,7 @@ impl AdminRecovery {
         });
     }
 
-    /// Carries out a request. It is recorded before it can take effect, and again with its outcome.
+    /// Carries out a recovery request. Writes an audit record before it can take effect, and another with its outcome.
     async fn handle_recovery(&self, request: io::Result<Request>) -> Result<(), RecoveryError> {
         let order = request.as_ref().ok().map(|request| json!({ "user": request.token.user, "token": request.id }));
         let record = Record { request: "auth recover".to_owned(), order, ..Record::default() };
@@ -223,7 +223,7 @@ impl AdminRecovery {
         }
         match users.user(name) {
             Some(user) if user.roles.iter().any(|role| role == ADMIN_ROLE) => {}
-            // Promoting the user would also promote every credential that it already has.
+            // Making an existing user an administrator would give admin access to all of that user's credentials.
             Some(_) => {
                 let why = format!("the user {name} exists and is no administrator; give another name with --user");
                 return Err(RecoveryError::Refused(why));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_claimed_once_by_the_node_or_by_the_command() {
+    fn a_recovery_request_file_is_claimed_by_either_the_node_or_the_cli() {
         let dir = tempfile::tempdir().unwrap();
         let files = submitted(dir.path());
         assert_eq!(next_request(dir.path()).unwrap().1.unwrap().token.user, "root");

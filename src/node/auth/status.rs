@@ -1,8 +1,8 @@
 //! Whether authentication is enabled, and whether this node's permissions are recent enough to serve reads.
 //!
-//! "Disabled" is a fact that the node must have learned. It is unknown while the node starts, until it has caught up or
-//! found that no quorum is reachable, and while its log holds an entry that enables authentication and is not applied
-//! yet. While authentication is enabled the node catches up regularly, so that the age of its permissions is known.
+//! A node never assumes that authentication is disabled. The status is unknown at startup, until the node has caught up
+//! or found that no quorum is reachable. It is also unknown while an unapplied log entry enables authentication. While
+//! authentication is enabled the node catches up regularly, so that the age of its permissions is known.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,11 +42,11 @@ enum Uncertainty {
     CatchingUp,
     /// Its log enables authentication in an entry that it has not applied.
     BeingEnabled,
-    /// Another member has applied such an entry, which this node lacks.
+    /// Another member has applied an entry that enables authentication, and this node lacks that entry.
     EnabledElsewhere,
 }
 
-/// Whether the node is a member and has applied the log up to the entry that says so.
+/// Whether the node is a member, and has applied the log up to the membership entry that lists it.
 fn has_joined(raft: &RaftNode) -> bool {
     let roster = raft.committed_roster();
     roster.members.contains_key(&raft.id()) && raft.reader().applied().position >= roster.position
@@ -81,18 +81,18 @@ impl AuthState {
         *self.confirmed.borrow() || raft.staleness().is_some()
     }
 
-    /// Whether the node's state is more than a replay of history from before it became a member.
+    /// Whether the node has caught up at least to the point where it became a member.
     pub(in crate::node) fn has_member_state(&self) -> bool {
         self.context.started().is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
     }
 
-    /// Whether authentication is enabled. Waits, at most until `deadline`, where the node is about to find out.
+    /// Whether authentication is enabled. Waits until `deadline` at most if the node is about to find out.
     pub(in crate::node) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
         let status = match self.auth_status() {
             AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::EnabledElsewhere) => {
                 Box::pin(self.await_auth_status(deadline)).await
             }
-            // Such an entry is committed within a round trip, or there is no quorum to wait for.
+            // The entry that enables authentication commits within a round trip, unless the quorum is lost.
             AuthStatus::Unknown(Uncertainty::BeingEnabled) => {
                 Box::pin(self.await_auth_status(deadline.min(clock::now() + self.context.timers.election_max))).await
             }
@@ -177,9 +177,9 @@ impl AuthState {
             loop {
                 match raft.read_barrier(clock::now() + timeout).await {
                     Ok(()) => break,
-                    // Stale reads must work without a quorum, so the node's own log decides then.
+                    // Stale reads must work without a quorum, so the local log then decides the authentication status.
                     Err(BarrierError::NoLeader | BarrierError::NoQuorum) if has_joined(&raft) => break,
-                    // A leader's log has every committed entry.
+                    // A leader need not wait for `apply`: its log has every committed entry.
                     Err(BarrierError::Lagging) if raft.leads() && raft.disk().is_checkpoint_waiting() => break,
                     Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
@@ -188,7 +188,8 @@ impl AuthState {
             let mut users = raft.users().clone();
             while users.wait_for(crate::state::Users::auth_enabled).await.is_ok() {
                 if raft.staleness().is_none_or(|age| age >= REFRESH_INTERVAL / 2) {
-                    // A failure shows as a growing age.
+                    // If the barrier keeps failing, the permissions age until `check_permissions_current` refuses
+                    // reads.
                     let _ = raft.read_barrier(clock::now() + timeout).await;
                 }
                 tokio::time::sleep(REFRESH_INTERVAL).await;

@@ -80,7 +80,7 @@ impl AuthState {
                  same token"
             ))
         };
-        // The client may need this answer for its token, so a deadline that has nearly passed is extended.
+        // The client may need the response to get its token, so a deadline that has nearly passed is extended.
         let caught_up = raft.read_barrier(deadline.max(clock::now() + self.context.timers.election_max)).await;
         if !self.is_enabled_locally() {
             caught_up.map_err(|error| unknown(error.to_string()))?;

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::clock::{self, Instant};
 use crate::types::Revision;
 
-/// A watcher in the queue of its set. An id can be used again; a serial number can't.
+/// A watcher's entry in the ready queue of its `WatchSet`. Watch ids can be reused; serial numbers can't.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticket {
     pub(super) id: i64,
@@ -25,13 +25,13 @@ pub(super) struct ReadyQueue {
 }
 
 struct Position {
-    /// The watcher has all its changes up to here.
+    /// All of the watcher's changes up to this revision were delivered.
     delivered: Revision,
     /// The watcher may have unread changes up to here. It has none between this and the dispatcher's revision.
     offered: Revision,
-    /// When the oldest unread changes were offered, and the revision up to which that time counts.
+    /// When the oldest unread changes were offered, and the last revision of those changes.
     oldest_offer: (Instant, Revision),
-    /// When the first offer after that revision was made.
+    /// The time of the first offer after `oldest_offer`.
     next_offer_at: Option<Instant>,
     /// Whether the watcher is in its set's queue, or is being read.
     is_queued: bool,
@@ -46,7 +46,7 @@ impl Position {
 pub(super) struct Cursor {
     position: Mutex<Position>,
     woken: Notify,
-    /// For a watcher in a set, which is queued instead of woken.
+    /// Set if the watcher belongs to a `WatchSet`. Waking it then pushes the ticket onto this queue.
     queue: Option<(Arc<ReadyQueue>, Ticket)>,
 }
 
@@ -84,7 +84,7 @@ impl Cursor {
         }
     }
 
-    /// Returns once a watcher that is in no set was woken.
+    /// Waits until the watcher is woken. Only for a watcher outside a `WatchSet`.
     pub(super) async fn woken(&self) {
         self.woken.notified().await;
     }
@@ -98,7 +98,7 @@ impl Cursor {
         }
     }
 
-    /// The revisions that are left to read: after the first, up to the second.
+    /// The range of unread revisions, with an exclusive start and an inclusive end.
     pub(super) fn unread(&self) -> Option<(Revision, Revision)> {
         let position = self.position.lock();
         position.has_unread().then_some((position.delivered, position.offered))

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::types::Revision;
 
-/// Where the encoding of each format is kept.
+/// The index of a wire format among a selection's cached encodings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FormatSlot {
     Protobuf,

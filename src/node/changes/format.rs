@@ -38,8 +38,8 @@ impl ChangeBatch {
         self.once(format.slot(), |encoding| &encoding.encoded, encode).await
     }
 
-    /// The value of a cell. For a large selection it is computed on a blocking thread, one at a time for the whole
-    /// node.
+    /// Returns a cached `field` of the encoding, and computes it on first use. Large selections are processed on a
+    /// blocking thread, one at a time for the whole node.
     async fn once<T: Clone + Send + Sync + 'static>(
         &self,
         slot: FormatSlot,

@@ -13,7 +13,7 @@ use crate::types::KeyRange;
 /// The watchers of one range.
 struct Group {
     id: u64,
-    /// By [`Registration::watcher`].
+    /// The watchers' cursors, keyed by [`Registration::watcher`].
     cursors: BTreeMap<u64, Arc<Cursor>>,
     wanting_previous: usize,
 }
@@ -21,7 +21,7 @@ struct Group {
 /// The entry of a watcher in the index.
 pub(super) struct Registration {
     pub(super) range: KeyRange,
-    /// Equal for the open watchers of the same range.
+    /// The id of the key range, shared by all open watchers of that range.
     pub(super) group: u64,
     watcher: u64,
     wants_previous: bool,
@@ -76,7 +76,7 @@ impl WatcherIndex {
         });
     }
 
-    /// The ranks of the keys of a segment whose previous values a watcher wants, as disjoint ranges.
+    /// The keys whose previous values some watcher wants, as disjoint index ranges into the segment's sorted keys.
     pub(super) fn wanted_previous(&self, segment: &Segment) -> Vec<Range<usize>> {
         let mut wanted: Vec<Range<usize>> = Vec::new();
         if self.wanting_previous > 0 {

@@ -46,7 +46,7 @@ use crate::state::{HistoryHold, StateReader};
 use crate::types::{KeyRange, Revision};
 use crate::{clock, host, latest_value};
 
-/// The most bytes of cached segments: of the newest ones, and again of older ones.
+/// The size limit of each of the two segment caches, `Dispatch::newest` and `Dispatch::older`.
 const SEGMENT_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// The pause after the disk could not be read.
@@ -87,7 +87,8 @@ struct Inner {
     history: Mutex<Arc<HistoryHold>>,
     dispatch: Mutex<Dispatch>,
     selections: Arc<Selections>,
-    /// Counts the times that everything read so far was discarded. Changes only under the lock of `dispatch`.
+    /// How often a quarantine or repair has ended all watches and emptied the caches. Changes only under the lock of
+    /// `dispatch`.
     resets: AtomicU64,
     /// Notified when the first watcher is added.
     began: Notify,
@@ -211,7 +212,7 @@ impl Changes {
         }
     }
 
-    /// Blocks on the disk.
+    /// Reads the dispatcher's next segment. Blocks on the disk.
     fn read_newest(&self, after: Revision) -> Result<Segment, WatchError> {
         let history = self.history();
         let mut segment = Segment::read(&history, after)?;
@@ -220,7 +221,8 @@ impl Changes {
         Ok(segment)
     }
 
-    /// Offers what was read after a revision, unless the dispatcher was moved meanwhile.
+    /// Offers the segment that follows `after` to its watchers, unless the dispatcher was reset or moved to another
+    /// revision during the read.
     fn publish(&self, after: Revision, resets: u64, read: Result<Segment, WatchError>) -> Result<(), ReadError> {
         let mut dispatch = self.0.dispatch.lock();
         match read {
@@ -261,11 +263,10 @@ impl Changes {
         Some(ChangeBatch { selection, selections })
     }
 
-    /// Puts a selection into the cache, unless its watcher is gone. Holds no segment while it waits behind other
-    /// watchers.
+    /// Builds and caches a selection, unless its watcher was dropped. Keeps no segment in memory while it is queued.
     async fn load(self, range: KeyRange, key: SelectionKey, cursor: Weak<Cursor>) -> Result<(), WatchError> {
         let is_done = || cursor.strong_count() == 0 || self.0.selections.find(key).is_some();
-        // A live watcher does not wait behind those that read the disk.
+        // A watcher whose segment is cached does not wait for watchers that read the disk.
         if self.cached_segment(key.after).is_some() {
             let _turn = self.0.selecting.lock().await;
             if is_done() {

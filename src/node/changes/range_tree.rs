@@ -11,12 +11,12 @@ use bytes::Bytes;
 
 use crate::types::KeyRange;
 
-/// Keys in ascending order, addressed by their rank.
+/// Keys in ascending order. A key's rank is its index in that order.
 pub(super) trait SortedKeys {
     /// The ranks of all keys.
     fn ranks(&self) -> Range<usize>;
 
-    /// The first of these ranks whose key is at least `bound`, or their end. `None` is greater than every key.
+    /// The first rank whose key is at least `bound`, or else `ranks.end`. A `None` bound is greater than every key.
     fn lower_bound(&self, ranks: Range<usize>, bound: Option<&Bytes>) -> usize;
 }
 
@@ -34,11 +34,11 @@ struct Node<V> {
 
 pub(super) struct RangeTree<V> {
     root: Link<V>,
-    /// Clients choose the ranges, and must not be able to choose the depth. No result depends on the tree's shape.
+    /// Random treap priorities, so that clients can't unbalance the tree. No result depends on the tree's shape.
     priorities: RandomState,
 }
 
-/// Orders the ends of ranges.
+/// The sort key of a range end. An unbounded end sorts last.
 fn end_order(end: Option<&Bytes>) -> (bool, Option<&Bytes>) {
     (end.is_none(), end)
 }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_work_of_a_search_is_not_ranges_times_keys() {
+    fn a_search_does_not_compare_every_range_with_every_key() {
         let mut tree = RangeTree::new();
         for number in 0..10_000 {
             tree.insert(

@@ -12,16 +12,16 @@ use crate::state::HistoryHold;
 use crate::types::Revision;
 use crate::{clock, host};
 
-/// A watcher no longer holds history once changes have waited for it this long.
+/// A watcher stops delaying the removal of compacted history once its changes have been unread for this long.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(3);
 
-/// The longest wait for one compaction, even if the dispatcher can't keep up with the writes or can't read the disk.
+/// The longest time that compacted history is kept for watchers, even if the dispatcher lags or can't read the disk.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Changes {
-    /// The history that watchers read. Keep it for one read only.
+    /// Pins the history that watchers read. Drop the result after one read, because it delays compaction.
     pub(super) fn history(&self) -> Arc<HistoryHold> {
         let mut history = self.0.history.lock();
         let reader = (self.0.reader)();
@@ -31,7 +31,7 @@ impl Changes {
         Arc::clone(&history)
     }
 
-    /// Releases the history of each compaction, until the node stops.
+    /// After each compaction, releases the compacted history once watchers have read it. Runs until the node stops.
     pub(super) async fn follow_compactions(self) {
         let mut applied = self.0.applied.clone();
         loop {
@@ -42,7 +42,7 @@ impl Changes {
             };
             if held < compacted {
                 let deadline = clock::now() + WAIT_MAX;
-                // A state that replaces this one may be at a lower revision.
+                // The state may be replaced during the wait, by one with a lower compaction revision.
                 while self.is_needed(compacted.min(self.history().compacted())) && clock::now() < deadline {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -63,7 +63,7 @@ impl Changes {
         !dispatch.watchers.is_empty() && (dispatch.to < revision || behind_since.any(|since| now < since + LAG_MAX))
     }
 
-    /// Blocks while a step of a compaction is written.
+    /// Allows the history below `compacted` to be removed. Blocks while a compaction step is being written.
     pub(super) fn release_history(&self, compacted: Revision) {
         let held = self.history();
         let advanced = Arc::new(held.advanced_to(compacted));

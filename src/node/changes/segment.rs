@@ -14,11 +14,11 @@ use crate::node::ReadError;
 use crate::state::{HistoryHold, Record, VersionedRecord, ViewError};
 use crate::types::{KeyRange, Revision};
 
-/// A segment ends with the revision that takes it to this many changes, or bytes of keys and values.
+/// A segment ends at the first revision boundary after this many changes, or this many bytes of keys and values.
 const CHANGES_MAX: usize = 1_000;
 pub(super) const BYTES_MAX: usize = 1024 * 1024;
 
-/// The most bytes of previous values that are read ahead with a segment. All watchers wait for that.
+/// The most bytes of previous values that are read ahead with a segment. The read-ahead delays all watchers.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The estimated memory of a record, without its key and value.

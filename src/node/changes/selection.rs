@@ -33,7 +33,7 @@ const INLINE_CANDIDATES_MAX: usize = 1_024;
 /// The estimated memory of an empty selection.
 const OVERHEAD_BYTES: usize = 512;
 
-/// The limits of the three caches. They are separate, so that many small selections do not evict one that was costly.
+/// The size limits of the three selection caches. With separate caches, many small selections can't evict a costly one.
 const INLINE_CACHE_BYTES: usize = 16 * MIB;
 const BACKGROUND_CACHE_BYTES: usize = 16 * MIB;
 const LARGE_CACHE_BYTES: usize = 96 * MIB;
@@ -56,15 +56,15 @@ pub struct KeyChange {
 /// What watchers must have in common to share selections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Audience {
-    /// How often the state had been reset when the watchers were created.
+    /// The value of `Inner::resets` when the watchers were created.
     pub(super) resets: u64,
-    /// The id of their range in the index.
+    /// The id of the watchers' key range (`Registration::group`).
     pub(super) group: u64,
     pub(super) previous: bool,
     pub(super) deletes: Option<bool>,
 }
 
-/// The changes for an audience after one revision, up to another.
+/// The cache key of a selection: the watchers that share it, and its range of revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SelectionKey {
     pub(super) audience: Audience,
@@ -97,7 +97,7 @@ fn positions(segment: &Segment, candidates: &[usize], key: &SelectionKey) -> Vec
 }
 
 impl Selection {
-    /// Selects from a segment with the revision after `key.after`. It may end before `key.until`.
+    /// `segment` must contain the revision after `key.after`. The selection may end before `key.until`.
     pub(super) fn new(
         segment: &Segment,
         range: &KeyRange,
@@ -156,7 +156,7 @@ impl Selection {
         Ok(Self { key, changes, payload_bytes, first_missing_previous, encodings: Encodings::default() })
     }
 
-    /// Whether the serving thread may encode it.
+    /// Whether the selection is small enough to encode on the serving thread.
     pub(super) fn is_small(&self) -> bool {
         self.changes.len() <= INLINE_CHANGES_MAX && self.payload_bytes <= INLINE_BYTES_MAX
     }
@@ -186,8 +186,8 @@ pub(super) struct Selections {
     caches: Mutex<Caches>,
     /// Held while a selection is measured or encoded on a blocking thread.
     pub(super) encoder: tokio::sync::Mutex<()>,
-    /// Work that takes a lock for all watchers runs in a task. A watcher's own future is not polled while its client
-    /// does not read.
+    /// Runs the work that holds a lock shared by all watchers. A watcher's own future must not hold such a lock,
+    /// because it is not polled while its client does not read.
     pub(super) tasks: TaskTracker,
 }
 
@@ -196,7 +196,7 @@ impl Selections {
         let caches = Caches {
             inline: Cache::new(INLINE_CACHE_BYTES),
             background: Cache::new(BACKGROUND_CACHE_BYTES),
-            // Watchers of one large revision with and without previous values take turns.
+            // Two, so that the selections of a large revision with and without previous values don't evict each other.
             large: Cache::new(LARGE_CACHE_BYTES).keeping(2),
             large_used_at: None,
         };
@@ -232,7 +232,7 @@ impl Selections {
         }
     }
 
-    /// Counts an encoding of a selection, before it is built.
+    /// Adds the size of an encoding to its selection's cache entry, before the encoding is built.
     pub(super) fn grow(&self, key: &SelectionKey, bytes: usize) {
         self.caches.lock().all().into_iter().for_each(|cache| cache.grow(key, bytes));
     }

@@ -27,7 +27,7 @@ pub(crate) enum SetUpdate {
     Synced(Revision),
 }
 
-/// The watchers that have not reached the revision of a progress report.
+/// A pending progress notification: its revision, and the watchers that have not reached it yet.
 struct Round {
     revision: Revision,
     tickets: VecDeque<Ticket>,
@@ -42,13 +42,13 @@ struct Turn {
 /// Watchers that one task reads in turns.
 pub(crate) struct WatchSet {
     changes: Changes,
-    /// Each with the serial number of its ticket.
+    /// The watchers by watch id, each with the serial number of its `Ticket`.
     watchers: HashMap<i64, (u64, Watcher)>,
     last_serial: u64,
     queue: Arc<ReadyQueue>,
     turn: Option<Turn>,
-    /// Watchers that still read the history from before their creation, up to this revision. A round would make the
-    /// others wait for them.
+    /// The watchers that still replay history, each with the revision at which its replay ends. A progress `Round`
+    /// would make the other watchers wait for them.
     replaying: HashMap<i64, Revision>,
     round: Option<Round>,
 }
@@ -96,7 +96,7 @@ impl WatchSet {
         self.watchers.remove(&id);
         self.replaying.remove(&id);
         self.turn.take_if(|turn| turn.ticket.id == id);
-        // Its ticket is skipped later. A search of the queue for each removal would take quadratic time.
+        // Stale tickets are skipped or purged in bulk. Searching the queue on each removal would take quadratic time.
         let mut tickets = self.queue.tickets.lock();
         if tickets.len() > 2 * self.watchers.len() {
             tickets.retain(|ticket| self.is_valid(*ticket));
@@ -107,8 +107,8 @@ impl WatchSet {
         self.watchers.get(&ticket.id).is_some_and(|(serial, _)| *serial == ticket.serial)
     }
 
-    /// The next update. With `sync`, a revision that this node has applied, [`SetUpdate::Synced`] follows soon with
-    /// that revision or a later one. Cancel-safe.
+    /// Waits for the next update. `sync` requests a progress notification ([`SetUpdate::Synced`]) at or after that
+    /// revision, which this node must have applied. Cancel-safe.
     pub(crate) async fn next(&mut self, sync: Option<Revision>) -> SetUpdate {
         loop {
             if let Some(turn) = self.turn.take_if(|turn| turn.has_read) {
@@ -146,7 +146,7 @@ impl WatchSet {
         }
     }
 
-    /// Returns when a watcher may have changes, or a round for `sync` may be possible.
+    /// Returns when a watcher may have changes, or the progress notification for `sync` may be possible.
     async fn wait(&self, sync: Option<Revision>) {
         let Some(revision) = sync else { return self.queue.filled.notified().await };
         let dispatched = self.changes.0.dispatched.notified();
@@ -155,7 +155,7 @@ impl WatchSet {
         }
     }
 
-    /// Undoes the last update, which had these changes. [`Self::read`] returns them again, or the first of them.
+    /// Marks the batches of the last update as unread. [`Self::read`] returns them again, or a prefix of them.
     pub(crate) fn put_back(&mut self, batches: Vec<ChangeBatch>) {
         if let Some((_, watcher)) = self.turn.as_ref().and_then(|turn| self.watchers.get_mut(&turn.ticket.id)) {
             watcher.put_back(batches);
@@ -192,7 +192,7 @@ impl WatchSet {
             Some(round) if position < round.revision => round.tickets.push_back(ticket),
             _ => watcher.cursor.end_turn(),
         }
-        // A reset during the turn could not queue the watcher.
+        // A quarantine can't wake a watcher during its turn, so queue the watcher now to deliver its error.
         if watcher.check().is_err() {
             watcher.cursor.wake();
         }
@@ -203,7 +203,7 @@ impl Watcher {
     /// The next changes up to `limit`. Waits for at most one selection. Cancel-safe.
     async fn read_turn(&mut self, limit: Revision) -> Result<Vec<ChangeBatch>, WatchError> {
         let (mut batches, mut bytes, mut has_loaded) = (Vec::new(), 0, false);
-        // After a put-back, the memory that the caller has reserved is only for the same changes.
+        // After `put_back`, read only the same changes again: the caller has reserved memory for no more.
         let limit = self.unread(limit).map_or(Revision::ZERO, |key| key.until);
         for _ in 0..TURN_READS {
             self.check()?;

@@ -256,7 +256,7 @@ async fn a_previous_value_that_is_compacted_is_marked_as_missing() {
 }
 
 #[tokio::test]
-async fn previous_values_beyond_the_limit_of_a_revision_are_marked_as_missing() {
+async fn previous_values_over_the_per_revision_size_limit_are_marked_as_missing() {
     let mut source = Source::new();
     source.write(vec![put(0, 600), put(3, 600), put(6, 600)]);
     source.write(vec![put(0, 1), put(3, 1), put(6, 1), put(1, 1)]);

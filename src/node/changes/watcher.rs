@@ -24,7 +24,7 @@ pub struct WatchSpec {
     pub behind: Revision,
     /// Whether each change comes with the previous value of its key.
     pub previous: bool,
-    /// Only deletes, or only puts.
+    /// `Some(true)` delivers only deletes, `Some(false)` only puts, and `None` both.
     pub deletes: Option<bool>,
 }
 
@@ -34,8 +34,8 @@ pub(super) enum Start {
     AfterCompaction,
     /// Its first revision may be the compaction revision, as in etcd.
     AtCompaction,
-    /// The watcher starts after the newest revision. If a compaction has passed that since, it starts after the
-    /// compaction.
+    /// The watcher starts after the newest revision, or after the compaction revision if a concurrent compaction has
+    /// gone further.
     Now,
 }
 
@@ -50,7 +50,7 @@ pub struct Watcher {
     /// Whether the start revision was already compacted. Caches and held history serve only the watchers that were open
     /// at the compaction.
     pub(super) is_too_late: bool,
-    /// The end of the changes that were put back.
+    /// The last revision of the changes passed to `put_back`.
     reread_until: Revision,
     /// The task that builds the next selection. It runs on without a waiter, so that a progress notification does not
     /// restart it.

@@ -121,7 +121,7 @@ impl FormatLevel {
                 raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
                 levels = self.levels_by(to, supported_by);
             }
-            // Retry only for members that did not respond, which may have been busy. A reply would not change.
+            // Retry only if members did not respond, as they may have been busy. A reported level would not change.
             let is_final = levels.level >= to || levels.held_back_by.iter().all(|(_, supported)| supported.is_some());
             if is_final || clock::now() + RETRY_PAUSE * 2 >= deadline {
                 break levels;

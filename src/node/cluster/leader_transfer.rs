@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_voter_is_eligible_and_the_error_lists_the_voters() {
+    fn a_transfer_target_must_be_a_voter_and_the_error_lists_the_voters() {
         let member =
             |id, name: &str, voter| (NodeId::new(id), Member { name: name.into(), ..Member::default() }, voter);
         let members = [member(1, "n1", true), member(2, "n2", true), member(3, "n3", false)];

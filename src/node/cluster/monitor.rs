@@ -12,10 +12,10 @@ use crate::clock;
 use crate::node::datadir::DataDir;
 use crate::node::kv::submit::Submitter;
 
-/// The members of a new cluster start one by one, so this many rounds follow each other quickly.
+/// The number of initial probe rounds with a short interval, because the members of a new cluster start one by one.
 const QUICK_ROUNDS: u64 = 50;
 
-/// The dependencies of the task.
+/// The dependencies of the periodic probe task.
 pub(in crate::node) struct Monitor {
     pub(in crate::node) transfers: Transfers,
     pub(in crate::node) level: Arc<FormatLevel>,
@@ -24,7 +24,7 @@ pub(in crate::node) struct Monitor {
 }
 
 impl Monitor {
-    /// Runs until it is dropped.
+    /// Probes the other members periodically until this future is dropped.
     pub(in crate::node) async fn run(self) {
         let Self { transfers, level, submitter, datadir } = self;
         let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
@@ -42,7 +42,7 @@ impl Monitor {
     }
 }
 
-/// A follower with a full disk rejects entries and stays up. A leader can't, so it becomes a follower.
+/// Transfers the leadership away from a full disk. A follower can reject entries and stay up, but a leader can't.
 async fn leave_full_disk(transfers: &Transfers) {
     let (raft, prober) = (&transfers.peers.raft, &transfers.prober);
     let is_full = raft.disk().is_checkpoint_waiting() || raft.disk().usage().is_some_and(|usage| usage.is_exhausted());

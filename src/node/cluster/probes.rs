@@ -219,8 +219,8 @@ impl Prober {
         self.replies.disks()
     }
 
-    /// Whether another member has authentication enabled at a later entry. A member that can't store entries finds out
-    /// only in this way.
+    /// Whether another member reports authentication as enabled at an index after `applied`. A node whose disk is too
+    /// full to accept entries has no other way to find out.
     pub(in crate::node) fn reports_auth_after(&self, applied: Option<LogPosition>) -> bool {
         self.auth_index.load(Ordering::Relaxed) > applied.map_or(0, |applied| applied.index.get())
     }

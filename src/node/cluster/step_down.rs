@@ -94,7 +94,7 @@ impl Transfers {
         self.prober.recent_reply(id).is_some_and(|reply| reply.disk.is_short)
     }
 
-    /// Whether a member answers. A quarantined one does not, and must not be made the leader.
+    /// Whether a member answers a status request. A quarantined member does not, and must not become the leader.
     pub(in crate::node) async fn answers(&self, id: NodeId) -> bool {
         let Some(member) = self.peers.raft.roster().members.remove(&id) else { return false };
         view::ask(&self.peers, id, &member.peer_addr).await.is_some()
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_target_is_chosen_by_priority_and_then_by_lag() {
+    fn the_next_leader_is_chosen_by_priority_and_then_by_lag() {
         let preferred = |id, lag, priority| TransferTarget { id: NodeId::new(id), priority, lag, lacks_space: false };
         let full = TransferTarget { lacks_space: true, ..preferred(3, 0, 5) };
         let target = |id, lag| preferred(id, lag, 0);

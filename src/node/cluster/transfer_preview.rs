@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_fails_as_the_transfer_would() {
+    fn a_dry_run_returns_the_same_errors_as_a_leadership_transfer() {
         assert_eq!(preview(2, |cluster| cluster.members[1].lag_entries = Some(LAG_ENTRIES_MAX)), Ok(Vec::new()));
         let lagging = preview(2, |cluster| cluster.members[1].lag_entries = Some(LAG_ENTRIES_MAX + 1));
         assert!(matches!(lagging, Err(TransferError::Behind { .. })));

@@ -57,7 +57,7 @@ pub struct Identity {
     pub id: NodeId,
     /// Its name.
     pub name: String,
-    /// Whether the log was ever created. From then on its absence means that votes and entries were lost.
+    /// Whether the log was ever created. If so, a missing log means that votes and entries were lost.
     pub has_log: bool,
 }
 
@@ -85,7 +85,7 @@ impl Directory {
         Ok(directory)
     }
 
-    /// As [`Self::open`], encrypted or not.
+    /// As [`Self::open`], but also accepts an encrypted directory that was not unlocked.
     pub(in crate::node) fn lock(path: &Path) -> Result<Self, DirectoryError> {
         let io = |action| move |source| DirectoryError::Io { action, path: path.to_owned(), source };
         let mut builder = fs::DirBuilder::new();
@@ -109,7 +109,7 @@ impl Directory {
         }
     }
 
-    /// An existing directory without its lock, only to read its identity.
+    /// Opens an existing directory without locking it, only to read its identity.
     pub(super) fn unlocked(path: &Path) -> Result<Self, DirectoryError> {
         let handle = File::open(path).map_err(files::failed("read", path))?;
         Ok(Self { path: path.to_owned(), level: Mutex::default(), _lock: handle })
@@ -182,7 +182,7 @@ impl Directory {
     /// Returns the identity, unless its log is gone.
     pub(in crate::node) fn with_log(&self, identity: Identity) -> Result<Identity, DirectoryError> {
         let log = self.path.join("log");
-        // Only chunks count, because no other file in `log/` holds a vote.
+        // The log exists only if it has a chunk file, because no other file in `log/` holds a vote.
         let is_chunk = |entry: &fs::DirEntry| {
             let chunk = entry.path().extension().is_some_and(|extension| extension == LOG_CHUNK_EXTENSION);
             chunk && entry.metadata().is_ok_and(|meta| meta.len() > 0)
@@ -201,7 +201,7 @@ impl Directory {
     /// [`DirectoryError::Io`].
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DirectoryError> {
         write_identity(&self.path, identity, *self.level.lock())?;
-        // Repeated here, in case an earlier process was killed between creating the directory and syncing its parent.
+        // Sync the parent again: an earlier process may have been killed right after creating the directory.
         let failed = |source| DirectoryError::Io { action: "write", path: self.path.join("identity"), source };
         sync_parent(&self.path).map_err(failed)
     }
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_and_a_newer_identity_are_distinguished() {
+    fn a_corrupt_identity_file_is_distinguished_from_one_in_a_newer_format() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         let path = dir.path().join("identity");

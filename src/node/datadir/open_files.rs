@@ -4,7 +4,7 @@
 
 use crate::host::files::ReservedFiles;
 
-/// The files of one state: sled has one per object size class, and a few more.
+/// The open files of one state store: sled has one per object size class, and a few more.
 const STATE_FILES: usize = 82;
 
 /// The states open at once: one serves requests while a snapshot is loaded into the other.
@@ -14,7 +14,7 @@ const STATES: usize = 2;
 /// holds a quarter of that threshold.
 const LOG_FILES: usize = 21;
 
-/// A large state means a longer log. That log may grow by 1/N of its size before connections must give up descriptors.
+/// Headroom for a long log: it may grow by 1/N of its size before connections must give up descriptors.
 const LOG_GROWTH_PART: usize = 4;
 
 /// Snapshots, locks, listeners, standard streams, spare client connection slots, the runtime and the object stores.

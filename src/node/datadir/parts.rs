@@ -12,7 +12,7 @@ use super::error::DirectoryError;
 use super::files::{exists, failed, names, sync};
 use crate::raft::LOG_CHUNK_EXTENSION;
 
-/// The data of a member. The identity comes last: while it is there, a missing part is noticed.
+/// The entries that hold a member's data. `identity` is moved last, so that a part missing after a crash is detected.
 pub(super) const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
 
 /// The folder that a file system keeps at its root. Usually only root can read it.
@@ -36,7 +36,7 @@ pub(super) fn any_holds_data(dir: &Path) -> Result<bool, DirectoryError> {
     PARTS.iter().try_fold(false, |found, part| Ok(found || holds_data(&dir.join(part))?))
 }
 
-/// Whether a name in a data directory is that of a part which is still empty.
+/// Whether `name` is one of `PARTS`, and holds no data yet.
 pub(super) fn is_empty_part(dir: &Path, name: &str) -> bool {
     PARTS.contains(&name) && holds_data(&dir.join(name)).is_ok_and(|holds_data| !holds_data)
 }
@@ -71,8 +71,8 @@ fn is_bind_mount(_: &Path) -> bool {
     false
 }
 
-/// Refuses, for a new node, an external part that belongs to something else. It must not count as this node's corrupt
-/// data.
+/// Fails if a new node's external part contains foreign files, or is in use by another node. Its contents must not be
+/// mistaken for this node's corrupt data.
 pub(super) fn check_unclaimed(dir: &Path) -> Result<(), DirectoryError> {
     for part in PARTS.map(|part| dir.join(part)).iter().filter(|part| is_external(part)) {
         let is_locked = |lock: File| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
@@ -160,7 +160,7 @@ fn own_contents(part: &Path) -> Result<Vec<String>, DirectoryError> {
     Ok(names(part)?.into_iter().filter(|name| belongs_to(part, name)).collect())
 }
 
-/// Makes a part a symbolic link to the root of an empty file system, which lasts as long as the result.
+/// Makes a part a symbolic link to a simulated empty disk, which exists until the returned directory is dropped.
 #[cfg(test)]
 pub(super) fn link_to_new_disk(dir: &Path, part: &str) -> tempfile::TempDir {
     let disk = tempfile::tempdir().unwrap();

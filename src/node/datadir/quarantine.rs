@@ -23,7 +23,7 @@ pub(in crate::node) const PREFIX: &str = "damaged-";
 /// The suffix of an incomplete folder.
 const UNFINISHED: &str = ".tmp";
 
-/// The part that can be rebuilt, and is not worth keeping.
+/// The state store's folder. It can be rebuilt, so it is not kept in quarantine.
 const REBUILT: &str = "state";
 
 /// Completes an interrupted quarantine that has nothing left to move, so that the next one gets a new folder.
@@ -42,7 +42,8 @@ pub(in crate::node) fn finish(dir: &Path) -> Result<(), DirectoryError> {
     }
 }
 
-/// Whether an interrupted quarantine has the log. What is left of the log on another disk may then lack votes.
+/// Whether an unfinished quarantine folder contains the log. If `log/` is on another disk, the original may then be
+/// partly deleted and lack votes.
 pub(super) fn has_taken_log(dir: &Path) -> Result<bool, DirectoryError> {
     let is_unfinished = |name: &&String| name.starts_with(PREFIX) && name.ends_with(UNFINISHED);
     Ok(names(dir)?.iter().filter(is_unfinished).any(|name| dir.join(name).join("log").is_dir()))
@@ -85,7 +86,7 @@ pub(in crate::node) fn quarantine_data(dir: &Path) -> Result<Option<PathBuf>, Di
         if exists(&from)?
             && let Err(error) = fs::rename(&from, &to)
         {
-            // Undoes as much as possible.
+            // Move the earlier parts back, as far as possible.
             for moved in &local[..number] {
                 fs::rename(moving.join(moved), dir.join(moved)).ok();
             }

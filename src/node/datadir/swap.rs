@@ -29,7 +29,7 @@ pub(super) const NEW_PREFIX: &str = "recovery-";
 /// The prefix of the folder with the old contents; the same number follows.
 pub(super) const OLD_PREFIX: &str = "before-recovery-";
 
-/// A file in the new folder, with what its creator needs to resume. It is not swapped in.
+/// A file in the new folder that describes the operation, so that it can be resumed. It is not swapped in.
 const NOTE: &str = "note.json";
 
 /// The suffix of an incomplete folder.

@@ -53,7 +53,7 @@ impl Node {
         Ok(archiving.cluster_alarms(&self.0.alarms).await)
     }
 
-    /// Whether this node's rule requires a transaction to be archived before it is acknowledged.
+    /// Whether this node's `OffsiteRule` requires a transaction to be archived before it is acknowledged.
     #[must_use]
     pub fn must_be_offsite(&self, txn: &Txn) -> bool {
         self.0.archiving.get().is_some_and(|archiving| archiving.requires_offsite(txn))

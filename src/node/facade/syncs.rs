@@ -1,4 +1,4 @@
-//! The methods of [`Node`] for mirrors and feeds. Each forwards to `mirrors`.
+//! The methods of [`Node`] for syncs, which are mirrors and feeds. Each forwards to `mirrors`.
 
 use std::collections::BTreeMap;
 
@@ -70,12 +70,12 @@ impl Node {
         self.0.mirrors.set_source_status(mirror, status);
     }
 
-    /// Installs the function that runs checks.
+    /// Installs the function that checks a sync before it is added or switched over.
     pub(crate) fn set_sync_checker(&self, checker: SyncChecker) {
         let _ = self.0.sync_checker.set(checker);
     }
 
-    /// Runs a check. A node that runs no syncs has none.
+    /// Checks a sync before it is added or switched over. Succeeds if no checker is installed.
     pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
         let Some(checker) = self.0.sync_checker.get() else { return Ok(()) };
         check.run(|check| checker(self.clone(), check), deadline).await
@@ -86,7 +86,7 @@ impl Node {
         self.0.mirrors.set_sync_file_problems(problems);
     }
 
-    /// Records that a mirror overwrites keys with those of one replica of its source.
+    /// Records that a mirror repairs keys from one source replica, whose data no majority has confirmed.
     pub(crate) fn note_unconfirmed_repair(&self, name: &str) {
         self.0.mirrors.note_unconfirmed_repair(name);
     }
@@ -101,7 +101,7 @@ impl Node {
         self.0.mirrors.set_pause_reason(name, reason);
     }
 
-    /// Keeps only the reasons of the syncs for which `keep` holds.
+    /// Forgets the pause reasons of the syncs for which `keep` returns `false`.
     pub(crate) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
         self.0.mirrors.retain_pause_reasons(keep);
     }

@@ -1,4 +1,4 @@
-//! The methods of [`Node`] for the series of the last hour, and for the request counters behind them.
+//! The methods of [`Node`] for the last hour's metric time series, and for the request counters that feed them.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::node::trends::exchange::ClusterSeries;
 use crate::node::trends::requests::RequestStats;
 
 impl Node {
-    /// The last hour of all members, or the reason why this node is not ready.
+    /// Each member's metric time series for the last hour, or the reason why this node is not ready.
     pub(crate) async fn cluster_series(&self) -> Result<Arc<ClusterSeries>, String> {
         self.0.series.collect().await
     }

@@ -23,7 +23,8 @@ impl Node {
         Ok(self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?.cluster_status(start).await)
     }
 
-    /// Whether a majority of the voters has the same digest; `false` if there is no replica to ask.
+    /// Returns `true` once a majority of the voters confirms the digest, and `false` if no other replica can be asked.
+    /// Fails if the digest is disputed, or too few voters answer.
     pub(crate) async fn confirm_digest(
         &self,
         scope: DigestScope,

@@ -155,7 +155,7 @@ impl Compactor {
         deadline: Instant,
     ) -> Result<Revision, WriteError> {
         let outcome = self.propose(submitter, revision, deadline).await;
-        // Also after an automatic compaction to that revision, a request ends the streamed listings below it.
+        // Even if the revision was already compacted automatically, the request ends the streamed listings below it.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(Rejection::Compacted { .. }))) {
             self.announce(revision, deadline).await;
         }

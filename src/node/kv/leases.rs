@@ -52,7 +52,7 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// A longer gap between two checks means that the node was paused or busy.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// A longer wait for `apply` does not count towards any TTL.
+/// If the leader waits longer than this for `apply`, the leases are extended by the wait.
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Waits for `apply` extend a lease by at most this much between two keepalives. No keepalive waits longer.
@@ -204,7 +204,7 @@ impl LeaseTable {
         } else if apart.saturating_sub(waited) > PAUSE_MIN {
             self.extend(apart);
         } else if waited > APPLY_WAIT_MAX {
-            // Keepalives have waited for `apply` too, some of them before they reached the table.
+            // Keepalives were delayed by `apply` too, some before they could restart their lease's timer.
             self.extend(waited);
         }
     }
@@ -274,7 +274,7 @@ impl LeaseManager {
         }
         // A lease must not expire while its keepalive waits for the barrier. Only the response needs the confirmation.
         self.table.lock().renew(queries, asked);
-        // A leader that is elected after this restarts every TTL, so it grants no less than is promised here.
+        // Confirm the leadership. Any later leader restarts every TTL, so the times returned here stay valid.
         if self.raft.read_barrier(deadline).await.is_err() {
             return Err(if self.raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
         }
@@ -299,7 +299,7 @@ impl LeaseManager {
         let times = table.catch_up(&self.raft, clock::now()).and_then(|()| {
             let view = self.raft.reader().view();
             let answer = |&LeaseQuery { lease, keep }: &LeaseQuery| {
-                // The lease's tombstone may have been removed before the table read it.
+                // The table misses a revocation if the lease's tombstone was removed before `catch_up` read it.
                 if view.lease(lease)?.is_none() {
                     table.forget(lease);
                 }

@@ -7,8 +7,8 @@
 //! - The cluster's own data has filled the disk of a reachable voter. Other files that fill the disks of a minority are
 //!   a fault of those hosts, which must not stop the cluster. Such members, and learners, reject entries and lag.
 //!
-//! Reports are seconds old, so everything written since counts against them. A command that may not fit for that reason
-//! waits for newer reports.
+//! Reports are seconds old, so the bytes written since are subtracted from the reported free space. A command that may
+//! not fit for that reason waits for newer reports.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use crate::state::command::{Command, Operation};
 use crate::state::{CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, TxnOp};
 use crate::types::NodeId;
 
-/// Data takes this multiple of its size: in the log, in the state, and twice in the reserve.
+/// Disk bytes needed per byte written: one in the log, one in the state store, and two in the reserved space.
 const COPIES: u64 = 4;
 
 /// The bytes that are counted for each operation, beside its key and value.
@@ -32,7 +32,7 @@ const OPERATION_BYTES: usize = 64;
 /// The interval at which a waiting command looks for newer reports.
 const WAIT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whether a command fits on a member's disk. The best comes first.
+/// Whether a command fits on a member's disk. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
     Yes,
@@ -41,7 +41,7 @@ enum Fit {
     No,
 }
 
-/// What a command adds, and what may have been added before it, in bytes.
+/// The bytes that a command adds, and the bytes of earlier writes that a disk report may not include yet.
 #[derive(Debug, Clone, Copy)]
 struct Demand {
     own: u64,
@@ -62,8 +62,8 @@ impl Demand {
         }
     }
 
-    /// The voters that block the command because their fit is `fit` or worse. An unreachable voter has no report, and
-    /// can't make up for one that exits.
+    /// The voters that block the command because their `Fit` is `fit` or worse. An unreachable voter counts as full,
+    /// because it can't stand in for a voter that exits on a full disk.
     fn blockers(self, voters: &[(NodeId, Option<DiskReport>)], fit: Fit) -> Vec<NodeId> {
         let mut lacking = voters.to_vec();
         lacking.retain(|(_, report)| report.is_none_or(|report| self.fit(report) >= fit));
@@ -83,7 +83,7 @@ fn added_bytes(command: &Command) -> Option<u64> {
         Operation::Txn(txn) => {
             let adds = |op: &TxnOp| match op {
                 TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. } => true,
-                // The response to a request with an idempotency key is stored. That of a delete is small.
+                // With an idempotency key, the response is stored and takes space. A delete's response is negligible.
                 TxnOp::Get { .. } | TxnOp::Query(_) | TxnOp::Take { .. } => command.request.is_some(),
                 TxnOp::Delete { .. } | TxnOp::Revoke { .. } | TxnOp::Txn(_) => false,
             };
@@ -97,7 +97,8 @@ fn added_bytes(command: &Command) -> Option<u64> {
     (bytes > 0).then_some(bytes as u64)
 }
 
-/// The bytes that a command adds from the state. A local read error must not fail a write, so it counts as none.
+/// Estimates the bytes of existing data that applying a command copies. A read error counts as zero bytes, because it
+/// must not fail the write.
 async fn bytes_to_copy(raft: &RaftNode, command: &Command) -> CopyEstimate {
     let reader = raft.reader();
     if !command.keeps_values() || command.cost() <= INLINE_COST_MAX {

@@ -1,9 +1,10 @@
 //! Proposes a command for its caller, with the same authorization at every format level.
 //!
-//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` decides. Below that level
-//! the log cannot hold a credential, so this node confirms that its state is current and runs the same checks before it
-//! proposes. It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which `apply` checks
-//! less strictly there. A revocation that commits between those checks and the command then does not stop the command.
+//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` authorizes it. Below that
+//! level the log cannot hold a credential, so this node confirms that its state is current and runs the same checks
+//! before it proposes. It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which
+//! `apply` checks less strictly at those levels. A permission that is revoked between those checks and the commit does
+//! not stop the command.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(in crate::node) struct Submitter {
     context: Arc<Context>,
     space: Arc<SpaceCheck>,
-    /// Each user's stored responses, counted here while the format level has no shares.
+    /// Each user's stored responses, counted here at format levels where `apply` enforces no per-user limit.
     response_usage: Arc<Mutex<ResponseUsage>>,
     acknowledged: Arc<AtomicU64>,
     /// The caller that admin commands carry; `None` for the node's own commands.
@@ -90,7 +91,8 @@ impl Submitter {
             return self.propose(command, deadline).await;
         }
         if let Some(request) = &mut command.request {
-            // With the stored idempotency key of its earlier attempt, `apply` recognizes the request at every level.
+            // On a retry, use the key under which the first response was stored, so that `apply` finds that response at
+            // every format level.
             match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
                 (Err(error), _) => return Err(unreadable(error)),
                 (Ok(Some(name)), _) => request.key = name,
@@ -159,7 +161,7 @@ impl Submitter {
     }
 }
 
-/// The check of a revocation reads thousands of keys, so a costly transaction is checked on a blocking thread.
+/// Authorizes a command, on a blocking thread if it is costly: checking a lease revocation can read thousands of keys.
 async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Result<(), WriteError> {
     let now = clock::wall();
     let checked = if matches!(&command.operation, Operation::Txn(txn) if txn.cost() > INLINE_COST_MAX) {
@@ -172,13 +174,13 @@ async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Re
     Ok(checked.map_err(unreadable)??)
 }
 
-/// Whether `apply` at the level known here would miss a check that the command needs.
+/// Whether `apply` would skip an authorization check for this command at the locally applied format level.
 fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
     if applied.level >= command.authorized_at() || command.principal == Principal::System {
         return false;
     }
-    // At every level with users, `apply` rejects an anonymous transaction once authentication is enabled. But its
-    // idempotency key may repeat the request of a user.
+    // `apply` always rejects an anonymous transaction once authentication is enabled. One with an idempotency key is
+    // still checked here, because the key may match a user's stored response.
     let is_anonymous_txn = command.principal == Principal::Anonymous && matches!(command.operation, Operation::Txn(_));
     !is_anonymous_txn || command.request.is_some() && applied.users.users().next().is_some()
 }

@@ -67,7 +67,7 @@ impl PeerRequest for Request {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum Response {
-    /// The node has no identity, and was started with this list. With an empty list it waits to be added to a cluster.
+    /// The node has no identity, and was started with these initial members. With none, it waits to be added.
     Pristine { member: Member, first_members: FirstMembers },
     /// The node has an identity. `initialized` is set if it has ever had a log entry or a vote.
     Identified { member: Member, identity: Identity, initialized: bool },
@@ -324,7 +324,8 @@ pub(in crate::node) async fn run_bootstrap(
         }
         let result = attempt_once(local, transport, first_members, coordinates).await;
         if matches!(result, Err(BootstrapError::OtherList { .. })) {
-            // The other node's list may be the wrong one. It reports that only if its next probe gets a response.
+            // Stay up for the other node's next probe, so that it reports the mismatch too. Its list may be the wrong
+            // one.
             tokio::time::sleep(CALL_TIMEOUT * 2 + RETRY_PAUSE).await;
         }
         match result? {

@@ -141,7 +141,7 @@ impl Startup<'_> {
             let is_member = || raft.committed_roster().members.contains_key(&raft.id());
             let asking = async {
                 while !is_member() && removal.get().is_none() {
-                    // A node whose membership was once confirmed only asks whether it is still a member.
+                    // A node that is known to have been a member only asks whether it still is one.
                     let was_member = local.was_member();
                     let requests = if was_member { &joins[..joins.len().min(1)] } else { &joins };
                     let refused = match requests {

@@ -244,8 +244,8 @@ impl Survivor {
         self.recover_with(options, Some(options.skipped_revisions)).await
     }
 
-    /// Like [`Self::recover`], with `skipped` in place of the option. `None` skips all revisions that clients can have
-    /// seen.
+    /// Like [`Self::recover`], but `skipped` overrides `skipped_revisions`. `None` skips all revisions that clients can
+    /// have seen.
     pub(crate) async fn recover_with(
         &self,
         options: &RecoverOptions,
@@ -276,7 +276,7 @@ impl Survivor {
         let member_dir = preparation.path();
         let made = raft::recover_with(&self.survey, &founder, skipped, &member_dir, self.log.clone());
         let made = made.await.inspect_err(|_| {
-            // Only to free the space: the next attempt does it, too.
+            // Best effort, to free disk space. The next attempt also removes this folder.
             let _ = std::fs::remove_dir_all(&member_dir);
         })?;
         let (cluster, id, name) = (founder.cluster, founder.id, founder.member.name.clone());

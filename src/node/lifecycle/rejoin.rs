@@ -34,7 +34,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// With this many quarantine folders since the node last caught up, its disk counts as faulty, and it does not rejoin.
 const FOLDERS_MAX: usize = 3;
 
-/// Asks the cluster for a new identity after the local data was `lost`.
+/// Asks the cluster for a new identity. `lost` says what is wrong with the local data.
 pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartError) -> Result<(), StartError> {
     let (returning, cluster) = rejoin_request(config, context.local.identity().as_ref(), lost.cluster());
     if !config.rejoins {
@@ -78,8 +78,8 @@ pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartEr
     }
 }
 
-/// The join requests, in order, of a node that has an id but is not known to be a member. If it is one, it keeps its
-/// role. Its flags count only if it never was.
+/// The join requests to try, in order, for a node that has an id but is not known to be a member. A member keeps its
+/// role. The command-line join flags apply only to a node that never was a member.
 pub(super) fn join_requests(config: &NodeConfig, identity: &Identity) -> Vec<Join> {
     with_fallback(config, rejoin_request(config, Some(identity), None).0)
 }

@@ -172,7 +172,7 @@ impl RestoreDirectory {
         self.restore_with(memory, replay, member, raise, HashMismatches::check).await
     }
 
-    /// `accept` decides whether hashes that do not match fail the restore.
+    /// Runs a restore. `accept` decides whether state hash mismatches make it fail.
     async fn restore_with(
         self,
         memory: BuildMemory,
@@ -198,7 +198,7 @@ impl RestoreDirectory {
     ) -> Result<RestoredCluster, RestoreError> {
         let member_dir = preparation.path();
         let made = made.inspect_err(|_| {
-            // Only to free the space: the next attempt does it, too.
+            // Best effort, to free disk space. The next attempt also removes this folder.
             let _ = fs::remove_dir_all(&member_dir);
         });
         let (made, reached) = made?;
@@ -249,8 +249,8 @@ impl UnfinishedRecovery {
     /// Checks that the unfinished operation is a recovery. The restore of a snapshot file counts as one.
     ///
     /// # Errors
-    /// [`RecoverError::OtherExchange`] for the restore of an archive, because only that command can check the restore
-    /// point.
+    /// [`RecoverError::OtherExchange`] for the restore of an archive, because only `quorate restore` can check its
+    /// restore point.
     pub fn is_recovery(&self) -> Result<(), RecoverError> {
         let made: Option<Request> = self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         match made {
@@ -321,7 +321,7 @@ pub fn state_at(
     Ok((machine, reached))
 }
 
-/// Like [`state_at`], but returns the hashes that do not match.
+/// Like [`state_at`], but returns state hash mismatches instead of failing on them.
 pub(crate) fn unchecked_state_at(
     staged: &StagedFiles,
     target: RestorePoint,

@@ -59,7 +59,7 @@ impl Membership {
     ) -> Result<AddPlan, MemberError> {
         let earlier = former_ids(roster, new);
         let (theirs, known) = match self.probe_new_member(roster, new).await? {
-            // A rejoining member keeps its role. Its flags applied only to its first join.
+            // A rejoining member keeps its role. Its command-line flags applied only to its first join.
             ProbedNode::Current(id) if new.is_rejoining() || earlier.iter().any(|was| *was != id) => {
                 return Ok(AddPlan::Already(id, Plan::unchanged(roster)));
             }
@@ -195,7 +195,7 @@ impl Membership {
         }
     }
 
-    /// Rejects a rename if certificates identify the members. The member would be locked out until all know its new
+    /// Rejects a rename if certificates identify the members. Peers would reject the member until they learn its new
     /// name.
     pub(super) fn check_new_name(&self, roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<(), MemberError> {
         let Some(new) = &patch.name else { return Ok(()) };

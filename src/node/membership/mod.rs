@@ -320,7 +320,7 @@ impl Membership {
         if roster.is_settled() { Ok(roster) } else { Err(MemberError::Busy) }
     }
 
-    /// The members that responded recently. A node that is being added has just responded.
+    /// The members that responded recently, including a node being added, which has just answered a probe.
     fn reachable(&self, roster: &Roster, plan: &Plan) -> BTreeSet<NodeId> {
         let (me, status) = (self.raft().id(), self.raft().status());
         let silence = self.peers.timers.leader_silence();

@@ -267,7 +267,7 @@ impl Plan {
         for (id, member) in &members {
             match member.wish {
                 DesiredRole::Stay => {}
-                // Its node may never come, so no quorum may depend on it.
+                // An unstarted member's node may never start, so no quorum may depend on it.
                 DesiredRole::Vote { .. } if member.is_unstarted() => {}
                 DesiredRole::Vote { replaces } => {
                     final_voters.insert(*id);
@@ -359,7 +359,7 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     voters.remove(&id);
     check_voter_remains(&voters, member)?;
     if member.is_unstarted() {
-        // There is no node to notify.
+        // An unstarted member has no node to notify, so it is removed at once.
         members.remove(&id);
     } else {
         members.insert(id, Member { wish: DesiredRole::Leave, ..member.clone() });

@@ -31,7 +31,7 @@ const PREFERENCE_PAUSE_ELECTIONS: u32 = 60;
 /// The state of the loop. It is reset when this node loses the leadership.
 #[derive(Default)]
 struct ReconcilerState {
-    /// When each member was last heard from, or first missed.
+    /// When each member last responded, or else when this leader first found it silent.
     heard: BTreeMap<NodeId, Instant>,
     /// When this leader first saw that each leaving member is leaving.
     leaving: BTreeMap<NodeId, Instant>,

@@ -50,9 +50,9 @@ const LEAVING_SILENCES_MAX: u32 = 15;
 pub(super) struct MemberProgress {
     /// Whether it was heard from lately.
     pub(super) reachable: bool,
-    /// The time since this leader last heard from the member, or first missed it.
+    /// The time since the member last responded, or else since this leader first found it silent.
     pub(super) silent: Duration,
-    /// How far its log is known to reach.
+    /// The last entry known to be replicated to the member.
     pub(super) matched: Option<LogPosition>,
     /// How long this leader has known that the member is leaving.
     pub(super) leaving: Duration,

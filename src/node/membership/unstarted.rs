@@ -14,7 +14,7 @@ use crate::raft::Roster;
 use crate::state::{Level, Rejection};
 use crate::types::{DesiredRole, Member, NodeId};
 
-/// The unstarted member that this node would become.
+/// The unstarted member whose place the joining node `new` would take.
 pub(super) fn waiting_for(roster: &Roster, new: &NewMember) -> Option<NodeId> {
     let waits = |member: &Member| member.is_unstarted() && member.peer_addr == new.peer_addr;
     let found = roster.members.iter().find(|(_, member)| waits(member));

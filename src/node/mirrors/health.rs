@@ -1,4 +1,4 @@
-//! Checks before a sync is added or switched, and the alarms of syncs.
+//! Checks before a sync (a mirror or a feed) is added or switched over, and the alarms of syncs.
 //!
 //! The checks need files and the other cluster, so `sync` installs them in the node, where `service` can reach them.
 
@@ -15,13 +15,13 @@ use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::request::WriteError;
 use crate::state::{Mirror, MirrorRejection, Rejection};
 
-/// How long an unconfirmed repair is reported, and a failed switchover unless another one starts.
+/// How long the alarms `sync_unconfirmed` and `sync_switch_failed` stay active. A new switchover clears the latter.
 const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 
 /// A check ends this long before the request's deadline, so that the client receives the reason.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
-/// A check that changes nothing.
+/// A read-only check that runs before a sync is added or switched over.
 #[derive(Debug, Clone)]
 pub(crate) enum SyncCheck {
     /// This node can read the files that a declaration names.
@@ -55,14 +55,14 @@ impl SyncCheck {
     }
 }
 
-/// The problems that are found outside the replication of a sync.
+/// The problems of syncs, other than the replication errors in `SourceStatus`.
 #[derive(Default)]
 pub(super) struct Health {
     /// Why this node cannot use the files of a sync, by name.
     file_problems: Mutex<BTreeMap<String, String>>,
     /// When and why the last switchover was rolled back, by name.
     failed_switches: Mutex<BTreeMap<String, (Instant, String)>>,
-    /// When a mirror last repaired keys without a confirmation, by name.
+    /// When each mirror last repaired keys from source data that no majority had confirmed.
     unconfirmed_repairs: Mutex<BTreeMap<String, Instant>>,
     /// Why this node paused a feed, by name.
     pause_reasons: Mutex<BTreeMap<String, String>>,
@@ -157,8 +157,8 @@ fn paused(mirror: &Mirror) -> (&'static str, &'static str) {
                       its sink receives no changes";
         (detail, "run 'quorate sync resume', or 'quorate sync remove' if this cluster must not send changes")
     } else if mirror.progress.source.is_none() {
-        // Resuming it in the middle of a switchover would discard the writes that the other cluster has not fetched
-        // yet.
+        // Don't advise resuming: during a switchover, that would discard the writes that the other cluster has not
+        // fetched yet.
         let detail = "the mirror is paused and has never run, as during a switchover; its keys are read-only";
         (detail, "if the other cluster is switching, wait; otherwise run 'quorate sync promote' to accept writes here")
     } else {

@@ -170,7 +170,7 @@ impl MirrorManager {
         }
     }
 
-    /// Returns whether this node has applied the change.
+    /// Commits a mirror change, and returns whether this node has applied it too.
     async fn propose_mirror_change(
         &self,
         submitter: &Submitter,
@@ -183,7 +183,8 @@ impl MirrorManager {
         Ok(raft.leads() || raft.read_barrier(deadline).await.is_ok())
     }
 
-    /// Repeats a removal until the mirror is gone: each command attaches a limited number of leases.
+    /// Promotes a mirror by proposing its removal until it is gone. One command may not be enough, because each
+    /// attaches only a limited number of leases to the mirrored keys.
     async fn promote_mirror(
         &self,
         submitter: &Submitter,

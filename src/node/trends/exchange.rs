@@ -1,4 +1,4 @@
-//! Collects the series and the round-trip times of all members. It needs no leader.
+//! Collects each member's metric time series and round-trip times. Works without a leader.
 //!
 //! ```text
 //! 0xFA | version (1) | postcard of Recipient, or of SeriesReport
@@ -26,7 +26,7 @@ use crate::types::{Member, NodeId};
 /// How long a member may take to respond, unless the minimum election timeout is longer.
 const ASK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// How long a result serves further callers.
+/// How long the collected time series are cached.
 const REUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl PeerRequest for SeriesRequest {
 pub(crate) struct SeriesReport {
     /// The age of the newest sample.
     age_ms: u64,
-    /// Oldest first. In a [`ClusterSeries`], they are on its grid.
+    /// Oldest first. In a [`ClusterSeries`], the samples are aligned to the time grid that all members share.
     pub(crate) samples: Vec<Option<Sample>>,
     pub(crate) links: Vec<Link>,
     pub(crate) disk_full_in_seconds: Option<u64>,
@@ -67,11 +67,11 @@ pub(crate) enum MemberResponse {
     Report(SeriesReport),
     /// It did not respond in time.
     Silent,
-    /// Its version keeps no series.
+    /// The member runs an older release that records no time series.
     Older,
 }
 
-/// The last hour of all members, on one grid of [`POINTS_MAX`] steps.
+/// Each member's metrics for the last hour, aligned to one time grid of [`POINTS_MAX`] sampling steps.
 #[derive(Debug)]
 pub(crate) struct ClusterSeries {
     /// The beginning of the first step, by this node's clock.
@@ -79,7 +79,7 @@ pub(crate) struct ClusterSeries {
     pub(crate) members: Vec<(NodeId, Member, MemberResponse)>,
 }
 
-/// Asks the other members for their series, and responds to them.
+/// Requests the other members' metric time series, and answers their requests.
 pub(in crate::node) struct SeriesExchange {
     context: Arc<Context>,
     prober: Arc<Prober>,
@@ -99,7 +99,7 @@ impl SeriesExchange {
         Some(SeriesRequest::encode_response(&self.local_report()))
     }
 
-    /// The series of all members, or the reason why this node is not ready.
+    /// Each member's metric time series, or the reason why this node is not ready.
     pub(in crate::node) async fn collect(&self) -> Result<Arc<ClusterSeries>, String> {
         let raft = self.context.raft()?;
         let mut last = self.last.lock().await;

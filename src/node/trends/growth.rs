@@ -8,33 +8,35 @@ use std::collections::VecDeque;
 
 use super::{STEP, steps};
 
-/// The steps of one period.
+/// The length of a period (five minutes), in sampling steps.
 const PERIOD: usize = steps(5);
 
 /// The periods that are kept: a day.
 const PERIODS_MAX: usize = steps(24 * 60) / PERIOD;
 
-/// Growth is looked for in single periods, and in groups of this many.
+/// The time scales at which growth is checked, in periods.
 const SCALES: [usize; 2] = [1, 6];
 
-/// The increases that are judged together.
+/// How many consecutive changes in usage are examined to decide whether growth is steady.
 const INCREASES: usize = 6;
 
-/// The newest value must exceed all that are this much older, or more, by [`NEW_HIGH_INCREASES`] steady increases.
+/// The newest usage must exceed every value that is at least this many groups of periods older. The required margin is
+/// [`NEW_HIGH_INCREASES`] times the steady increase per group.
 const NEW_HIGH_DISTANCE: usize = 3;
 
-/// The tops of a sawtooth differ by up to one increase, depending on where the periods begin.
+/// Above 1, because the measured peaks of a sawtooth differ by up to one increase, depending on where periods begin.
 const NEW_HIGH_INCREASES: f64 = 1.5;
 
 /// A warning outlasts this many periods without steady growth.
 const PAUSE_PERIODS_MAX: usize = 2;
 
-/// A warning begins, and ends, at these forecasts in hours and these used shares of the limit. Below half of a disk,
-/// growth may be only history that compaction is going to limit.
+/// The thresholds that raise and clear a warning: (hours until full, used share of the limit). On a disk that is less
+/// than half full, growth may be only history that compaction is going to limit.
 const BEGIN: (f64, f64) = (24.0, 0.5);
 const END: (f64, f64) = (36.0, 0.45);
 
-/// Usage with less than this share free does not count as a normal peak. It is forgotten when space is freed.
+/// Usage is near the limit when less than this share is free. Freeing space then clears the recorded usage, so that the
+/// peak does not hide renewed growth.
 const NEAR_LIMIT_FREE_SHARE: f64 = 0.15;
 
 /// The usage of something that has a limit, in bytes.
@@ -55,10 +57,10 @@ pub(super) struct Growth {
     pub(super) is_urgent: bool,
 }
 
-/// The detector of one disk or quota.
+/// Detects steady growth in the usage of one disk or quota.
 #[derive(Debug, Default)]
 pub(super) struct GrowthDetector {
-    /// The steps of the current period, and their lowest usage.
+    /// The number of samples in the current period, and their lowest usage.
     period: Option<(usize, u64)>,
     /// The lowest usage of each period, newest first.
     minima: VecDeque<u64>,
@@ -70,7 +72,7 @@ pub(super) struct GrowthDetector {
 }
 
 impl GrowthDetector {
-    /// Takes the usage of one step, and returns the growth while it is steady.
+    /// Records one usage sample, and returns a forecast while the growth is steady.
     pub(super) fn observe(&mut self, Usage { tracked, free, limit }: Usage) -> Option<Growth> {
         let (count, lowest) = self.period.take().map_or((1, tracked), |(count, low)| (count + 1, low.min(tracked)));
         if count == PERIOD {
@@ -106,7 +108,8 @@ impl GrowthDetector {
     }
 }
 
-/// The bytes per second by which groups of `scale` periods have grown, if they have steadily. `minima` is newest first.
+/// The growth in bytes per second, measured over groups of `scale` periods; `None` unless it is steady. `minima` is
+/// newest first.
 fn steady_rate(minima: &[u64], scale: usize) -> Option<f64> {
     let groups = minima.chunks_exact(scale).filter_map(|group| group.iter().min());
     let groups: Vec<f64> = groups.map(|lowest| *lowest as f64).collect();
@@ -115,7 +118,7 @@ fn steady_rate(minima: &[u64], scale: usize) -> Option<f64> {
     let steady = increases[1];
     let high = |periods: &[u64]| periods.iter().copied().max().unwrap_or_default() as f64;
     let new_high = high(&minima[..scale]) - high(&minima[NEW_HIGH_DISTANCE * scale..]);
-    // Long groups would go on rising for an hour after the growth has ended.
+    // Check the latest periods too, because the larger scale shows growth for an hour after it has ended.
     let has_ended = minima[0] <= minima[INCREASES];
     if steady <= 0.0 || has_ended || new_high < steady * NEW_HIGH_INCREASES {
         return None;
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_found_under_a_sawtooth_and_when_it_comes_in_jumps() {
+    fn growth_is_detected_when_usage_oscillates_or_rises_in_jumps() {
         let under = run(8, |hour| 55.0 + 3.0 * hour + 5.0 * sawtooth(hour, 15.0));
         let in_jumps = run(8, |hour| 55.0 + 1.5 * (hour * 2.0).floor());
         for results in [under, in_jumps] {
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_outlasts_a_pause_and_ends_when_the_growth_does() {
+    fn a_growth_warning_survives_a_short_plateau_and_clears_when_growth_stops() {
         let paused = run(3, |hour| 60.0 + 4.0 * (hour - (hour - 1.0).clamp(0.0, 0.1)));
         assert!(warnings(&paused) == 1 && is_urgent(paused.last().unwrap()));
         let ended = run(2, |hour| 60.0 + 4.0 * hour.min(1.0));
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_ends_within_an_hour_after_hours_of_growth() {
+    fn a_growth_warning_clears_within_an_hour_after_prolonged_growth_stops() {
         let results = run(6, |hour| 60.0 + 4.0 * hour.min(4.0));
         assert!(warnings(&results) == 1 && !results[steps(5 * 60)..].iter().any(is_urgent));
     }

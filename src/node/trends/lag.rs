@@ -1,7 +1,7 @@
 //! Detects that a member falls further and further behind.
 //!
-//! Only entries that were already there a step earlier count as overdue. Entries in flight therefore never count,
-//! however many a busy cluster has. A member that is catching up is not reported, however far behind it is.
+//! A missing log entry is overdue only if it already existed at the previous sample. Entries in flight therefore never
+//! count, however many a busy cluster has. A member that is catching up is not reported, however far behind it is.
 
 use std::collections::VecDeque;
 
@@ -10,10 +10,10 @@ use super::steps;
 /// The lag must have grown in each of this many minutes.
 const GROWING_MINUTES: usize = 5;
 
-/// A report ends when the lag has shrunk in each of this many minutes, or no entry was overdue in one.
+/// The warning clears once the lag has shrunk for this many minutes in a row, or a minute's lowest lag was zero.
 const SHRINKING_MINUTES: usize = 3;
 
-/// Fewer overdue entries are not reported.
+/// The minimum number of overdue entries for a warning.
 const OVERDUE_ENTRIES_MIN: u64 = 100;
 
 /// The log index that a member has reached, and the one that it should reach.
@@ -36,7 +36,7 @@ pub(super) struct GrowingLag {
     pub(super) entries_per_minute: u64,
 }
 
-/// The detector of one member's lag.
+/// Detects that one member's lag keeps growing.
 #[derive(Debug, Default)]
 pub(super) struct LagDetector {
     last_target: Option<u64>,
@@ -48,7 +48,7 @@ pub(super) struct LagDetector {
 }
 
 impl LagDetector {
-    /// Takes the progress of one step, and returns the lag while it is reported.
+    /// Records one progress sample, and returns the lag while the warning is active.
     pub(super) fn observe(&mut self, progress: LogProgress) -> Option<GrowingLag> {
         self.minute.push(self.last_target.replace(progress.target)?.saturating_sub(progress.reached));
         if self.minute.len() == steps(1) {
@@ -90,7 +90,7 @@ mod tests {
             Self { detector: LagDetector::default(), progress: LogProgress { reached: 0, target: entries } }
         }
 
-        /// Each step, the leader writes and the member receives this many entries.
+        /// In each sampling step, the leader appends `written` entries and the member replicates `received`.
         fn run(&mut self, minutes: usize, written: u64, received: u64) -> Vec<Option<GrowingLag>> {
             let step = |_| {
                 self.progress.target += written;
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_a_catch_up_and_a_few_entries_are_not_reported() {
+    fn a_write_burst_a_shrinking_lag_and_a_small_lag_raise_no_warning() {
         let mut member = Member::behind_by(0);
         for _ in 0..10 {
             let burst = [member.run(4, 5_000, 1_000), member.run(20, 10, 1_000)].concat();

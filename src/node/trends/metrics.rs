@@ -1,6 +1,6 @@
 //! Exports the baselines, the forecasts, the members' lag and the number of slow requests.
 //!
-//! A baseline or forecast that does not exist has no series.
+//! A baseline or forecast that is not available is omitted from the scrape.
 
 use std::collections::BTreeMap;
 use std::fmt;

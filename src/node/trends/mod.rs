@@ -1,4 +1,4 @@
-//! The recent past of this node: the series of the last hour, and warnings derived from trends.
+//! This node's metric time series for the last hour, and warnings derived from their trends.
 //!
 //! `sampler` measures the node every [`STEP`]. It stores the samples in `series`, and passes them to `warnings`. That
 //! runs the detectors `slowdown`, `lag` and `growth`, which see only numbers. `exchange` collects the series of all

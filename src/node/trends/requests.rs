@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets for each doubling of the latency, as a power of two. A percentile is off by at most an eighth.
+/// Each doubling of the latency is split into 2^N buckets. A percentile is off by at most an eighth.
 const PRECISION_BITS: u32 = 2;
 
 /// The last bucket begins at about two minutes.
@@ -27,14 +27,14 @@ pub(crate) enum RequestClass {
     Write,
 }
 
-/// The counters of one node.
+/// The request counters of one node.
 #[derive(Debug)]
 pub(crate) struct RequestStats {
     /// By class, protocol and latency bucket; since the last [`Self::take`].
     served: [[[AtomicU64; BUCKETS]; 2]; 2],
-    /// Since the last [`Self::take_errors`].
+    /// Failed requests since the last [`Self::take_errors`].
     errors: AtomicU64,
-    /// Reads, writes and others; since the start.
+    /// Slow reads, slow writes and other slow requests since the node started.
     slow: [AtomicU64; 3],
 }
 
@@ -45,7 +45,7 @@ impl Default for RequestStats {
     }
 }
 
-/// The requests of one class in one step.
+/// A summary of the reads or the writes in one sampling step.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct RequestSummary {
     pub(super) http: u64,

@@ -27,7 +27,7 @@ use crate::state::Quota;
 use crate::telemetry::Metrics;
 use crate::types::NodeId;
 
-/// The dependencies of the task.
+/// The dependencies of the sampler task.
 pub(in crate::node) struct SamplerParts {
     pub(in crate::node) context: Arc<Context>,
     pub(in crate::node) raft: RaftNode,
@@ -37,7 +37,7 @@ pub(in crate::node) struct SamplerParts {
     pub(in crate::node) data_dir: PathBuf,
 }
 
-/// The state of the task.
+/// The state of the sampler task.
 pub(in crate::node) struct Sampler {
     parts: SamplerParts,
     warnings: Warnings,
@@ -53,7 +53,7 @@ struct DiskSizes {
     space: Option<DiskSpace>,
     /// The disk that has the least space beyond its reserve.
     tightest: Option<DiskUsage>,
-    /// Whether the log is on that disk.
+    /// Whether the log is on the `tightest` disk.
     has_log: bool,
 }
 
@@ -71,8 +71,8 @@ impl DiskSizes {
         }
     }
 
-    /// The log grows until it is purged, so it does not count as growth. The reserve counts as used, because writes are
-    /// rejected there, and it grows with the data.
+    /// The disk usage for the growth forecast. The log is excluded, because it grows only until it is purged. Reserved
+    /// space counts as used, because writes can't use it and it grows with the data.
     fn usage(&self) -> Option<Usage> {
         let DiskUsage { space: DiskSpace { free, size }, reserve, .. } = self.tightest?;
         let free = free.saturating_sub(reserve);
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forecast_ends_at_the_reserve_where_writes_are_rejected() {
+    fn the_disk_full_forecast_counts_reserved_space_as_used() {
         let usage = |free| {
             let space = DiskSpace { free, size: 1_000 };
             let tightest = Some(DiskUsage { space, reserve: 350, stored: 0 });

@@ -11,7 +11,7 @@ use crate::clock::Instant;
 /// The samples that are kept.
 pub(crate) const POINTS_MAX: usize = steps(60);
 
-/// One node in one step. Members exchange it, so a new field needs a new message version.
+/// One node's metrics for one sampling step. Members exchange samples, so a new field needs a new message version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Sample {
     pub(crate) reads: Traffic,
@@ -40,7 +40,7 @@ pub(crate) struct Traffic {
     pub(crate) p99_ms: Option<f64>,
 }
 
-/// Consecutive steps, oldest first.
+/// One node's samples for consecutive steps, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     /// `None` for a step that the sampler missed.

@@ -1,23 +1,23 @@
-//! Detects that a latency has become much higher than its own past.
+//! Detects that a latency metric has risen far above its baseline.
 //!
-//! The baseline is the median of the first ten minutes. After that it follows the recent median, but doubles in six
-//! hours at most. So neither a fault nor a gradual decline soon becomes the new normal, and a permanent change does in
-//! the end.
+//! The baseline is the median of the first ten minutes. After that it follows the recent median, but takes at least six
+//! hours to double. So a fault or a gradual slowdown does not soon become the new normal, but a permanent change
+//! eventually does.
 
 use std::collections::VecDeque;
 
 use super::{STEP, median, steps};
 
-/// The measurements that form the first baseline.
+/// The number of measurements that form the first baseline.
 const LEARNING: usize = steps(10);
 
-/// The measurements that are judged together.
+/// The number of measurements in the sliding window.
 const WINDOW: usize = steps(5);
 
-/// This many of them must be slow. A stall or a short burst affects fewer.
+/// A slowdown needs this many slow measurements in the window. A stall or a short burst causes fewer.
 const SLOW_MIN: usize = WINDOW * 4 / 5;
 
-/// The baseline needs this many measurements to double, and to halve.
+/// The minimum number of measurements in which the baseline can double, and in which it can halve.
 const DOUBLING: usize = steps(6 * 60);
 const HALVING: usize = steps(60);
 
@@ -54,11 +54,11 @@ impl Slowdown {
     }
 }
 
-/// The detector of one latency.
+/// Detects a slowdown in one latency metric.
 #[derive(Debug, Default)]
 pub(super) struct SlowdownDetector {
     step: usize,
-    /// Steps and their measurements, oldest first.
+    /// Pairs of step number and latency, oldest first.
     window: VecDeque<(usize, f64)>,
     baseline: Option<f64>,
     is_active: bool,
@@ -82,7 +82,7 @@ impl SlowdownDetector {
             None => {}
         }
         let baseline = self.baseline.filter(|_| self.is_active)?;
-        // The newest third, so that the value is current while the latency rises.
+        // Report the median of the window's newest third, which stays current while the latency rises.
         Some(Slowdown { recent: self.third(2).1, baseline, slope: self.slope() })
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_reported_without_a_history() {
+    fn no_slowdown_is_reported_before_a_baseline_is_learned() {
         let mut detector = SlowdownDetector::default();
         assert!(is_quiet(&feed(&mut detector, 14, |step| if step < steps(6) { 1.0 } else { 500.0 })));
     }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_becomes_the_baseline_only_after_many_hours() {
+    fn high_latency_becomes_the_baseline_only_after_many_hours() {
         let mut detector = usually(2.0);
         feed(&mut detector, 5, |_| 100.0);
         assert!(feed(&mut detector, 24 * 60, |_| 100.0).iter().all(Option::is_some));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gradual_decline_is_reported_with_the_time_until_the_limit() {
+    fn slowly_rising_latency_is_reported_with_the_time_until_it_reaches_a_limit() {
         // One millisecond more each minute, so 500 ms are about 400 minutes away at the end.
         let results = feed(&mut usually(2.0), 98, |step| 2.0 + step as f64 / steps(1) as f64);
         let minutes = results.last().unwrap().unwrap().seconds_until(0.5).unwrap() / 60.0;

@@ -1,4 +1,4 @@
-//! The sampler and the exchange on whole nodes, with paused time, and with disks and a network in memory.
+//! Tests sampling and collecting time series on whole nodes, with paused time and in-memory disks and network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Transport for FaultyTransport {
             return self.0.call("nowhere", channel, request, deadline);
         }
         if MessageType::of(&request) == Some(MessageType::Series) && faults.older.as_deref() == Some(peer) {
-            // A first byte that this version does not know either.
+            // Simulate an older release by using a message type that this release does not know either.
             request = [&[0xEF][..], &request[1..]].concat().into();
         }
         self.0.call(peer, channel, request, deadline)
@@ -118,7 +118,8 @@ impl Cluster {
         self.nodes[0].0.write(txn, Principal::Anonymous, None, clock::now() + REQUEST_TIMEOUT).await.unwrap();
     }
 
-    /// A second sampler on the leader, whose steps take no time. Each step replaces the results of the node's own.
+    /// A second sampler on the leader, which a test can step without waiting. It overwrites the results of the node's
+    /// own sampler.
     fn sampler(&self) -> (Sampler, Board) {
         let parts = &self.nodes[0].0.0;
         let board = parts.alarms.clone();

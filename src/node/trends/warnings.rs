@@ -1,7 +1,7 @@
 //! Runs the detectors on each observation, and turns their results into alarms and forecasts.
 //!
-//! A detector starts again when its member or quota was absent from an observation. Every node follows the quotas, so
-//! that a new leader can continue a warning.
+//! A detector is reset when its member or quota is absent from an observation. Every node tracks quota usage, so that a
+//! new leader can continue a warning.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::node::alarms::cause::{Cause, Causes};
 use crate::raft::Timers;
 use crate::types::Member;
 
-/// A busy or shared disk stays below the floor. An idle node has no fsyncs, which does not mean that its disk has
-/// recovered.
+/// The floor is above the fsync latency of a disk that is merely busy or shared. An idle node has no fsyncs, which does
+/// not mean that its disk has recovered.
 const FSYNC_RULE: SlowdownRule = SlowdownRule { floor: 0.050, factor: 4.0, idle_steps_max: steps(60) };
 
-/// A round trip includes the wait for a busy member's CPU. A silent member has another alarm.
+/// The floor allows for the wait for a busy member's CPU. A member that does not respond has its own alarm.
 const LINK_RULE: SlowdownRule = SlowdownRule { floor: 0.025, factor: 3.0, idle_steps_max: steps(1) };
 
 /// A disk that flushes this many bytes per second of fsync is busy, not slow.
@@ -40,7 +40,7 @@ impl Fsyncs {
         (self.count > 0).then(|| self.time.as_secs_f64() / self.count as f64)
     }
 
-    /// The mean time, unless it is long only because much was written.
+    /// The mean fsync latency; `None` without fsyncs, or if they were slow only because much was written.
     fn latency(self) -> Option<f64> {
         let is_bulk = self.bytes as f64 >= BULK_BYTES_PER_SECOND * self.time.as_secs_f64();
         self.mean_seconds().filter(|mean| *mean <= FSYNC_RULE.floor || !is_bulk)
@@ -57,7 +57,7 @@ pub(super) struct Observation {
     /// By member name: how far this node has applied, and on the leader how far the reachable members' logs reach.
     pub(super) progress: Vec<(String, LogProgress)>,
     pub(super) disk: Option<Usage>,
-    /// By label.
+    /// The usage of each quota, with its label.
     pub(super) quotas: Vec<(String, Usage)>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Outlook {
     pub(super) quotas_full_in: BTreeMap<String, f64>,
 }
 
-/// The result of one step.
+/// The results of all detectors for one observation.
 #[derive(Debug, Default)]
 pub(super) struct Assessment {
     pub(super) causes: Causes,
@@ -105,7 +105,7 @@ impl Warnings {
         Self { timers, data_dir, fsync, links: BTreeMap::new(), lags: BTreeMap::new(), disk, quotas: BTreeMap::new() }
     }
 
-    /// Takes the observation of one step.
+    /// Runs all detectors on one observation.
     pub(super) fn assess(&mut self, observation: Observation) -> Assessment {
         let mut result = Assessment::default();
         self.assess_fsyncs(observation.fsyncs, &mut result);
@@ -218,7 +218,7 @@ fn describe_growth(what: &str, usage: Usage, growth: &Growth) -> String {
     )
 }
 
-/// A forecast, without false precision.
+/// Formats a forecast duration, rounded to avoid false precision.
 fn about(seconds: f64) -> String {
     match (seconds / 60.0).round() {
         ..2.0 => "about a minute".to_owned(),

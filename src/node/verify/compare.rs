@@ -2,8 +2,8 @@
 //! outvoted.
 //!
 //! A member asks about an entry that it applied a moment ago, so that the others have most likely applied it too. A
-//! member that lags asks the others about its own position. Different hashes never become equal again, so a sample
-//! finds every difference.
+//! member that lags asks the others about its own position. Hashes that have diverged never become equal again, so
+//! comparing only some positions finds every difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -52,12 +52,12 @@ impl Answers {
         answers
     }
 
-    /// Whether a member has answered that it can't be a witness.
+    /// Whether a member reported itself as unhealthy or quarantined, so that it can't help to outvote a replica.
     pub(super) fn is_unfit(&self, id: NodeId) -> bool {
         self.unhealthy.contains(&id) || self.quarantined.contains(&id)
     }
 
-    /// The marks that count in a vote.
+    /// The state marks of the healthy members, which alone can outvote a replica.
     pub(super) fn votes(&self) -> impl Iterator<Item = (NodeId, StateMark)> {
         self.marks.iter().map(|(id, mark)| (*id, *mark)).filter(|(id, _)| !self.is_unfit(*id))
     }
@@ -102,7 +102,7 @@ impl Verifier {
         }
     }
 
-    /// Keeps a dispute across a restart, after which the member that differs may be down.
+    /// Saves which members' hashes differ from this replica's, because they may be down after this node restarts.
     async fn record_dispute(&self, recorded: &mut BTreeSet<NodeId>) {
         let is_disputed = self.raft.integrity().status().is_disputed;
         let others = if is_disputed { self.state().differing.clone() } else { BTreeSet::new() };
@@ -114,7 +114,8 @@ impl Verifier {
         }
     }
 
-    /// Records a finding about the state that was current after `replacements` replacements, and triggers a comparison.
+    /// Records a finding, and triggers a hash comparison. The finding is dropped if the state was replaced since the
+    /// counter `replacements` was read.
     pub(super) fn report_finding(&self, kind: FindingKind, replacements: u64, reason: String) {
         self.note_finding(&mut self.state(), Finding { kind, replacements }, reason);
         self.wake_comparison.notify_one();
@@ -145,10 +146,10 @@ impl Verifier {
         }
     }
 
-    /// One comparison, and the verdict that follows from it.
+    /// Compares the state hash with the other members once, and acts on the verdict.
     async fn compare(&self, status: &IntegrityStatus) {
-        // A finding must be visible to the others before they are asked. Of two members that find a fault at the same
-        // time, one then learns of the other's, and they are not both quarantined.
+        // A fault that the hash hides counts only if it was announced before this comparison. If two members find one
+        // at the same time, one member then learns of the other's, and they are not both quarantined.
         let announced = self.state().finding.clone();
         let Some(mine) = self.raft.integrity().newest_mark() else { return };
         tokio::time::sleep((self.peers.timers.heartbeat * SETTLE_HEARTBEATS).min(TICK)).await;
@@ -175,11 +176,11 @@ impl Verifier {
         }
     }
 
-    /// Without a majority, a scrub may still prove which replica is corrupt.
+    /// Requests a scrub of this replica. If no majority decides a mismatch, a scrub may still prove it corrupt.
     fn request_self_check(&self) {
         let mut state = self.state();
         if std::mem::take(&mut state.needs_self_check) {
-            // A scrub in progress is restarted, because it does not check the index.
+            // A scrub in progress is restarted, because it may have skipped the check of the key index.
             (state.requested, state.pending) = (Some(ScrubSpeed::Full), Some(ScrubSpeed::Full));
             self.wake_worker.notify_one();
         }
@@ -232,7 +233,7 @@ impl Verifier {
         }
     }
 
-    /// Adds the majority to the report, and returns its names.
+    /// Records the members that outvoted this replica in the difference report, and returns their names.
     pub(super) fn set_witnesses(&self, witnesses: &BTreeSet<NodeId>) -> String {
         let names = self.names(witnesses);
         self.state().report.get_or_insert_default().witnesses = witnesses.iter().copied().zip(names.clone()).collect();

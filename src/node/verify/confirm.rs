@@ -1,8 +1,8 @@
 //! Has a majority of the voters confirm data before it leaves the cluster: a state hash for the archive, or the digest
 //! of a key range for a mirror.
 //!
-//! Unlike in a verdict, an unconfirmed copy counts. Otherwise nothing could be confirmed while a member is down. A
-//! disputed replica neither gets nor gives a confirmation.
+//! A refilled replica that is not confirmed yet can't outvote another, but it does count here. Otherwise nothing could
+//! be confirmed while a member is down. A replica with an undecided mismatch neither gets nor gives a confirmation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Verifier {
 
     /// Confirms a digest. Members that differ scrub themselves, to find out which is corrupt.
     pub(in crate::node) async fn confirm_digest(&self, scope: DigestScope, digest: &Digest) -> Confirmation {
-        // Clients must not take all the connections that snapshots use too.
+        // Clients' digest requests must not use up the peer connections, which snapshot transfers need too.
         let _permit = self.digest_calls.acquire().await;
         let mine = Response::of_digest(digest);
         let is_equal = |response| matches!(response, Response::RangeDigest { .. }).then(|| response == mine);
@@ -85,7 +85,8 @@ impl Verifier {
         let mut others = &roster.voters | &roster.leaving_voters.clone().unwrap_or_default();
         others.remove(&self.raft.id());
         let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;
-        // A dropped call closes its connection, so the last majority is asked first.
+        // Ask the members that confirmed last time first. Asking all would cancel the slower calls, and a cancelled
+        // call closes its connection.
         let (first, ask_all) = (&self.state().confirmed_by.clone(), &CancellationToken::new());
         let ask = |id| async move {
             if !first.is_empty() && !first.contains(&id) {

@@ -93,12 +93,12 @@ impl Evidence {
         }
     }
 
-    /// The folder for the data that a report is about. Does not touch the disk.
+    /// The folder that keeps the diverged data for `report`. Does not touch the disk.
     pub(super) fn folder(&self, report: &DifferenceReport) -> PathBuf {
         self.data_dir.join(FOLDERS).join(report.detected_at.get().to_string())
     }
 
-    /// Oldest first.
+    /// The folders under `diverged/`, oldest first.
     fn folders(&self) -> Vec<PathBuf> {
         let root = self.data_dir.join(FOLDERS);
         let entries = fs::read_dir(&root).into_iter().flatten().flatten();
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_repair_keeps_its_data() {
+    fn quarantined_data_is_kept_only_for_the_newest_repair() {
         let dir = tempfile::tempdir().unwrap();
         let files = evidence(dir.path(), 1);
         for at in 1..=12 {

@@ -23,7 +23,8 @@ pub(super) fn served_before_restart(raft: &RaftNode, report: Option<&DifferenceR
 }
 
 impl Verifier {
-    /// Makes one attempt, if a fault is not recorded yet. A repair must not need a quorum, so this is called regularly.
+    /// Tries once to commit a record of a replica fault, if one is unrecorded. It is called regularly instead of by the
+    /// repair, because a repair must work without a quorum.
     pub(super) async fn record_fault(&self) {
         let (returned, is_lost) = {
             let state = self.state();

@@ -1,7 +1,7 @@
 //! Answers the verification requests of other members, and sends snapshots for their refills.
 //!
-//! A quarantined member reports only its status. A member in doubt offers no snapshot. Reads of the disk are limited in
-//! number, and snapshots in bandwidth (`--catchup-limit`).
+//! A quarantined member reports only its status. A member that suspects its own replica offers no snapshot. Disk reads
+//! are limited in concurrency, and snapshots in bandwidth (`--catchup-limit`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +27,7 @@ use crate::types::{LogPosition, NodeId};
 /// The most slices that are read for other members at a time.
 const SLICE_READS_MAX: usize = 2;
 
-/// The minimum and maximum size of a part of a snapshot. Within them, a part is one second of the bandwidth limit.
+/// The minimum and maximum size of a snapshot part. Within them, a part takes one second at the bandwidth limit.
 const PART_BYTES: (u64, u64) = (64 * 1024, 4 * 1024 * 1024);
 
 /// An offered snapshot is released once no part was requested for this long.
@@ -41,7 +41,7 @@ pub(super) struct Donor {
     offers: Mutex<BTreeMap<NodeId, Offer>>,
 }
 
-/// A snapshot that is kept for one member.
+/// A snapshot that is kept while another member downloads it for a repair.
 struct Offer {
     file: SnapshotHandle,
     sha256: [u8; 32],

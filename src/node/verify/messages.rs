@@ -31,7 +31,7 @@ pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// The state mark at a log index.
+    /// The revision and state hash (`StateMark`) at a log index.
     Mark(LogIndex),
     /// The status of the replica, after starting a scrub if `start` is set.
     Status { start: Option<ScrubSpeed> },
@@ -45,7 +45,7 @@ pub(super) enum Request {
     Part { sha256: [u8; 32], offset: u64 },
     /// The digest of keys and values, as a client gets it. Release 0.2.0 does not answer.
     RangeDigest(DigestScope),
-    /// Like [`Self::Mark`], unless the member is disputed. Release 0.2.0 does not answer.
+    /// Like [`Self::Mark`], but refused by a member with an undecided mismatch. Release 0.2.0 does not answer.
     UndisputedMark(LogIndex),
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use crate::types::{KeyRange, Revision};
 
     #[test]
-    fn requests_keep_their_bytes_and_channels() {
+    fn verification_requests_have_a_stable_encoding_and_channel() {
         let (index, at) = (LogIndex::new(9), Revision::new(5));
         let keys = Slice::Keys { at, start: Bytes::from("k"), end: None, values: true };
         let scope = DigestScope { at, range: KeyRange::prefix("k".to_owned()).unwrap(), skip: 3, keys: 4 };
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_keep_their_bytes() {
+    fn verification_responses_have_a_stable_encoding() {
         let mark =
             StateMark { index: LogIndex::new(9), revision: Revision::new(5), compacted: Revision::ZERO, hash: 3 };
         let status = ReplicaStatus {

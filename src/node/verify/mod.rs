@@ -60,13 +60,13 @@ use crate::types::{LogIndex, NodeId, Revision};
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
 
-/// A difference in the keys that no majority has decided is scrubbed again after this time at the latest.
+/// If the keys differ and no majority decides which replica is right, the next scrub starts within this time.
 const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_secs(600);
 
 /// The most digests that are confirmed at a time.
 const DIGEST_CALLS_MAX: usize = 4;
 
-/// The settings of replica verification. A scrub on request runs whatever they are.
+/// The settings of replica verification. They can't disable a scrub that an operator requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyConfig {
@@ -101,7 +101,7 @@ pub(crate) enum ScrubSpeed {
 /// The state that the verification tasks share.
 #[derive(Default)]
 struct State {
-    /// Why this replica is in doubt.
+    /// Why this replica may be faulty.
     finding: Option<Finding>,
     /// The members whose state hash differed at the last comparison with each.
     differing: BTreeSet<NodeId>,
@@ -111,18 +111,18 @@ struct State {
     served_wrong: Revision,
     /// The revision in this member's last committed report of a fault.
     reported_wrong: Revision,
-    /// The newest difference.
+    /// The report of the last difference that was found.
     report: Option<DifferenceReport>,
     /// Whether the report still lacks its key ranges.
     needs_narrowing: bool,
-    /// A requested scrub that has not started, and one that has not finished.
+    /// The speed of a requested scrub: `requested` until the scrub starts, and `pending` until it finishes.
     requested: Option<ScrubSpeed>,
     pending: Option<ScrubSpeed>,
-    /// Whether a scrub must still follow the finding.
+    /// Whether this replica must still be scrubbed because of `finding`.
     needs_self_check: bool,
     /// When differing digests last started scrubs.
     digests_differed_at: Option<Instant>,
-    /// The majority of the last confirmation.
+    /// The members that agreed in the last successful `confirm`.
     confirmed_by: BTreeSet<NodeId>,
     /// Counts the comparisons, answered or not.
     rounds: u64,
@@ -271,7 +271,7 @@ impl Verifier {
         all
     }
 
-    /// Does the long jobs one at a time: narrowing first, then a repair, then scrubs.
+    /// Runs the long jobs one at a time: first the search for differing keys, then a repair, then scrubs.
     async fn work(self: Arc<Self>) {
         let spread = |pause: Duration| pause + pause * (host::random() % 1_000) as u32 / 1_000;
         let mut due = self.config.scrub_interval.map(|pause| clock::now() + spread(pause.min(FIRST_SCRUB_AFTER)));

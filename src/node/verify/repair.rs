@@ -99,7 +99,7 @@ impl Verifier {
 
     /// Replaces the state, and returns the report.
     async fn refill(&self, attempt: usize) -> io::Result<DifferenceReport> {
-        // Stops snapshots, also of a state that was replaced during the quarantine.
+        // Fence again, so that no snapshot is taken even if the state was replaced during the quarantine.
         self.raft.integrity().set_fenced(true);
         self.set_progress(VerifyPhase::Refilling, 0, 0);
         let sources = self.sources().await;
@@ -116,7 +116,7 @@ impl Verifier {
         };
         if let Err(error) = refilled {
             let path = self.raft.refill_path();
-            // Only to free the space.
+            // Best effort, to free disk space.
             let _ = host::blocking(move || std::fs::remove_file(path)).await;
             return Err(io::Error::other(format!("the refill from {name} failed: {error}")));
         }
@@ -133,8 +133,8 @@ impl Verifier {
         Ok(report)
     }
 
-    /// The sources to try in turn. The snapshots of an outvoted replica may contain its difference, so it uses them
-    /// only if all witnesses have turned out to be unfit.
+    /// The refill sources to try in turn. An outvoted replica's own snapshots may contain its fault, so they are used
+    /// only if all members that outvoted it are now unhealthy or quarantined.
     async fn sources(&self) -> Vec<RefillSource> {
         let (others, roster, mut answers) = (self.others(), self.raft.roster(), Answers::default());
         if let Some(mine) = self.raft.integrity().newest_mark() {
@@ -215,7 +215,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Clears the alarm about the last repair once an operator has removed its data.
+    /// Clears the alarm about the last repair once an operator has removed the quarantined data.
     pub(super) async fn forget_removed_evidence(&self) {
         let Some(folder) = self.state().repaired.as_ref().map(|report| self.evidence.folder(report)) else { return };
         let checked = folder.clone();

@@ -26,7 +26,7 @@ use crate::types::NodeId;
 /// A throttled scrub rests this many times as long as it works, so that it takes 2 % of one core.
 const REST_FACTOR: u32 = 49;
 
-/// The longest rest. On an overloaded machine, a step mostly waits and does not work.
+/// The longest pause of a throttled scrub. On an overloaded machine, a step's duration is mostly waiting, not work.
 const REST_MAX: Duration = Duration::from_secs(10);
 
 /// Once compaction has waited this long for a scrub, the records are read at full speed.
@@ -36,10 +36,10 @@ const HOLD_THROTTLED_MAX: Duration = Duration::from_secs(300);
 /// writes wait.
 const BACKLOG_PERCENT_MAX: usize = 25;
 
-/// Once compaction has waited this long, the records are left unchecked.
+/// Once a scrub has delayed compaction for this long, it stops checking the records.
 const HOLD_MAX: Duration = Duration::from_secs(1_800);
 
-/// A step through a snapshot ends after this many bytes of the file or records.
+/// The limits for one step of a snapshot check: (file bytes, records).
 const SNAPSHOT_STEP: (u64, usize) = (4 * 1024 * 1024, 16_384);
 
 /// The timeout for the snapshot that replaces a corrupt file.
@@ -58,7 +58,7 @@ enum Fault {
     Corrupt(String),
 }
 
-/// A disk that fails a read has lost that data.
+/// Whether the disk failed the read, which counts as corruption.
 fn is_unreadable(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::EIO)
 }
@@ -106,7 +106,7 @@ struct Scrub<'a> {
     worked: Duration,
     /// Whether a majority has the same keys, even if other members have not answered.
     are_keys_confirmed: bool,
-    /// Whether a minority has other keys.
+    /// Whether a majority that includes this replica has outvoted a member with different keys.
     has_outvoted: bool,
     records: u64,
     bytes: u64,
@@ -162,7 +162,7 @@ impl Scrub<'_> {
         }
         let mut keys = result_of(Box::pin(self.compare_keys()).await);
         if self.has_outvoted && !checks_index && !matches!(keys, ScrubResult::Corrupt(_)) {
-            // The majority may be wrong.
+            // This replica is in the majority, but the majority may be wrong, so check the local key index too.
             keys = keys.max(result_of(self.judge_records(true).await));
         }
         if matches!(keys, ScrubResult::Corrupt(_)) {
@@ -232,14 +232,14 @@ impl Scrub<'_> {
         let (verifier, reader) = (self.verifier, self.verifier.raft.reader());
         verifier.set_progress(VerifyPhase::Records, 0, 0);
         let (source, others) = (reader.clone(), verifier.others());
-        // A request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps
+        // A scrub request reaches all members at once. They take turns to reopen their stores, so that a quorum keeps
         // working.
         let turn = others.iter().filter(|id| **id < verifier.raft.id()).count();
         if verifier.state().pending.is_some() {
             tokio::time::sleep(verifier.peers.timers.election_min * u32::try_from(turn).unwrap_or(0)).await;
         }
         let mut scrub = self.work(move || source.drop_engine_caches().map(|()| source.scrub(checks_index))).await?;
-        // Reopening the engine mostly waits for the disk.
+        // Reopening the engine mostly waits for the disk, so it does not count as work for the throttle.
         self.worked = Duration::ZERO;
         let mut held = Duration::ZERO;
         loop {
@@ -327,7 +327,7 @@ impl Scrub<'_> {
                 }
             });
             let answers: Vec<_> = futures::future::join_all(asked).await.into_iter().flatten().collect();
-            // A compaction may have overtaken the slice at the others.
+            // Retry if answers are missing because the other members may have compacted the slice's revision.
             let is_compacted =
                 matches!(mine.covered, Slice::Keys { at, .. } if at < verifier.raft.reader().applied().compacted);
             if answers.len() == members.len() || !is_compacted {
@@ -337,7 +337,8 @@ impl Scrub<'_> {
         Err(Fault::Incomplete("compactions kept overtaking the comparison of keys".into()))
     }
 
-    /// Returns the members that differ from a majority with this one. Fails if this one differs, and has no majority.
+    /// Returns the members whose digest differs from this replica's. Fails if there are any, unless a majority agrees
+    /// with this replica.
     fn judge_slice(&self, mine: &SliceContents, answers: Vec<(NodeId, u128)>) -> Result<Vec<NodeId>, Fault> {
         let raft = &self.verifier.raft;
         let mut groups = verdict::groups(answers);

@@ -15,7 +15,7 @@ use crate::host;
 use crate::state::{Slice, SliceContents, SliceEntry};
 use crate::types::{NodeId, Revision};
 
-/// How often a slice is read again after a compaction has overtaken it.
+/// The most attempts to compare a slice whose revision keeps being compacted.
 pub(super) const RETRIES: usize = 5;
 
 /// A member that has not reached the revision of a slice is asked this often, with this pause.
@@ -33,7 +33,7 @@ pub(super) async fn retry_pause() {
     tokio::time::sleep(ASK_PAUSE).await;
 }
 
-/// A search in progress.
+/// A running search for the keys that differ from another member's.
 struct Search<'a> {
     verifier: &'a Verifier,
     reference: NodeId,
@@ -53,7 +53,7 @@ impl Verifier {
         None
     }
 
-    /// Adds the key ranges to the newest report.
+    /// Finds the key ranges that differ, and adds them to the newest difference report.
     pub(super) async fn narrow(&self) {
         let Some(report) = ({
             let mut state = self.state();
@@ -95,7 +95,7 @@ impl Search<'_> {
     /// Returns `None` if a part of the state could not be compared.
     async fn run(&mut self) -> Option<()> {
         let applied = self.verifier.raft.reader().applied();
-        // After a difference has changed later results, the replicas may be at different revisions.
+        // Diverged replicas may have applied later transactions differently, and so be at different revisions.
         let theirs = match self.verifier.ask_with_retries(self.reference, Request::Mark(applied.position?.index)).await
         {
             Some(Response::Mark { mark, .. }) => mark.revision,
@@ -133,7 +133,8 @@ impl Search<'_> {
         Some(())
     }
 
-    /// Compares the first part of the slice that `slice` makes for the compacted revision, and returns that part.
+    /// Compares the start of a slice with the other member, and returns the part that was covered. `slice` builds the
+    /// slice from the current compaction revision.
     async fn compare(&mut self, slice: impl Fn(Revision) -> Slice) -> Option<Slice> {
         for _ in 0..RETRIES {
             let compacted = self.compacted();
@@ -163,7 +164,7 @@ impl Search<'_> {
     }
 }
 
-/// The keys of the entries that only one side has. They are copies, because an entry keeps its record in memory.
+/// The keys of the entries that only one replica has. Keys are copied, so that they don't keep whole records in memory.
 fn differing_keys(mine: &[SliceEntry], theirs: &[SliceEntry]) -> Vec<Bytes> {
     let [mine, theirs] =
         [mine, theirs].map(|entries| entries.iter().map(|entry| (entry.hash, &entry.key)).collect::<BTreeSet<_>>());

@@ -57,9 +57,9 @@ pub enum VerifyPhase {
 pub struct VerifyProgress {
     /// The present step.
     pub phase: VerifyPhase,
-    /// The units that are done.
+    /// The work done so far, in the unit that `phase` counts.
     pub done: u64,
-    /// All units of this step; 0 if unknown.
+    /// The total work of this phase, in the same unit; 0 if unknown.
     pub total: u64,
 }
 

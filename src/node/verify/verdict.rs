@@ -1,14 +1,14 @@
 //! Decides whether a replica is outvoted. Pure functions of the members' responses.
 //!
-//! A group of members counts only if it has two members or more, and a majority of the voters. The voters that agree
-//! with one replica therefore can't outvote each other, and of two replicas neither is ever outvoted.
+//! A group of agreeing members can outvote a replica only if it has at least two members and a majority of the voters.
+//! So a replica that agrees with a majority is never outvoted, and neither is a replica of a two-member cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::raft::{Roster, StateMark};
 use crate::types::NodeId;
 
-/// Why this replica is in doubt.
+/// Why this replica may be faulty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) kind: FindingKind,
@@ -31,7 +31,7 @@ impl Finding {
         matches!(self.kind, FindingKind::Keys(_))
     }
 
-    /// Whether the state hash may hide the fault, so that the replica must not be a witness or refill another.
+    /// Whether the state hash may not show the fault. The replica must then neither outvote nor refill another.
     pub(super) fn is_hidden(&self) -> bool {
         self.kind != FindingKind::Hash
     }

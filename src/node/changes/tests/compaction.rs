@@ -47,7 +47,7 @@ async fn open_watchers_miss_nothing_when_changes_and_their_compaction_are_applie
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_that_is_behind_holds_history_only_for_a_short_time() {
+async fn a_lagging_watcher_delays_the_removal_of_compacted_history_only_briefly() {
     let mut source = Source::new();
     (1..=3).for_each(|bytes| source.write(vec![put(0, bytes), put(1, bytes)]));
     let changes = source.start();
@@ -67,7 +67,7 @@ async fn a_watcher_that_is_behind_holds_history_only_for_a_short_time() {
 }
 
 #[tokio::test]
-async fn a_start_at_the_compaction_revision_has_no_previous_values_even_if_they_are_cached() {
+async fn a_new_watch_gets_no_previous_values_at_the_compaction_revision_even_if_they_are_cached() {
     let mut source = Source::new();
     (1..=3).for_each(|bytes| source.write(vec![put(0, bytes)]));
     let changes = source.changes();

@@ -12,8 +12,8 @@ use crate::types::{InternalRevision, Term};
 const STEP_CHANGES: usize = 4_096;
 
 impl LeaseManager {
-    /// Leaves only a few changes for `LeaseTable::catch_up`, which reads them under the lock. That also reports a
-    /// failing disk.
+    /// Applies a large backlog of lease changes in steps, so that `LeaseTable::catch_up` has few to read under the
+    /// lock. Disk errors are ignored here, because `catch_up` reports them.
     pub(super) async fn reduce_backlog(&self) {
         if self.backlog_start().is_none() {
             return;

@@ -1,7 +1,7 @@
 //! Divides expired leases into commands.
 //!
 //! From format level 9 on each lease has its own command, and so its own revision, as in etcd. The commands are
-//! proposed together and may share a log entry, so their keys are limited together.
+//! proposed together and may share a log entry, so their total number of keys is limited.
 
 use super::LeaseManager;
 use crate::host;
@@ -9,10 +9,10 @@ use crate::state::{Level, StateView};
 use crate::storage::Error;
 use crate::types::LeaseId;
 
-/// No further lease is revoked together with leases that have this many keys.
+/// A batch of revocations is full once its leases have this many keys in total.
 const KEYS_TOGETHER: usize = 1_000;
 
-/// How many of the first leases are revoked together. Blocks on the disk.
+/// How many leases from the start of `leases` fit in one batch of revocations. Blocks on the disk.
 fn count_together(view: &StateView, leases: &[LeaseId]) -> Result<usize, Error> {
     let mut keys = 0;
     for (before, id) in leases.iter().enumerate() {
@@ -27,7 +27,7 @@ fn count_together(view: &StateView, leases: &[LeaseId]) -> Result<usize, Error> 
 }
 
 impl LeaseManager {
-    /// The leases of each command. Leases that are left out are found to exist afterwards, and are revoked next.
+    /// Groups expired leases into revoke commands. The caller retries the leases that do not fit in this batch.
     pub(super) async fn expiry_commands(&self, leases: &[LeaseId]) -> Vec<Vec<LeaseId>> {
         let reader = self.raft.reader();
         if leases.len() == 1 || reader.applied().level < Level::CHECKED_APPLY {
@@ -35,7 +35,7 @@ impl LeaseManager {
         }
         let all = leases.to_vec();
         let together = host::blocking(move || count_together(&reader.view(), &all)).await;
-        // Applying the command reports a failing disk.
+        // A disk error is ignored here, because applying the command will report it.
         let together = together.ok().and_then(Result::ok).unwrap_or(1);
         leases[..together].iter().map(|lease| vec![*lease]).collect()
     }

@@ -60,8 +60,8 @@ impl LeaseManager {
         time.ok_or_else(|| Rejection::NoSuchLease { lease }.into())
     }
 
-    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. Under a leader
-    /// of an earlier release, only the first leases have a result, and at least one has.
+    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. If the leader
+    /// runs an earlier release, the results may cover only a non-empty prefix of the leases.
     pub(in crate::node) async fn ask_leader_about(
         &self,
         leases: &[LeaseId],
@@ -102,7 +102,7 @@ impl LeaseManager {
     pub(super) async fn run_rounds(self, mut callers: mpsc::Receiver<PendingQueries>) {
         let (mut rounds, mut term_of_old_leader) = (FuturesUnordered::new(), None);
         loop {
-            // An upgrade restarts the leader, and so begins a new term.
+            // Try merged requests again in each new term, because the leader may have been upgraded.
             let mode = if term_of_old_leader == Some(self.raft.term()) { Mode::Single } else { Mode::Merged };
             let rounds_max = if mode == Mode::Single { CONNECTIONS_PER_CHANNEL_MAX } else { ROUNDS_MAX };
             tokio::select! {
@@ -116,7 +116,7 @@ impl LeaseManager {
         }
     }
 
-    /// Returns the leader's term if it has left queries unanswered.
+    /// Sends one round to the leader. Returns the term if the leader left queries unanswered, as old releases do.
     async fn round(&self, callers: Vec<PendingQueries>, mode: Mode) -> Option<Term> {
         let (deadline, term) = (callers.iter().map(|caller| caller.deadline).max()?, self.raft.term());
         let queries: Vec<_> = callers.iter().flat_map(|caller| caller.queries.iter().copied()).collect();
@@ -142,8 +142,8 @@ impl LeaseManager {
                 tokio::select! {
                     biased;
                     results = leader.ask(queries, mode) => results,
-                    // Asking twice does no harm, so nothing waits for a former leader, or for TCP's backoff after a
-                    // cut.
+                    // Queries are safe to repeat, so don't wait for a former leader, or for TCP's backoff after a
+                    // network partition.
                     () = self.leader_gone(id) => Err(Refusal::NotLeader),
                     () = self.raft.leader_unresponsive(id, address) => Err(Refusal::NotLeader),
                 }
@@ -189,7 +189,7 @@ struct RemoteLeader<'a> {
 }
 
 impl RemoteLeader<'_> {
-    /// The results of the first queries: at least one.
+    /// Sends the queries to the leader. The results may cover only a non-empty prefix of them.
     async fn ask(&self, queries: &[LeaseQuery], mode: Mode) -> LeaseResults {
         if mode == Mode::Merged {
             return self.call(queries).await;
@@ -205,7 +205,7 @@ impl RemoteLeader<'_> {
         let first = self.transport.call(self.address, Channel::Forward, request.clone(), self.deadline);
         let second = async {
             tokio::time::sleep(self.resend_after).await;
-            // Briefly, so that a slow leader does not take the connections of other calls for long.
+            // The resend has a short timeout, so that a slow leader does not tie up connections that other calls need.
             let deadline = self.deadline.min(clock::now() + self.resend_after);
             self.transport.call_fresh(self.address, Channel::Forward, request, deadline).await
         };
@@ -228,7 +228,7 @@ mod tests {
     use crate::transport::{BoxFuture, CallError};
     use crate::types::ClusterId;
 
-    /// Knows the leases with even ids, and answers this many queries of a request.
+    /// A leader on which only leases with even ids exist. It answers a limited number of queries per request.
     struct FakeLeader {
         answers_max: usize,
         calls: AtomicUsize,
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_round_passes_a_firewall_that_silently_drops_old_connections() {
+    async fn lease_queries_are_resent_on_a_new_connection_if_a_firewall_drops_the_old_one() {
         let transport = Firewall(FakeLeader { answers_max: usize::MAX, calls: AtomicUsize::new(0) });
         let (leader, queries) = (remote(&transport), queries(3));
         let results = tokio::time::timeout(2 * leader.resend_after, leader.ask(&queries, Mode::Merged)).await;

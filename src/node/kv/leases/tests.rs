@@ -68,7 +68,7 @@ fn a_lease_renewed_while_its_revocation_is_proposed_gets_its_full_ttl() {
 }
 
 #[test]
-fn time_in_which_the_leader_was_paused_does_not_count() {
+fn time_in_which_the_leader_was_paused_does_not_count_against_a_ttl() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10))], start);
     table.delay(5 * SECOND);

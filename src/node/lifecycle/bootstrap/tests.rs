@@ -213,7 +213,7 @@ async fn a_node_with_an_empty_directory_waits_until_all_initial_members_respond(
 }
 
 #[tokio::test]
-async fn errors_name_differing_lists_and_wrong_addresses() {
+async fn bootstrap_errors_name_differing_initial_member_lists_and_wrong_addresses() {
     let network = Network::new();
     let nodes = NAMES.map(TestMember::new);
     let local = nodes[0].start(&network);
@@ -238,7 +238,7 @@ async fn errors_name_differing_lists_and_wrong_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_nodes_report_differing_lists_whichever_probes_first() {
+async fn both_nodes_report_differing_initial_member_lists_whichever_probes_first() {
     let (network, nodes, mut other) = (Network::new(), NAMES.map(TestMember::new), first_members());
     other.insert("d".into(), "d:1".into());
     let (early, late) = (nodes[0].start(&network), nodes[1].start_with(&network, &other));

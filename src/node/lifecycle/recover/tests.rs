@@ -206,7 +206,7 @@ async fn a_log_that_lost_its_end_is_recovered_only_with_accept_lost_end() {
         let aside = survivor(&recovered.aside.unwrap()).await;
         assert_eq!(aside.survey().lost_end.as_ref().map(|end| end.missing_bytes), Some(lost));
     }
-    // The option does no harm if the log is intact.
+    // `accept_lost_end` does no harm if the log is intact.
     let whole = stopped(3, StoppedMember::default()).await;
     assert!(survivor(whole.path()).await.recover(&accepting).await.is_ok());
 }

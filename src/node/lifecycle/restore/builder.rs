@@ -85,7 +85,7 @@ impl ClusterBuilder {
         Ok(self.machine.apply_entry(position, &[command])?.remove(0))
     }
 
-    /// Makes the first write skip every revision that the other store can have reached since `last`.
+    /// Makes the new cluster's first write skip every revision that the source store can have reached since `last`.
     pub(crate) fn skip_unseen_revisions(&mut self, last: Revision) -> Result<(), RestoreError> {
         Ok(self.machine.adopt_revision_floor(last.above_unseen(clock::wall()))?)
     }

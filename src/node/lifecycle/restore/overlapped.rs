@@ -36,13 +36,13 @@ pub(crate) struct OverlappedRestore {
 impl OverlappedRestore {
     /// Starts to load a snapshot of `cluster`. The caller downloads it through the returned file.
     pub(crate) fn begin(directory: RestoreDirectory, cluster: ClusterId) -> Result<(Self, GrowingFile), RestoreError> {
-        // First, because no node starts while this folder exists.
+        // Create the staging folder first, because it keeps a node from starting on a partial restore.
         let stage = directory.stage();
         fs::create_dir_all(&stage).map_err(files::failed("create", &stage))?;
         let preparation = swap::begin(directory.0.path())?;
         let (member_dir, (snapshot, mut stream)) = (preparation.path(), GrowingFile::pair());
         let loading = tokio::task::spawn_blocking(move || {
-            // No byte arrives if an earlier attempt has staged the snapshot.
+            // The stream is empty if an earlier attempt has already downloaded the snapshot.
             stream.fill_buf().ok()?;
             let loaded = load(stream, cluster, &stage, &member_dir);
             loaded.inspect_err(|error| tracing::debug!(%error, "stopped loading the snapshot during its download")).ok()
@@ -55,11 +55,11 @@ impl OverlappedRestore {
         drop(self.abort);
         // An engine must be closed before its files are removed.
         drop(joined(self.loading).await);
-        // Only to free the space: the next attempt does it, too.
+        // Best effort, to free disk space. The next attempt also removes this folder.
         let _ = fs::remove_dir_all(self.preparation.path());
     }
 
-    /// Like [`RestoreDirectory::restore`], but returns the hashes that do not match.
+    /// Like [`RestoreDirectory::restore`], but returns state hash mismatches instead of failing on them.
     pub(crate) async fn finish(
         self,
         staged: StagedFiles,

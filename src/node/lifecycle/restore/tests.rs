@@ -130,7 +130,7 @@ impl Fixture {
         let mut names = files::names(&self.data_dir()).unwrap();
         names.sort();
         assert_eq!(names, ["LOCK", "identity", "log", "members", "snapshots", "state"]);
-        // The node serves the state that the restore built. A rebuilt one would have another number.
+        // The node uses the state store that the restore built. A rebuilt store would have another folder number.
         assert_eq!(files::names(&self.data_dir().join("state")).unwrap(), ["1"]);
         let [snapshot] = &files::names(&self.data_dir().join("snapshots")).unwrap()[..] else {
             panic!("expected one snapshot and no temporary file")
@@ -162,7 +162,7 @@ async fn a_restored_member_starts_from_its_snapshot_if_its_state_store_is_missin
     let fixture = Fixture::new().await;
     fixture.restore().await;
     fs::remove_dir_all(fixture.data_dir().join("state/1")).unwrap();
-    // The node starts with this empty store, which the log does not continue. The store that replaces it gets number 1.
+    // The node opens the empty store `state/0`, which is older than the log, and loads its snapshot into `state/1`.
     fs::create_dir(fixture.data_dir().join("state/0")).unwrap();
     fixture.serves().await;
 }
@@ -303,7 +303,7 @@ async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
 }
 
 #[tokio::test]
-async fn a_directory_that_holds_anything_is_left_alone() {
+async fn a_restore_refuses_a_non_empty_directory_and_leaves_it_unchanged() {
     let fixture = Fixture::new().await;
     fs::create_dir(fixture.data_dir()).unwrap();
     fs::write(fixture.data_dir().join("precious"), "data").unwrap();

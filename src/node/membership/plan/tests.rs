@@ -100,7 +100,7 @@ fn adding_an_existing_member_gives_it_the_requested_role() {
 }
 
 #[test]
-fn the_last_voter_stays_even_by_force() {
+fn the_last_voter_cannot_be_removed_even_with_force() {
     let roster = roster(&[1, 2], &[1]);
     for change in [Change::Remove(id(1)), Change::Update(id(1), votes(false))] {
         let refused = Plan::of(&change, &roster).unwrap_err();

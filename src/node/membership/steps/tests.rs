@@ -92,7 +92,7 @@ fn a_learner_votes_once_it_has_caught_up() {
 }
 
 #[test]
-fn a_replacement_moves_the_vote_in_one_change() {
+fn replacing_a_voter_swaps_the_old_and_new_member_in_one_membership_change() {
     let roster = with_role(4, DesiredRole::Vote { replaces: Some(id(3)) });
     let step = next_step(&roster, &view(), &never()).unwrap();
     assert_eq!(step.voters, ids(&[1, 2, 4]));

@@ -36,7 +36,7 @@ async fn the_snapshot_is_loaded_from_the_download_and_not_read_again() {
 }
 
 #[tokio::test]
-async fn an_object_that_fails_its_last_check_leaves_no_state_and_the_restore_can_be_repeated() {
+async fn a_download_with_the_wrong_sha256_leaves_no_state_and_the_restore_can_be_repeated() {
     // The objects are valid, so only their SHA-256 at the end of the download shows the mismatch.
     let spoilers: [fn(&mut Plan); 2] = [|plan| plan.full.sha256.0[0] ^= 1, |plan| plan.segments[1].sha256.0[0] ^= 1];
     for spoil in spoilers {

@@ -38,7 +38,7 @@ use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Ter
 
 const CLUSTER: ClusterId = ClusterId::new(0xC1);
 
-/// Writers that append to one chain at the same time, and how often each.
+/// The number of writers that append to one manifest chain concurrently, and the appends per writer.
 const WRITERS: usize = 4;
 const APPENDS: usize = 8;
 
@@ -112,7 +112,7 @@ impl History {
     }
 }
 
-/// Appends a manifest as an archiver does, retrying while another writer is first.
+/// Appends a manifest as an archiver does, retrying whenever another writer wins the race.
 async fn append(repository: &Repository, catalogue: &mut Catalogue, adds: Vec<Object>) {
     loop {
         match catalogue.append(repository, "test", adds.clone(), vec![]).await {

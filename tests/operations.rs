@@ -27,7 +27,7 @@ const CONDITIONAL: &[&str] = &[
     "quorate_certificate_expires_timestamp_seconds",
 ];
 
-/// The first cells of the rows of the table of series, without their quotes.
+/// The metric names in the first column of the manual's metrics table.
 fn documented_series() -> BTreeSet<String> {
     let table = METRICS.split_once("\n| series |").expect("the page has the table").1;
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));

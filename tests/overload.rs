@@ -144,7 +144,7 @@ async fn request_bodies_over_the_memory_limit_are_refused_before_they_are_read()
     for upload in 0..4 {
         let mut wire = Connection::open(&http).await;
         wire.send(put(&format!("large/{upload}"), "", value.len())).await;
-        // All but the last byte: the memory is taken, and the request can't end.
+        // Send all but the last byte, so that the request holds its memory and can't finish.
         wire.send(&value[1..]).await;
         uploads.push(wire);
     }
@@ -212,7 +212,7 @@ async fn unread_responses_use_bounded_memory() {
     assert!(refused(&http, "GET", "/v1/kv/large", soon, "").await.detail.contains("unsent responses"));
     refused(&http, "GET", "/v1/kv?prefix=l", soon, "").await;
     let txn = r#"{"success":[{"put":{"key":"new","value":"v"}},{"get":{"key":"large"}}]}"#;
-    // A slow reader fails no write. It takes a writer that does not read its response.
+    // Writes have a separate memory budget, so only an unread response to a write can get other writes rejected.
     let slow = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
@@ -222,7 +222,7 @@ async fn unread_responses_use_bounded_memory() {
     let unread = slow.post(url).body(txn.replace("new", "first")).send().await.unwrap();
     assert_eq!(unread.status(), 200);
     refused(&http, "POST", "/v1/txn", soon, txn).await;
-    // The response repeats the keys, and does not fit into the small share of writes here.
+    // The response repeats all 1,000 keys, so it exceeds the memory that is left for responses to writes.
     let puts = vec![r#"{"put":{"key":"new","value":"v"}}"#; 1_000].join(",");
     refused(&http, "POST", "/v1/txn", soon, format!(r#"{{"success":[{puts}]}}"#)).await;
     assert_eq!(http.get("/v1/kv/new").await.status(), 404, "nothing was changed by what was refused");

@@ -22,13 +22,13 @@ const DIRECTORY_VARIABLE: &str = "QUORATE_STORAGE_CRASH_DIRECTORY";
 const ROUNDS: u32 = 12;
 /// Writes of one batch: keys spread over the whole tree, so that a batch touches many leaves.
 const KEYS_PER_BATCH: u64 = 24;
-/// Slots that the batches overwrite in turn: later batches meet leaves that earlier ones have dirtied.
+/// The number of keys that batches overwrite in turn, so that later batches write to leaves that are already dirty.
 const SLOTS: u64 = 4_000;
-/// The newest batches that keep their log; each batch deletes that of an older one.
+/// How many of the newest batches keep their log records. Each batch deletes the records of an older one.
 const LOG_KEPT: u64 = 300;
 /// The maximum number of batches per flush.
 const BATCHES_PER_FLUSH_MAX: u64 = 9;
-/// A child that was not killed by then stops itself.
+/// A child that has not been killed stops after this many batches.
 const BATCHES_MAX: u64 = 1_000_000;
 
 fn log_key(batch: u64, part: u64) -> Bytes {
@@ -46,7 +46,7 @@ fn slot_key(slot: u64) -> Bytes {
     Bytes::from([b"slot/".as_slice(), &slot.to_be_bytes()].concat())
 }
 
-/// A batch: log records that only it writes, slots that others overwrite, and the log of an old batch deleted.
+/// A batch writes its own log records, overwrites shared slots, and deletes the log records of an old batch.
 fn batch(number: u64) -> Vec<Write> {
     let value = Bytes::copy_from_slice(&[number.to_be_bytes(); 12].concat());
     let mut writes = Vec::new();

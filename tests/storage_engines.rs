@@ -17,7 +17,7 @@ use quorate::storage::{
 };
 use tempfile::TempDir;
 
-/// A directory that goes away with the test, and how it is opened.
+/// A temporary directory, and the sled configuration with which it is opened.
 struct Directory(TempDir, SledConfig);
 
 impl Directory {
@@ -162,7 +162,7 @@ fn a_crash_keeps_all_flushed_commits_and_a_prefix_of_the_unflushed_commits() {
 }
 
 #[test]
-fn a_failed_commit_applies_nothing_and_stays_failed_until_the_crash() {
+fn a_failed_commit_applies_nothing_and_the_engine_keeps_failing_until_a_restart() {
     let disk = MemoryEngine::new();
     disk.fail(FaultPoint::Commit, 2);
     disk.commit(vec![put("a")]).expect("the first call is before the fault");
@@ -174,7 +174,7 @@ fn a_failed_commit_applies_nothing_and_stays_failed_until_the_crash() {
 }
 
 #[test]
-fn a_failed_flush_makes_nothing_durable_and_stays_failed_until_the_crash() {
+fn a_failed_flush_makes_nothing_durable_and_the_engine_keeps_failing_until_a_restart() {
     let disk = MemoryEngine::new();
     disk.commit(vec![put("a")]).expect("commit");
     disk.fail(FaultPoint::Flush, 1);
@@ -370,7 +370,7 @@ fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_
             continue;
         }
         *kinds.entry(name.parent().expect("a folder").to_owned()).or_insert(0) += 1;
-        // Put back with the time that it had, or as a new file.
+        // Restore the old file with either its original modification time or the current time.
         for time in [modified(&earlier.join(name)), SystemTime::now()] {
             let damaged = Directory::new();
             let target = damaged.0.path().join("state");
@@ -386,7 +386,7 @@ fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_
 #[test]
 fn a_store_copied_with_its_modification_times_opens_with_or_without_the_stamps_file() {
     let (earlier, now) = earlier_and_now();
-    // Three cases: killed between two flushes, closed cleanly, and closed by a version without stamps.
+    // Three cases: killed between two flushes, closed cleanly, and closed by a version that wrote no `stamps` file.
     for (from, stamped) in [(&earlier, true), (&now, true), (&now, false)] {
         let copy = Directory::new();
         let (from, to) = (from.0.path().join("state"), copy.0.path().join("state"));
@@ -426,7 +426,7 @@ fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
 /// Set in the child process whose read is to hang.
 const ENDLESS_VARIABLE: &str = "QUORATE_STORAGE_ENDLESS";
 
-/// Puts outdated leaves into a store without stamps and reads it, which makes sled loop forever.
+/// Puts outdated leaves into a store that has no `stamps` file, and reads it, which makes sled loop forever.
 #[expect(clippy::exit, reason = "the thread that reads never ends")]
 fn read_until_stuck() {
     let (earlier, now) = earlier_and_now();
@@ -581,7 +581,7 @@ fn a_leaf_that_sled_truncates_is_detected_by_the_flush_that_wrote_it() {
     let directory = Directory::new();
     let engine = directory.open().unwrap();
     let row = |at: usize, len: usize| Write::Put(format!("row {at}").into(), noise(at, len).into());
-    // Few rows that don't compress: a byte more in one of them is a byte more of the leaf.
+    // Use a few incompressible rows, so that adding a byte to a row adds exactly one byte to the stored leaf.
     engine.commit((0..4).map(|at| row(at, 15_000)).collect()).unwrap();
     let cut = (5_000..5_600).find_map(|len| {
         engine.commit(vec![row(4, len)]).unwrap();

@@ -131,7 +131,7 @@ const MODULES: &[Module] = &[
     Module { name: "wire", may_use: &["types", "codec"], crates: &["utoipa"] },
     Module {
         name: "api",
-        // Of storage only two types that appear in the interfaces of `state` and `node`.
+        // From `storage`, only the two types that appear in the interfaces of `state` and `node`.
         may_use: &[
             "types",
             "codec",
@@ -332,7 +332,7 @@ impl Mention {
 
 /// A Rust file, parsed.
 struct Source {
-    /// From the top of the repository, with `/`.
+    /// The path relative to the repository root, with `/` as the separator.
     path: String,
     text: String,
     tree: syn::File,
@@ -874,7 +874,7 @@ fn the_repository_root_contains_only_allowlisted_entries() {
     assert!(unlisted.is_empty(), "not listed in tests/tidy.rs: {unlisted:?}");
 }
 
-/// `cargo install --git` looks for programs in every package of a checkout, and wants to find one.
+/// `cargo install --git` searches every package of a checkout, and fails if more than one has binaries.
 #[test]
 fn only_one_package_has_binaries() {
     let has_programs = |text: &str| !text.contains("\nautobins = false") || text.contains("\n[[bin]]");

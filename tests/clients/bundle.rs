@@ -59,7 +59,7 @@ fn a_support_bundle_records_each_bad_response_and_still_collects_the_other_respo
 }
 
 #[test]
-fn without_any_node_the_bundle_has_the_errors_and_the_command_fails() {
+fn doctor_fails_but_writes_a_bundle_with_the_errors_if_no_node_is_reachable() {
     let dir = tempfile::tempdir().unwrap();
     let output = bundle(dir.path(), "b.tar.gz", &nobody());
     assert_eq!(output.status.code(), Some(3), "{output:?}");
@@ -70,7 +70,7 @@ fn without_any_node_the_bundle_has_the_errors_and_the_command_fails() {
 }
 
 #[test]
-fn a_file_that_can_not_be_created_is_reported_before_any_request() {
+fn an_unwritable_bundle_path_is_reported_before_any_request() {
     let (dir, server) = (tempfile::tempdir().unwrap(), Server::script([Reaction::HangUp]));
     std::fs::write(dir.path().join("old"), "kept").unwrap();
     for (file, why) in [("old", "old already exists"), ("absent/new", "can't write absent/new")] {

@@ -202,7 +202,7 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-/// The words of a line, as a shell would split it that knows spaces and single quotes.
+/// Splits a line into words like a shell, but handles only spaces and single quotes.
 fn words(line: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut quoted = false;
@@ -284,13 +284,13 @@ struct Child(std::process::Child);
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The child may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A server that answers without any work, and its URL.
+/// Starts the benchmark's echo server, and returns its process and URL.
 fn echo_server() -> (Child, String) {
     let mut echo = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let mut echo = Child(echo.args(["bench", "echo-server"]).stdout(Stdio::piped()).spawn().unwrap());
@@ -348,7 +348,7 @@ fn settings_come_from_flags_over_environment_over_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
     std::fs::write(&file, "name = 'from-file'\ndata_dir = 'd'\nrtt = '7s'\nzone = 'z'\n").unwrap();
-    // Each refusal names the value that won.
+    // Each source sets a different invalid `--rtt`, so the error shows which source took precedence.
     let refusal = |environment: &[(&str, &str)], flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.env_clear().envs(environment.iter().copied()).arg("serve").arg("--config").arg(&file).args(flags);
@@ -458,7 +458,7 @@ fn a_secret_given_in_place_of_its_file_is_not_printed() {
         ("backup copy file:///absent/a file:///absent/a", "--credentials-file"),
         ("backup copy file:///absent/a file:///absent/a", "--to-credentials-file"),
     ] {
-        // The second is too long for a file name, which is another I/O error.
+        // The second secret is too long for a file name, which causes a different I/O error.
         for secret in ["hunter2".to_owned(), "hunter2".repeat(50)] {
             let line = format!("{} {flag} {secret}", command.replace("NOBODY", &runner.nobody));
             let output = runner.quorate(&words(&line)).unwrap();

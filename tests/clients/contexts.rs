@@ -12,7 +12,7 @@ use crate::fake::{Server, problem};
 /// A home directory with the contexts `a` and `b`, each with its own server and token.
 struct Home {
     dir: tempfile::TempDir,
-    /// A, B, and one that is in no context.
+    /// The servers of the contexts `a` and `b`, and a third server that no context names.
     servers: [Server; 3],
 }
 
@@ -44,7 +44,7 @@ impl Home {
         self.dir.path().join(".config/quorate/contexts.toml")
     }
 
-    /// A line as a shell reads it: variables, then arguments. `@A`, `@B` and `@C` are the URLs of the servers.
+    /// Builds a command from a shell-like line: variables, then arguments. `@A`, `@B` and `@C` are the server URLs.
     fn command(&self, line: &str) -> Command {
         let line = ["@A", "@B", "@C"]
             .iter()
@@ -73,7 +73,7 @@ impl Home {
         serde_json::from_str(&self.ok(&format!("{line} --output json"))).unwrap()
     }
 
-    /// The servers that a command reaches, each with the credentials that it gets.
+    /// Runs a command. Returns the server and `Authorization` header of each request, and the command's outcome.
     fn reached(&self, line: &str) -> (Vec<String>, Outcome) {
         let before = self.servers.each_ref().map(|server| server.requests().len());
         let outcome = self.run(line);

@@ -1,4 +1,4 @@
-//! Watches and keepalives leave a member that has no leader or is silent.
+//! Watches and keepalives fail over from a member that has no leader or stops responding.
 
 use std::time::Duration;
 

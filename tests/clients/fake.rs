@@ -30,13 +30,13 @@ pub(crate) enum Reaction {
     Answer { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
     /// Sends a complete response, then closes the connection without notice.
     Last { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
-    /// Announces the whole answer, sends half of the body and hangs up.
+    /// Sends the full `Content-Length` but only half of the body, then closes the connection.
     Half { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
     /// Sends the start of a successful response, and keeps the connection.
     Unfinished(Vec<u8>),
     /// Hangs up without an answer.
     HangUp,
-    /// Says nothing and keeps the connection.
+    /// Sends no response and keeps the connection open.
     Silence,
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn json(status: u16, body: &str) -> Reaction {
     Reaction::Answer { status, headers, body: body.into() }
 }
 
-/// A problem document.
+/// An error response with a JSON problem document as its body.
 pub(crate) fn problem(status: u16, code: &str, retryable: bool, outcome: &str) -> Reaction {
     let body = format!(
         r#"{{"type":"urn:quorate:problem:{code}","title":"t","status":{status},"detail":"because of {code}",
@@ -73,7 +73,7 @@ impl Server {
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let (react, log, notify) = (react.clone(), log.clone(), notify.clone());
-                // A connection that fails is the client's to notice.
+                // Ignore connection errors here: the client under test reports them.
                 std::thread::spawn(move || stream.and_then(|stream| serve(stream, &*react, &log, &notify)));
             }
         });

@@ -1,4 +1,4 @@
-//! `man`: a page for every command of the CLI reference, whatever the environment holds.
+//! `quorate man` writes a page for every command of the CLI reference, whichever environment variables are set.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,7 +36,7 @@ fn every_command_has_a_man_page() {
 }
 
 #[test]
-fn a_file_in_place_of_the_directory_is_a_usage_error() {
+fn a_file_as_the_man_page_output_directory_is_a_usage_error() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let output = man(file.path());
     assert!(output.status.code() == Some(2) && output.stderr.starts_with(b"quorate: can't write"), "{output:?}");

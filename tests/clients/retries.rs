@@ -87,7 +87,7 @@ async fn a_write_with_an_idempotency_key_is_retried_until_its_outcome_is_known()
     let names: Vec<_> = sent.iter().map(|request| request.header("idempotency-key").unwrap()).collect();
     assert_eq!(other.requests().len(), 2);
     assert!(names.iter().all(|name| *name == names[0] && name.len() == 32), "{names:?}");
-    // If no attempt resolves it before the deadline, the outcome stays unknown, whatever the last error was.
+    // If no retry learns the write's outcome before the deadline, it stays unknown, whatever the last error was.
     let lost = Server::start(|attempt, _| if attempt == 0 { Reaction::HangUp } else { unavailable() });
     let options = WriteOptions { timeout: Some(Duration::from_secs(1)), ..WriteOptions::default() };
     let error = idempotent_client(&[&lost.url]).put(&key(), Bytes::new(), options).await.unwrap_err();
@@ -156,7 +156,7 @@ async fn no_request_fails_after_the_server_closes_an_idle_connection() {
 async fn a_write_that_times_out_has_an_unknown_outcome() {
     let (silent, other) = (Server::script([Reaction::Silence]), Server::script([put_done()]));
     let client = client(&[&silent.url, &other.url]);
-    // Long enough that it is sent.
+    // The timeout is long enough for the request to be sent.
     let options = WriteOptions { timeout: Some(Duration::from_secs(1)), ..WriteOptions::default() };
     let error = client.put(&key(), Bytes::new(), options).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");

@@ -1,6 +1,6 @@
 //! Whatever either API accepts passes unchanged through every way of copying data, and no copy reuses a revision.
 //!
-//! `QUORATE_TEST_DATA_SEED` draws other keys, values and leases.
+//! Set `QUORATE_TEST_DATA_SEED` to generate different keys, values and leases.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -53,7 +53,7 @@ fn quorate(node: &Member, arguments: &[&str]) -> (Value, String) {
     (serde_json::from_slice(&output.stdout).unwrap_or_default(), errors)
 }
 
-/// Repeats a request that an election has interrupted.
+/// Sends a POST, and retries it if an election interrupts it.
 async fn post(node: &Member, path: &str, body: Value) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -72,7 +72,7 @@ async fn put(node: &Member, key: &[u8], value: &[u8], lease: i64) -> u64 {
     post(node, "/v3/kv/put", body).await["header"]["revision"].as_str().unwrap().parse().unwrap()
 }
 
-/// Returns what it has written. Only lock claims start with `lock/`.
+/// Writes random keys, values and leases, and returns them. Only lock claims start with `lock/`.
 async fn write_anything(node: &Member) -> Data {
     let seed = std::env::var("QUORATE_TEST_DATA_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut random, mut data) = (SmallRng::seed_from_u64(seed), Data::new());
@@ -92,7 +92,7 @@ async fn write_anything(node: &Member) -> Data {
         put(node, &key, &value, lease.map_or(0, |lease| lease.0)).await;
         data.insert(key, (value, lease.map(|lease| lease.1)));
     }
-    // JSON would take six bytes for each of these.
+    // As a JSON string, each zero byte would be escaped to six bytes.
     let largest = vec![0; 4 * 1024 * 1024];
     let put = json!({ "put": { "key": "largest", "value_base64": STANDARD.encode(&largest) } });
     post(node, "/v1/txn", json!({ "success": [put] })).await;
@@ -137,7 +137,7 @@ async fn empty_cluster(archived: &Archived, name: &str) -> Member {
     node
 }
 
-/// A cluster that has finished its first copy of all keys.
+/// Starts a standby cluster, and waits until its mirror has finished the initial copy.
 async fn standby_of(archived: &Archived) -> Member {
     let node = empty_cluster(archived, "standby").await;
     quorate(&node, &["sync", "add", "all", "--data", "", "--from", &archived.cluster.endpoints().join(",")]);

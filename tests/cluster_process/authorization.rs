@@ -59,7 +59,7 @@ impl Pending {
     async fn anonymous_status(node: &Member) -> u16 {
         let admin = json!({ "roles": ["admin"], "password": "long enough" });
         match Self::open(node, "", "PUT /v1/auth/users/x", &admin).await {
-            // A node also asks for a body that it is going to discard.
+            // A node sends `100 Continue` even for a request that it rejects, so read the final status.
             Ok(mut pending) => pending.status().await,
             Err(status) => status,
         }
@@ -104,7 +104,7 @@ async fn second_admin(node: &Member, root: &str) -> Value {
     request_ok(node, root, "POST /v1/auth/tokens", json!({ "user": "eve" })).await
 }
 
-/// One running node, below the level at which `apply` checks credentials or at the newest.
+/// Starts one node at the newest format level or, with `is_old`, at a level where `apply` checks no credentials.
 async fn single(is_old: bool, flags: &[&str]) -> Cluster {
     let addresses = [address()];
     let mut cluster = Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await;
@@ -254,7 +254,7 @@ async fn assert_rejects_anonymous_from_start(node: &mut Member, is_alone: bool) 
         }
         let (status, reply) = ask(node, "", "GET /v1/kv/secret?consistency=stale", Value::Null).await;
         assert!(matches!(status, 401 | 503), "{}: {status} {reply}", node.name);
-        // Without a quorum the node may never learn that the entry was committed.
+        // Without a quorum the node may never learn that the `auth enable` entry was committed.
         if status == 401 || (is_alone && reply["detail"].as_str().unwrap().contains("enables authentication")) {
             return;
         }
@@ -266,7 +266,7 @@ async fn no_member_serves_anonymous_requests_after_a_kill_right_after_authentica
     let mut cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let (follower, absent) = ((leader + 1) % 3, (leader + 2) % 3);
-    // The level can't be raised once a member is down.
+    // The format level can't be raised once a member is down.
     request_ok(&cluster.nodes[leader], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
     request_ok(&cluster.nodes[leader], "", "PUT /v1/kv/secret", json!("v")).await;
     request_ok(&cluster.nodes[absent], "", "GET /v1/kv/secret", Value::Null).await;
@@ -281,7 +281,7 @@ async fn no_member_serves_anonymous_requests_after_a_kill_right_after_authentica
     cluster.nodes[follower].start();
     cluster.nodes[leader].start();
     cluster.nodes[follower].ready().await;
-    // This member has no trace of the entry, so it must ask the others first.
+    // This member never received the `auth enable` entry, so it must ask its peers before it serves.
     assert_rejects_anonymous_from_start(&mut cluster.nodes[absent], false).await;
 }
 

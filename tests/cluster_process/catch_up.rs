@@ -7,10 +7,10 @@ use tokio::time::{Instant, sleep};
 use crate::links::Links;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, files, http, without_elections};
 
-/// The limit makes a transfer last long enough to be cut several times.
+/// The bandwidth limit makes a snapshot transfer last long enough to be interrupted several times.
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "64KiB", "--catchup-limit", "1MiB/s"];
 
-/// The size of a transfer part at that limit, which is the minimum size.
+/// The size of one part of a snapshot transfer. At this `--catchup-limit`, parts have their minimum size.
 const PART_BYTES: u64 = 64 * 1024;
 
 /// Incompressible values, which determine the size of the snapshot.
@@ -24,7 +24,7 @@ const PLAIN_BYTES: usize = 1024 * 1024;
 /// here. Puts that outrun the snapshots leave a larger log.
 const LOG_BYTES_HELD: u64 = 4 * NOISE_VALUES * NOISE_BYTES as u64;
 
-/// How much is sent between two cuts, in bytes: no multiple of a part.
+/// The bytes sent between two connection cuts. Not a multiple of `PART_BYTES`, so cuts fall inside a part.
 const BETWEEN_CUTS: u64 = 700_001;
 
 /// Deterministic pseudo-random bytes (splitmix64).
@@ -83,7 +83,7 @@ async fn one_behind(cluster: &mut Cluster) -> (usize, usize) {
     for number in 0..NOISE_VALUES {
         put(&cluster.nodes[leader], &format!("noise/{number}"), noise(number)).await;
     }
-    // An earlier snapshot would lack some of the values.
+    // Wait for a purge up to this index, so that the snapshot contains all of the values.
     let needed = cluster.nodes[leader].status().await.unwrap().applied_index;
     let deadline = Instant::now() + PATIENCE;
     // Purge on all members, so that a new leader would not have the entries either.
@@ -173,7 +173,7 @@ async fn a_member_catches_up_although_the_leader_restarts_during_the_transfer() 
     assert!(received >= once && received - had <= sent - again, "{received} bytes were kept of {had} and {sent}");
     assert!(again <= PART_BYTES, "{again} bytes were sent again by one process");
     let snapshots = cluster.nodes[behind].dir.join("snapshots");
-    // The member may be building a snapshot of its own, and the marker of an unconfirmed copy is here too.
+    // Poll, because temporary files may remain for a while: a snapshot being built, or the unconfirmed-copy marker.
     let deadline = Instant::now() + PATIENCE;
     while let Some(left) = files(&snapshots).iter().find(|path| path.extension() != Some("snapshot".as_ref())) {
         assert!(Instant::now() < deadline, "{} is left over", left.display());

@@ -73,7 +73,7 @@ async fn put_hundred(client: &reqwest::Client, node: &Member, prefix: u64, value
 #[apply(concurrent_test!)]
 async fn a_manual_compaction_ends_older_paged_and_streamed_listings_on_every_node() {
     let cluster = Cluster::start(&Settings::default()).await;
-    // More than the sockets hold for a client that does not read.
+    // Write more than the socket buffers hold, so that a streamed listing stays open while the client does not read.
     for prefix in 0..10 {
         put_hundred(&http(), &cluster.nodes[0], prefix, &["x".repeat(16_000)]).await;
     }
@@ -103,7 +103,7 @@ fn resident_mib(node: &Member) -> u64 {
 
 #[apply(concurrent_test!)]
 async fn memory_does_not_grow_with_ten_times_the_history() {
-    /// Revisions of 86 kB that fill the write buffer once.
+    /// The number of revisions, of 86 kB each, that fill the write buffer once.
     const USUAL: u64 = 200;
     let caches = ["--log-cache-bytes=1MiB", "--state-cache-bytes=1MiB", "--value-cache-bytes=1MiB"];
     let others = ["--write-buffer-bytes=16MiB", "--snapshot-log-bytes=16MiB", "--history=all"];
@@ -121,8 +121,8 @@ async fn memory_does_not_grow_with_ten_times_the_history() {
         }
     }
     println!("MiB: {least:?}");
-    // The engine frees written data in steps of 64 MiB, so compare the minima. History has grown by 130 MiB between
-    // them.
+    // The engine frees memory in steps of 64 MiB, so compare the lowest resident size of two rounds. History has grown
+    // by 130 MiB between those rounds.
     assert!(least[9] < least[1] + 120);
     let first = http().get(node.url("/v1/kv/0/0?revision=1")).send().await.unwrap();
     assert_eq!(first.text().await.unwrap(), values[0]);

@@ -1,4 +1,4 @@
-//! Contexts and `restore --into`, which names an endpoint by an option of its own.
+//! `restore --into` uses a CLI context's credentials only if its target is an endpoint of that context.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use crate::bundle::{quorate, run};
 use crate::process::{Cluster, Settings};
 
 #[apply(concurrent_test!)]
-async fn a_restore_gets_the_credentials_of_a_context_only_at_its_endpoints() {
+async fn restore_sends_the_credentials_of_a_context_only_to_that_contexts_endpoints() {
     let cluster = Cluster::start(&Settings::default()).await;
     let (home, own, other) = (cluster.dir.path(), cluster.nodes[0].url(""), cluster.nodes[1].url(""));
     fs::create_dir(home.join("archive")).unwrap();

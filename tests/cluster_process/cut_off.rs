@@ -1,4 +1,4 @@
-//! Requests and long-running clients at members that are cut off: none waits there for its deadline.
+//! Requests and long-running clients at a partitioned member fail or fail over without waiting for their deadline.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ const DEADLINE: &str = "55s";
 /// Far less than the deadline, and enough for four election timeouts on a busy machine.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(25);
 
-/// Sends a request with a long deadline, which must not be used up. Returns the status and the body.
+/// Sends a request with a long deadline, and checks that the response comes early. Returns the status and the body.
 async fn ask(cluster: &Cluster, at: usize, request: &str, body: Value) -> (u16, Value) {
     let (method, path) = request.split_once(' ').unwrap();
     let mut call = http().request(method.parse().unwrap(), cluster.nodes[at].url(path));
@@ -70,7 +70,7 @@ async fn write_through_all(cluster: &Cluster) {
     }
 }
 
-/// If every client has a write in flight at the cut, no write resumes until one of those is answered.
+/// If every client has a write in flight when the leader is cut off, all clients are blocked until those writes end.
 #[apply(concurrent_test!)]
 async fn requests_in_flight_to_a_leader_that_is_cut_off_end_long_before_their_deadline() {
     let (cluster, links) = Links::start(&Settings::default()).await;

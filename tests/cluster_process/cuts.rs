@@ -211,7 +211,7 @@ async fn a_restarted_member_is_not_called() -> Result<(), String> {
     loop {
         if let Ok(answer) = http().get(&url).header("quorate-timeout", "500ms").timeout(PATIENCE).send().await {
             assert_eq!(answer.status(), 503, "it is ready, although the leader can't reach it");
-            // This reason is given only after a read barrier has succeeded.
+            // `/readyz` gives this reason only after the follower's ReadIndex request has succeeded.
             if answer.text().await.unwrap().contains("no call from the leader arrives") {
                 break;
             }

@@ -126,7 +126,7 @@ fn build(dir: &Path) -> PathBuf {
     library
 }
 
-/// The time on the trace's clock, in nanoseconds.
+/// The current time in nanoseconds, on the clock that timestamps the trace.
 pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     u64::try_from(time.tv_sec).unwrap() * 1_000_000_000 + u64::try_from(time.tv_nsec).unwrap()

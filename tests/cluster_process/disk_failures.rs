@@ -98,7 +98,7 @@ async fn a_failed_write_to_the_log_makes_the_process_exit() {
     }
 }
 
-/// Enough for the program to begin, too few for the hundred files of a state.
+/// An open file limit that lets the program start, but is too low for the state store's hundred files.
 const FEW_FILES: &str = "ulimit -n 60";
 
 #[apply(concurrent_test!)]

@@ -24,7 +24,7 @@ const QUORUM: usize = 2;
 /// Writes that are made one after the other.
 const SEQUENTIAL: u64 = 100;
 
-/// Clients at a time, and for how long they write.
+/// The number of concurrent clients, and for how long they write.
 const CLIENTS: usize = 32;
 const LOAD: Duration = Duration::from_secs(2);
 
@@ -34,7 +34,7 @@ const DELAY_MS: u64 = 300;
 /// How long the test checks that an unsynced vote elects no leader: several election timeouts.
 const WITHOUT_VOTES: Duration = Duration::from_secs(3);
 
-/// Each write has a mark of its own.
+/// The next mark: a unique number in each value, by which the trace identifies the write.
 static MARKS: AtomicU64 = AtomicU64::new(1);
 
 /// A write that was acknowledged, and when, in nanoseconds of `disk::now`.
@@ -235,7 +235,7 @@ async fn a_vote_counts_only_once_it_is_on_disk() {
     let term = cluster.nodes[old].status().await.unwrap().term;
     disks[one].set(Fault::SyncHangs);
     cluster.nodes[old].kill();
-    // The two that are left need each other's vote, whichever of them asks for it.
+    // The two remaining nodes need each other's vote, whichever of them is the candidate.
     let until = Instant::now() + WITHOUT_VOTES;
     let elected = async |cluster: &Cluster| {
         let asked = [one, other].map(|at| cluster.nodes[at].status());

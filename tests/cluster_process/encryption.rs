@@ -32,7 +32,7 @@ fn key(byte: u8) -> String {
     hex::encode([byte; 32])
 }
 
-/// A value for `FLAG`.
+/// A key source for `--encryption-key-from`. Each `byte` gives a different key.
 pub(crate) fn source(byte: u8) -> String {
     format!("command:echo {}", key(byte))
 }

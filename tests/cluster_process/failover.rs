@@ -5,7 +5,7 @@ use crate::process::{Cluster, Member, PATIENCE, Settings, http, without_election
 
 const VALUE_BYTES: usize = 256 * 1024;
 
-/// The log then holds several times what one append can carry.
+/// Enough values for the log to be several times larger than one append request can carry.
 const VALUES: usize = 48;
 
 async fn append_bytes_sent(node: &Member) -> usize {
@@ -15,7 +15,7 @@ async fn append_bytes_sent(node: &Member) -> usize {
     appends.map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap()).sum()
 }
 
-/// The second failover finds a log that is mostly from the leader before the last.
+/// At the second failover, most log entries are from the first leader's term, not from the previous leader's.
 async fn fail_over_twice_with_a_long_log() -> Result<(), String> {
     let mut cluster = Cluster::start(&Settings::flags(&["--rtt", "50ms"])).await;
     let mut leader = cluster.leader().await;

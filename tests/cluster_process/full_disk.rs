@@ -27,7 +27,7 @@ const WRITE_BYTES: usize = 64 * 1024;
 enum Data {
     LongValue,
     LongKeys,
-    /// The value of the first [`Self::LongValue`] again.
+    /// A put with `keep_value`, which reuses the value of the first [`Self::LongValue`].
     KeptValue,
 }
 
@@ -106,7 +106,7 @@ async fn write_all(node: &Member, data: Data, writes: usize) {
     }
 }
 
-/// Returns the bytes that fitted.
+/// Fills the small disks, then checks restart and recovery. Returns the bytes written before puts were rejected.
 async fn check_full_disks(small: usize, data: Data) -> usize {
     let mut cluster = start(small).await;
     send(http().put(cluster.nodes[0].url("/v1/kv/last"))).await;
@@ -139,7 +139,7 @@ async fn members_with_full_disks_reject_puts_restart_and_recover_by_deletes_and_
     assert!(bytes >= DISK_BYTES / 6, "only {bytes} bytes fit");
 }
 
-/// Such a put adds a few bytes to the log, and the whole value to the state.
+/// A put with `keep_value` adds a few bytes to the log, but the whole value to the state store.
 #[apply(concurrent_test!)]
 async fn puts_that_reuse_a_large_existing_value_leave_disk_space_for_a_restart_and_a_snapshot() {
     let mut cluster = start(3).await;
@@ -198,7 +198,7 @@ fn leave_free(node: &Member, bytes: u64) -> PathBuf {
     other
 }
 
-/// The delete has a few bytes in the log, and two rows for each key in the state.
+/// A range delete takes a few bytes in the log, but writes two rows per key to the state store.
 #[apply(concurrent_test!)]
 async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_restart() {
     let mut cluster = start(1).await;
@@ -231,7 +231,7 @@ async fn a_follower_without_disk_space_to_apply_a_delete_keeps_running_and_can_r
     cluster.converged().await;
 }
 
-/// Each removed version is on another page, which is copied before it is freed.
+/// Each compacted version is on a different storage page, and the engine copies a page before freeing it.
 #[apply(concurrent_test!)]
 async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
     let mut cluster = start(1).await;
@@ -254,7 +254,7 @@ async fn a_compaction_whose_pages_exceed_the_free_space_finishes_in_steps() {
     leave_free(node, 900_000);
     node.start();
     node.ready().await;
-    // Compaction has a low priority, so only a standstill is a failure.
+    // Compaction has a low priority and may be slow, so fail only if it makes no progress.
     for removed in [1, deleted, 2 * deleted] {
         until("the removal", async || (counter(node, "compacted_versions").await >= removed).then_some(())).await;
     }
@@ -272,7 +272,7 @@ async fn stop_with_short_log(node: &mut Member, records: u64) {
     fs::remove_file(other).unwrap();
 }
 
-/// The status, or zero if the member does not listen.
+/// The HTTP status of a stale read, or zero if the member is not listening.
 async fn stale_read(node: &Member) -> u16 {
     let request = http().get(node.url("/v1/kv?limit=1&consistency=stale")).header("quorate-timeout", "1s");
     request.timeout(PATIENCE).send().await.map_or(0, |response| response.status().as_u16())
@@ -320,7 +320,7 @@ async fn with_unused_branch(flags: &[&str]) -> (Cluster, Value) {
         cluster.converged().await;
     }
     cluster.nodes[0].terminate().await;
-    // Until then, the others check writes against its disk.
+    // Until the other members see n1 as unreachable, they check writes against its free disk space.
     for node in &cluster.nodes[1..] {
         crate::alarms::reaches(node, "quorate_member_reachable{member=\"n1\"}", 0.0).await;
     }

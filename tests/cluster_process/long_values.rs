@@ -15,7 +15,7 @@ fn value(number: usize) -> String {
     format!("{number:09} ").repeat(30_000)
 }
 
-/// The value files that originate from the log and have `names` hard links: two until the log purges its own.
+/// The state store's value files from the log that have `names` hard links: two before the log is purged, one after.
 fn linked(node: &Member, names: u64) -> Vec<PathBuf> {
     let heads = files(&node.dir.join("state")).into_iter().filter(|file| file.extension() == Some("heads".as_ref()));
     let chunks = heads.map(|heads| heads.with_extension(""));

@@ -25,7 +25,7 @@ async fn started() -> Cluster {
     cluster
 }
 
-/// Gives a stopped node other addresses, and corrects its own entry in its list.
+/// Gives a stopped node new addresses, and updates its own entry in its `--initial-cluster`.
 fn move_to(node: &mut Member, client_addr: &str, peer_addr: &str) {
     let entry = |address: &str| format!("{}={address}", node.name);
     let (old, new) = (entry(&node.advertised), entry(peer_addr));

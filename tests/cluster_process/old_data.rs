@@ -18,7 +18,7 @@ const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/clust
 const REVISION: u64 = 11;
 const STATE_HASH: &str = "c9e59659f06ea7554144263168fb8fe4";
 
-/// Keys and values, each with the revisions that created and changed it and its version.
+/// The expected keys at the last revision, each with its value, create revision, mod revision and version.
 fn newest() -> Value {
     json!([
         [{"base64": "AP8va8OpeQ=="}, "bytes", 5, 5, 1],
@@ -57,7 +57,7 @@ async fn unpacked() -> Cluster {
     cluster
 }
 
-/// Starts the node with the directory of the fixture, without some parts of it.
+/// Starts a node on the fixture's data directory after deleting the paths in `without`, and checks its data.
 async fn check_directory(without: &[&str]) {
     let mut cluster = unpacked().await;
     let node = &mut cluster.nodes[0];
@@ -88,7 +88,7 @@ async fn a_directory_of_the_first_version_opens_intact() {
 }
 
 #[apply(concurrent_test!)]
-async fn snapshot_and_log_of_the_first_version_give_its_state() {
+async fn the_state_is_rebuilt_from_a_snapshot_and_log_written_by_the_first_version() {
     check_directory(&["state"]).await;
     check_directory(&["state", "snapshots"]).await;
 }

@@ -1,4 +1,4 @@
-//! Data that the program of commit 11088eb stored opens whole, and then goes to the newest format level.
+//! Data written by commit 11088eb opens intact, and can be upgraded to the newest format level.
 //!
 //! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside
 //! each data directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both
@@ -31,12 +31,12 @@ impl Fixture {
         Self { root_token: fs::read_to_string(dir.join("root.token")).unwrap(), cluster, dir }
     }
 
-    /// A cluster of one with a directory of `levels-11088eb.tar.gz`, and what the old program answered there.
+    /// A one-node cluster on a data directory from `levels-11088eb.tar.gz`, and the old version's recorded responses.
     async fn single(name: &str) -> (Self, Value) {
         Self::single_of("levels-11088eb", name, &[]).await
     }
 
-    /// The same with any fixture, of which the files `more` are unpacked too.
+    /// Like `single`, for any fixture `file`. Also unpacks the files named in `more`.
     pub(crate) async fn single_of(file: &str, name: &str, more: &[&str]) -> (Self, Value) {
         let answers = format!("{name}.json");
         let mut fixture = Self::unpack(file, &[&[name, &answers, "root.token"], more].concat()).await;
@@ -60,7 +60,7 @@ impl Fixture {
         serde_json::from_str(&self.read(file).replace(":17482/quorate", ":17482/***")).unwrap()
     }
 
-    /// Every member answers as the old program did. It may add fields.
+    /// Checks that every member returns the old version's recorded responses. Additional fields are allowed.
     pub(crate) async fn check(&self, answers: &Value) {
         for node in &self.cluster.nodes {
             // Not all of the recorded requests wait until the node has caught up.
@@ -182,7 +182,7 @@ async fn check_restored(from: impl Fn(&Path) -> Vec<String>) {
         .output()
         .unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    // It is another cluster, whose syncs are paused.
+    // A restore creates a new cluster id and pauses all syncs, so adjust the expected responses.
     let mut answers = fixture.answers("cluster.json");
     answers["/v1/status"].as_object_mut().unwrap().retain(|name, _| name != "cluster_id" && name != "state_hash");
     answers["/v1/syncs"]["syncs"].as_array_mut().unwrap().iter_mut().for_each(|sync| sync["state"] = json!("paused"));

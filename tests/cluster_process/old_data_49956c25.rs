@@ -1,4 +1,4 @@
-//! Data that 0.2.0 stored at format level 9 opens whole, and then goes to the newest format level.
+//! Data written by 0.2.0 at format level 9 opens intact, and can be upgraded to the newest format level.
 //!
 //! `scripts/make-fixtures` made `tests/fixtures/claims-49956c25.tar.gz` with that program. Its log has transactions in
 //! which a user without the `read` permission reads other users' lock claims, and writes depending on what was read.

@@ -95,7 +95,7 @@ async fn a_lost_admin_token_is_replaced_through_a_data_directory_and_its_key() {
 
 #[apply(concurrent_test!)]
 async fn sighup_reloads_certificates_and_terminates_no_node_even_during_startup() {
-    // The command runs while the node starts, and its parent is the node.
+    // The node runs this key command as a child during startup, so the SIGHUP to `$PPID` arrives during startup.
     let key =
         format!("command:[ -e \"$SENT\" ] || {{ touch \"$SENT\"; kill -HUP $PPID; }}; echo {}", hex::encode([1; 32]));
     let mut cluster = alone(&["--encryption-key-from", &key]).await;
@@ -118,7 +118,7 @@ async fn sighup_reloads_certificates_and_terminates_no_node_even_during_startup(
     await_log(node, "SIGHUP received").await;
     await_log(node, "certificate_expiring").await;
 
-    // Only a requested reload reports a failure in these words.
+    // Only a reload triggered by SIGHUP logs the error that is awaited below.
     fs::write(dir.join("n1.pem"), "").unwrap();
     node.signal("HUP");
     await_log(node, "the certificates can't be reloaded").await;
@@ -170,7 +170,7 @@ async fn files_with_data_are_private_whatever_the_umask() {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
 
-    // As an older version left it.
+    // Older versions created this directory world-readable.
     fs::set_permissions(node.dir.join("log"), Permissions::from_mode(0o755)).unwrap();
     node.start();
     node.ready().await;
@@ -231,7 +231,7 @@ async fn a_restore_drill_passes_with_a_change_feed_users_leases_and_a_full_quota
         quorate(node, &token, line).unwrap();
     }
     assert_fails(quorate(node, &token, "put quorate-drill drill"), 1, "quota");
-    // Declared last, so that every point of the archive has all of the above.
+    // Add the backup target last, so that every restore point contains all of the above.
     quorate(node, &token, &format!("backup add main file://{}", archive.display())).unwrap();
     eventually(node, &format!("restore plan --from {}", archive.display())).await;
     let drilled = quorate(node, "", &format!("backup drill {} --output json", archive.display())).unwrap();

@@ -35,7 +35,7 @@ async fn a_node_is_alive_but_not_ready_while_it_waits_for_its_key_and_then_for_a
     std::fs::write(&gate, "").unwrap();
     let key = format!("command:while test -e {}; do sleep 0.02; done; echo {}", gate.display(), "5e".repeat(32));
     let mut cluster = alone(&[]).await;
-    // The command blocks the only thread of the node's runtime.
+    // The key command blocks the only thread of the node's runtime until the file `gate` is removed.
     let mut node =
         cluster.later("n2", &["--probe-listen", &probes, "--encryption-key-from", &key, "--runtime-threads=1"]);
     node.start();
@@ -88,7 +88,7 @@ async fn the_health_probe_port_limits_keep_alive_connections_and_header_size() {
     let large = http().get(format!("http://{probes}/healthz")).header("x-large", "x".repeat(70_000));
     assert_eq!(large.send().await.unwrap().status(), 431);
 
-    // An address has 32 connections that are kept alive. One beyond them is closed after a single response.
+    // Each client address may keep 32 connections alive. A further connection is closed after one response.
     let mut kept = Vec::new();
     loop {
         let mut stream = TcpStream::connect(&probes).await.unwrap();

@@ -53,9 +53,9 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     pub(crate) client_addr: String,
-    /// Where it listens for members.
+    /// The listen address for peer traffic.
     pub(crate) peer_addr: String,
-    /// Where the others reach it.
+    /// The advertised peer address.
     pub(crate) advertised: String,
     pub(crate) initial_cluster: Option<String>,
     pub(crate) settings: Settings,
@@ -191,7 +191,7 @@ impl Member {
         asked.json().await.ok()
     }
 
-    /// Waits until it serves linearizable reads.
+    /// Waits until the node serves linearizable reads.
     pub(crate) async fn ready(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -259,8 +259,8 @@ pub(crate) fn port() -> u16 {
     for _ in PORTS {
         let at = (first + NEXT.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
         let port = PORTS.start + at;
-        // It must not listen: a process that another test is just starting would keep the port occupied until its
-        // `exec`.
+        // Bind without listening: a child that another test has just forked would inherit a listening socket, and keep
+        // the port occupied until its `exec`.
         let probe = TcpSocket::new_v4().unwrap();
         probe.set_reuseaddr(true).unwrap();
         if probe.bind(([127, 0, 0, 1], port).into()).is_ok() {

@@ -263,7 +263,7 @@ async fn a_leader_with_corrupt_snapshots_still_catches_a_follower_up() {
         purged_beyond(&cluster, *other, had + 1).await;
     }
     let outcomes = load.stop().await;
-    // A clean stop leaves a state beyond the snapshots, so that nothing needs them at the start.
+    // After a clean stop the state store is newer than the snapshots, so the next start does not read them.
     for other in &others {
         assert_eq!(cluster.nodes[*other].terminate().await.code(), Some(0));
         snapshot_files(&cluster.nodes[*other].dir).iter().for_each(|file| flip(file));

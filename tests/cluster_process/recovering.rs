@@ -44,7 +44,7 @@ pub(crate) async fn await_log(node: &Member, what: &str) {
     }
 }
 
-/// Term, leader and index of a last entry, which compare in this order.
+/// The term, leader id and index of a node's last log entry. Logs are compared in that order.
 fn last_log(facts: &Value) -> Vec<u64> {
     facts["last_log"].as_str().unwrap().split('-').map(|number| number.parse().unwrap()).collect()
 }
@@ -151,7 +151,7 @@ async fn assert_old_members_are_rejected(cluster: &mut Cluster, term: u64) {
     cluster.nodes[1].kill();
 }
 
-/// After a kill at any moment, the node is either unchanged or the command resumes.
+/// After a kill at any moment, either the data directory is unchanged or `quorate recover` resumes.
 #[apply(concurrent_test!)]
 async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     let (mut cluster, kept, _) = lost().await;
@@ -173,7 +173,7 @@ async fn a_recovery_that_is_killed_again_and_again_ends_in_one_new_cluster() {
     }
     cluster.nodes[2].start();
     cluster.nodes[2].ready().await;
-    // A start removes what a kill has left in the last step.
+    // Starting the node removes any files left by a kill during the last step of the recovery.
     let names: Vec<_> = fs::read_dir(&cluster.nodes[2].dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     let of_recoveries: Vec<_> = names.iter().filter(|name| name.to_string_lossy().contains("recovery")).collect();
     assert_eq!(of_recoveries, ["before-recovery-1"], "{names:?}");

@@ -41,7 +41,7 @@ async fn a_refused_start_prints_one_clear_line() {
     refused(node, 2, "belongs to node n1, not n2").await;
     (node.name, node.initial_cluster, node.advertised) = ("n1".into(), list, listed);
 
-    // Otherwise it would come back as a new member.
+    // Without this flag, the node would rejoin as a new member instead of refusing to start.
     node.settings.flags.push("--rejoin=false".into());
     let before: Vec<_> = files(&node.dir).iter().map(|file| fs::read(file).unwrap()).collect();
     let identity = node.dir.join("identity");

@@ -214,7 +214,7 @@ async fn a_point_in_time_restore_excludes_later_writes() {
     for (name, flags, second) in [
         ("to-index", ["--to-index", &index], true),
         ("to-time", ["--to-time", &time], true),
-        // In the middle of the entry.
+        // This revision is the first of the entry's two writes, so the second write is not restored.
         ("to-revision", ["--to-revision", &revision], false),
     ] {
         let mut node = site.first(name);
@@ -247,7 +247,7 @@ fn humantime(time: WallTime) -> String {
 async fn a_restore_that_is_killed_again_and_again_ends_in_one_cluster() {
     let site = lost().await;
     let mut node = site.first("restored");
-    // With this list, an empty directory would bootstrap a cluster.
+    // With this `--initial-cluster`, an empty directory would bootstrap a cluster.
     let form = Some(format!("n1={}", node.peer_addr));
     for _ in 0..12 {
         let mut child = site.command(&node, &[]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -420,7 +420,7 @@ async fn an_archive_is_listed_verified_and_copied_without_a_cluster() {
 }
 
 #[apply(concurrent_test!)]
-async fn a_corrupt_archive_does_not_hide_the_others() {
+async fn a_corrupt_archive_does_not_hide_the_archives_of_other_clusters() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let repository = target::open(&url, &BTreeMap::new()).unwrap();

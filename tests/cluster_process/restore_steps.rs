@@ -29,7 +29,7 @@ const SPREAD: u64 = 64;
 /// A node to restore into, with the disk shim.
 fn destination(site: &LostCluster, name: &str) -> (Member, Disk) {
     let mut node = site.first(name);
-    // The library sees files by their real paths.
+    // The disk shim matches files by their canonical paths.
     node.dir = site.cluster.dir.path().canonicalize().unwrap().join(name);
     let disk = Disk::of(&node.dir);
     (node, disk)
@@ -59,7 +59,7 @@ async fn complete_or_refused(node: &mut Member) -> bool {
     if found.iter().any(|name| name == "identity") {
         return true;
     }
-    // Nothing has begun.
+    // The restore has not written anything yet.
     assert!(found.iter().all(|name| name == "LOCK"), "{found:?}");
     false
 }
@@ -75,7 +75,7 @@ async fn serves(site: &LostCluster, mut node: Member) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_restore_killed_after_any_step_blocks_the_start_and_can_resume() {
+async fn a_restore_killed_after_any_step_can_resume_and_no_node_starts_on_the_partial_data() {
     let site = lost().await;
     let (node, disk) = destination(&site, "whole");
     let done = site.command(&node, &[]).envs(disk.env()).stdout(Stdio::null()).status().unwrap();
@@ -113,7 +113,7 @@ async fn a_restore_reports_a_full_disk_and_resumes_once_there_is_space() {
     let writes: Vec<_> = trace.events.iter().filter(|event| event.done == Done::Write).collect();
     let needed: u64 = writes.iter().map(|event| event.bytes).sum();
     assert!(needed > 50_000, "{needed} bytes");
-    // Fill the disk at one write of each phase, going by the order of this run.
+    // Choose disk sizes that make one write fail in each phase, based on the trace of the complete run.
     let mut capacities = BTreeSet::from([0]);
     for part in ["restore-stage", "snapshots", "state", "/log/", "identity", "note.json"] {
         let at = writes.iter().position(|event| event.path.to_string_lossy().contains(part));
@@ -144,7 +144,7 @@ fn own_proc_file(file: &str) -> String {
     fs::read_to_string(format!("/proc/self/{file}")).unwrap()
 }
 
-/// A command with its scratch folder.
+/// A restore drill's process and its scratch directory.
 struct Drill {
     child: Child,
     scratch: PathBuf,
@@ -205,7 +205,7 @@ async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let site = lost().await;
     let (mut slow, mut quick) = (Drill::by_node(&site, "slow", 1), Drill::by_node(&site, "quick", 1 << 30));
     let deadline = Instant::now() + PATIENCE;
-    // The nineteenth field; the second one, the name, may hold blanks.
+    // The nice value is field 19 of `stat`. Field 2, the process name, may contain spaces.
     let nice =
         |stat: &str| stat.rsplit_once(')').unwrap().1.split_whitespace().nth(16).unwrap().parse::<i32>().unwrap();
     // The drill must be the OOM killer's first choice, and have a lower CPU priority.
@@ -223,7 +223,7 @@ async fn a_drill_started_by_a_node_has_low_priority_and_limited_bandwidth() {
     let errors = std::io::read_to_string(quick.child.stderr.take().unwrap()).unwrap();
     assert!(quick.child.wait().unwrap().success(), "{errors}");
     assert_eq!(names(&quick.scratch), [""; 0]);
-    // At one byte per second, it can't even have read the manifests.
+    // At one byte per second, the drill can't even have read the manifests.
     assert!(slow.child.try_wait().unwrap().is_none(), "the drill exceeded its bandwidth limit");
 }
 

@@ -14,7 +14,7 @@ use crate::membership::{admin_request, await_members, cluster_of, votes};
 use crate::process::{Cluster, Member, PATIENCE, Settings, files, http};
 use crate::rebuilding::{chunk, flip};
 
-/// The number of attempts to win a race.
+/// The number of attempts to kill a node before its rejoin completes, which depends on timing.
 const TRIES: usize = 5;
 
 type Corruption = (&'static str, fn(&Path));
@@ -106,7 +106,7 @@ async fn without_a_quorum_a_corrupt_member_keeps_its_data_and_reports_why() {
         data.map(|file| (file.clone(), fs::read(file).unwrap())).collect::<Vec<_>>()
     };
     let before = contents(&cluster.nodes[at].dir);
-    // One of the others is there, but two of three are needed.
+    // Start only one other member. A rejoin needs a quorum of two.
     cluster.nodes[(at + 1) % 3].start();
     let (code, logs) = cluster.nodes[at].refusal().await;
     assert_eq!((code, logs.lines().count()), (Some(4), 1), "{logs}");

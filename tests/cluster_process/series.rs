@@ -1,4 +1,4 @@
-//! The series of the last hour and the links between members, through the HTTP API of real processes.
+//! The last hour's metric time series and the status of peer links, through the HTTP API of real processes.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ fn slow_lines(node: &Member) -> Vec<Value> {
     lines.filter(|line| line["message"] == "slow request").collect()
 }
 
-/// Waits for the line of the request with this trace.
+/// Waits for the slow-request log line with this trace id.
 async fn logged(node: &Member, trace: u8) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -62,14 +62,14 @@ fn assert_slow_in(line: &Value, stage: &str) {
     assert!(line[stage].as_f64().is_some_and(|ms| ms >= DELAY_MS as f64 / 2.0), "{stage}: {line}");
 }
 
-/// With timers that slow disks don't disturb.
+/// Starts a cluster with Raft timeouts long enough that slow disks cause no election.
 async fn start(nodes: usize) -> (Cluster, Vec<Disk>) {
     let settings = Settings::flags(&["--slow-request-threshold", "200ms", "--log-format", "json", "--rtt", "200ms"]);
     let addresses: Vec<_> = (0..nodes).map(|_| address()).collect();
     let mut cluster = Cluster::prepare_behind(&settings, &addresses, &addresses).await;
     let disks = Disk::under(&mut cluster);
     cluster.start_all().await;
-    // The first call of etcd's API waits for the format level, and takes the first revision.
+    // Warm up: the first etcd API call waits for the format level to rise, and takes revision 1.
     for node in &cluster.nodes {
         grpc_put(&grpc(node)).await.unwrap();
     }
@@ -77,11 +77,11 @@ async fn start(nodes: usize) -> (Cluster, Vec<Disk>) {
 }
 
 #[apply(concurrent_test!)]
-async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_the_followers() {
+async fn the_slow_request_log_shows_fsync_and_replication_times_of_a_forwarded_write() {
     let (cluster, disks) = start(3).await;
     let leader = cluster.leader().await;
     let follower = &cluster.nodes[(leader + 1) % 3];
-    // Far slower than the leader's, so that the leader's disk is done first.
+    // Make the followers' disks far slower than the leader's, so that the leader's fsync finishes first.
     (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncDelay(3 * DELAY_MS)));
     disks[leader].set(Fault::SyncDelay(DELAY_MS));
     let response = put(follower, 1).header("x-request-id", "r1").header("quorate-timeout", "60s").send().await.unwrap();
@@ -93,7 +93,7 @@ async fn a_forwarded_write_says_whether_it_waited_for_the_leaders_disk_or_for_th
     assert_eq!((&line["method"], &line["route"]), (&"PUT".into(), &"/v1/kv/{key}".into()));
     assert_eq!(line["request_id"], "r1");
 
-    // The leader's times also come with its response that the outcome is unknown.
+    // The leader also returns its stage timings to the follower when the write's outcome is unknown.
     disks[leader].clear(Fault::SyncDelay(0));
     (1..3).for_each(|at| disks[(leader + at) % 3].set(Fault::SyncHangs));
     assert_eq!(put(follower, 2).header("quorate-timeout", "8s").send().await.unwrap().status(), 504);

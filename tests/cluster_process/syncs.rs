@@ -153,7 +153,7 @@ async fn a_mirror_fails_over_from_a_partitioned_member_of_the_source_cluster() {
     let declaration = SyncDeclaration { source: source.endpoints(), data, ..SyncDeclaration::default() };
     here.put_sync(&"k".parse().unwrap(), &declaration, false, false).await.unwrap();
     let key = Key::new("k/1").unwrap();
-    // The second write can only arrive by a watch, which is on the first member.
+    // Write 2 can only arrive through the mirror's watch, which shows that it is open on member 0 before the cut.
     for value in ["1", "2", "3"] {
         if value == "3" {
             links.isolate(0, 3);

@@ -19,7 +19,7 @@ const PING: &str = "WATCHDOG=1";
 /// Receives the notifications of one node.
 struct Manager {
     env: Vec<(String, String)>,
-    /// The assignments received so far, and how many of them the test has passed.
+    /// The `KEY=value` notifications received so far. `passed` counts those that the test has consumed.
     lines: Arc<Mutex<Vec<String>>>,
     passed: usize,
     _receiver: AbortOnDropHandle<()>,
@@ -49,7 +49,7 @@ impl Manager {
         manager
     }
 
-    /// Waits for the next assignment that begins with `start`, and returns the rest of it.
+    /// Waits for the next notification that begins with `start`, and returns the rest of its line.
     async fn next(&mut self, start: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -87,7 +87,7 @@ fn monotonic_micros() -> i64 {
 }
 
 #[apply(concurrent_test!)]
-async fn nodes_that_are_started_one_after_the_other_are_ready_without_a_quorum() {
+async fn nodes_started_one_by_one_report_ready_to_systemd_without_a_quorum() {
     let mut cluster = Cluster::prepare(&Settings::default()).await;
     let mut joiner = cluster.later("n4", &[]);
     let (mut first, mut joining) = (Manager::start(&mut cluster.nodes[0]), Manager::start(&mut joiner));
@@ -113,7 +113,7 @@ async fn nodes_that_are_started_one_after_the_other_are_ready_without_a_quorum()
 }
 
 #[apply(concurrent_test!)]
-async fn a_disk_that_hangs_extends_the_start_and_does_not_trip_the_watchdog() {
+async fn a_hanging_disk_extends_the_systemd_start_timeout_and_does_not_trip_the_watchdog() {
     let mut cluster = alone(&[]).await;
     let disk = Disk::under(&mut cluster).remove(0);
     let node = &mut cluster.nodes[0];
@@ -214,7 +214,7 @@ async fn a_development_cluster_sends_no_notifications() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::new());
     let mut dev = Command::new(env!("CARGO_BIN_EXE_quorate"));
     dev.args(["dev", "--nodes", "1", "--data-dir"]).arg(dir.path()).envs(manager.env.clone());
-    // It takes two ports in a row.
+    // `quorate dev` needs two consecutive ports.
     let first = std::iter::repeat_with(|| (port(), port())).find(|(first, second)| first + 1 == *second).unwrap().0;
     let mut dev = dev.args(["--port", &first.to_string()]).stdout(Stdio::piped()).spawn().unwrap();
     let mut banner = dev.stdout.take().unwrap();
@@ -222,7 +222,7 @@ async fn a_development_cluster_sends_no_notifications() {
     dev.kill().unwrap();
     dev.wait().unwrap();
     assert_eq!(read.unwrap().unwrap(), 1, "it served");
-    // Anything that it sent is received before this.
+    // Any notification from `quorate dev` would arrive before this marker.
     UnixDatagram::unbound().unwrap().send_to(b"END", &manager.env[0].1).await.unwrap();
     manager.next("END").await;
     assert_eq!(manager.count(""), 1);

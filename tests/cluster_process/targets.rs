@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::load::Load;
 use crate::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
 
-/// A drill is due each minute, and found within another.
+/// A drill is scheduled every minute, and the node may take another minute to notice that it is due.
 const DRILLED_WITHIN: Duration = Duration::from_secs(200);
 
 /// Sends JSON to a node. Returns the response's status and body.
@@ -150,7 +150,7 @@ async fn all_nodes_pick_the_same_of_two_targets_declared_concurrently_for_one_st
         send(&cluster.nodes[0], "POST", "/v1/backups", &first),
         send(&cluster.nodes[1], "POST", "/v1/backups", &second)
     );
-    // The other declaration is either rejected or reported as idle.
+    // One declaration wins. The other is either rejected or reported as idle.
     assert!(one == 201 || other == 201, "{one} {other} {late}");
     let counts = if one == 201 { "a" } else { "b" };
     for node in &cluster.nodes {
@@ -340,7 +340,7 @@ async fn a_restored_cluster_suspends_the_old_targets_until_they_are_set_again() 
 
 #[apply(concurrent_test!)]
 async fn the_archiving_node_runs_scheduled_drills_and_cleans_up() {
-    // The harder case: the drill's process has not got the key of the directory that it works in.
+    // Encrypt the nodes: the drill's process then lacks the key of the data directory that it works in.
     let cluster = Cluster::start(&Settings::flags(&["--encryption-key-from", &crate::encryption::source(1)])).await;
     let store = folder(&cluster, "store");
     let block = json!({"name": "main", "url": url(&store), "flush_interval": "100ms", "drill": "* * * * *"});

@@ -228,7 +228,7 @@ async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::R
     stream.write_all(b"QPER\x01\x01\x01\0").await?;
     stream.flush().await?;
     stream.read_u64().await?;
-    // Format and form, envelope, the tag of an append, its vote, and no entries.
+    // A Raft message: two format bytes, (cluster, sender, recipient), the append tag, the vote, and no entries.
     let message = ([2_u8, 0], (to.cluster_id, from, to.id), 0_u8, (LATE_TERM, from, true), [0_u8; 3]);
     let message = postcard::to_stdvec(&message).unwrap();
     stream.write_u32(message.len() as u32).await?;
@@ -257,7 +257,7 @@ async fn expired_client_removed_and_foreign_certificates_can_not_raise_the_term(
         (ca.caller("test/n2", 4000, both), 3, "member 3 is n3, but the certificate belongs to n2"),
     ] {
         match claim_to_lead(&caller, from, &n1).await {
-            // A reset may overtake the alert.
+            // The TCP reset may arrive before the TLS alert.
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {}
             reply => assert!(format!("{reply:?}").contains(why), "{why}: {reply:?}"),
         }
@@ -382,7 +382,7 @@ async fn a_handshake_that_stalls_is_ended_on_both_ports() {
     let cluster = ca.cluster().await;
     let mut stalled = Vec::new();
     for address in [&cluster.nodes[0].client_addr, &cluster.nodes[0].peer_addr] {
-        // Nothing, and the beginning of a hello of 512 bytes.
+        // One client sends nothing, and the other only the start of a 512-byte ClientHello.
         for sent in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(sent).await.unwrap();

@@ -40,11 +40,11 @@ pub(crate) struct Event {
 pub(crate) struct Trace {
     data: PathBuf,
     pub(crate) events: Vec<Event>,
-    /// Mark to its writes.
+    /// For each mark, the indexes of the write events that contain it.
     marked: HashMap<u64, Vec<usize>>,
     /// Inode to its syncs. Inodes are reused, so only syncs after a write are sure to be of the same file.
     syncs: HashMap<u64, Vec<usize>>,
-    /// Path to its syncs.
+    /// For each path, the indexes of its fsync events.
     path_syncs: HashMap<PathBuf, Vec<usize>>,
     /// The creations and renames.
     named: Vec<usize>,
@@ -52,7 +52,7 @@ pub(crate) struct Trace {
 
 impl Trace {
     pub(crate) fn parse(data: &Path, text: &str) -> Self {
-        // The last line may be about to be written.
+        // The shim may still be writing the last line.
         let complete = text.rfind('\n').map_or("", |end| &text[..end]);
         let mut events: Vec<Event> = complete.lines().map(event).collect();
         events.sort_by_key(|event| event.start);

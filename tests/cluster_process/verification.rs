@@ -92,7 +92,7 @@ async fn alarms(node: &Member, wanted: &[&str]) {
 /// Writes [`KEY`] among others, and has one node move everything to its state store and to a snapshot.
 async fn fill(cluster: &Cluster, victim: usize) {
     let node = &cluster.nodes[victim];
-    // A restart would otherwise race with the raise of a new cluster's level.
+    // A new cluster raises its format level automatically. Raise it now, so that a restart does not race with that.
     until("the newest level", async || (quorate(node, "", "level raise").await.0 == 0).then_some(())).await;
     put(node, "config/large", vec![b'x'; 3_000]).await;
     put(node, KEY, VALUE.into()).await;
@@ -144,7 +144,7 @@ async fn with_wrong_value(mut cluster: Cluster) -> (Cluster, usize) {
     (cluster, victim)
 }
 
-/// Records three recent repairs, so that the next quarantine lasts until the returned folder is removed.
+/// Fakes three recent repairs to hit the repair limit. A quarantine then lasts until the returned folder is removed.
 fn use_up_repairs(node: &Member) -> std::path::PathBuf {
     let earlier = node.dir.join("diverged");
     for at in 1..=3 {
@@ -176,7 +176,7 @@ async fn serves(node: &Member, key: &str, value: &str) {
     until(&format!("{key} = {value} on {}", node.name), has_it).await;
 }
 
-/// Writes "extra" only where [`KEY`] has the wrong value, so that the revisions differ too.
+/// Puts "extra" only on replicas where [`KEY`] has the wrong value, so that their revisions differ too.
 async fn diverge_revisions(node: &Member) {
     let txn = json!({
         "compare": [{"key": KEY, "target": "value", "op": "==", "value": WRONG}],
@@ -305,7 +305,7 @@ async fn a_replica_whose_results_have_diverged_serves_nothing_until_it_is_repair
     until("a write with the vote of the quarantined member", write).await;
     cluster.nodes[other].start();
 
-    // Crashes at ever later steps of the repair never let the old state serve.
+    // Kill the node at successively later steps of the repair. It must never serve the corrupt state.
     let node = &mut cluster.nodes[victim];
     node.kill();
     assert!(recover(node, &[]).is_err_and(|(_, error)| error.contains("is quarantined")));
@@ -364,7 +364,7 @@ async fn corrupt_snapshots_and_log_chunks_are_found_and_replaced_while_the_node_
     let mut cluster = Cluster::prepare_behind(&settings, &addresses, &addresses).await;
     cluster.start_all().await;
     let node = &cluster.nodes[0];
-    // More than one chunk of the log, and too little to have it purged.
+    // Write enough to fill more than one log file, but too little to trigger a purge.
     for at in 0..3 {
         put(node, &format!("filler/{at}"), vec![b'x'; 30_000]).await;
     }

@@ -133,7 +133,7 @@ async fn a_page_of_large_versions_ends_at_its_byte_limit() {
     let node = support::single_node().await;
     let (client, name) = (client([node.url.as_str()]), Key::new(&b"a/../\xFF"[..]).unwrap());
     for _ in 0..3 {
-        // Each takes 3 MiB in JSON.
+        // Each value takes 3 MiB when escaped in JSON.
         client.put(&name, Bytes::from(vec![1; 512 * 1024]), WriteOptions::default()).await.unwrap();
     }
     let page = client.history_page(&name, ListOptions::default()).await.unwrap().value;
@@ -159,7 +159,7 @@ async fn key_search_and_lock_listing_scan_a_bounded_number_of_keys_per_page() {
     // The lock is found through its lease.
     let page = client.locks_page(b"", None).await.unwrap().value;
     assert_eq!((&page.locks[0].name[..], page.next_cursor), (&b"z/Needle"[..], None));
-    // With many leased keys, it is found by reading the range in parts.
+    // With many leased keys, the lock is found by scanning the key range page by page.
     put_all(&http, (0..10_000).map(|number| format!("k/{number:05}")), 0xAB).await;
     let page = client.locks_page(b"", None).await.unwrap().value;
     assert!(page.locks.is_empty() && page.next_cursor.is_some());
@@ -177,7 +177,7 @@ async fn a_follower_lists_locks_and_leases_with_their_remaining_time() {
     for id in 1..=3 {
         grant(&http, id).await;
     }
-    // The queue of `jobs` is 2, 3, 1. The other keys are no claims, and the first of them blocks `mixed`.
+    // Leases 2, 3 and 1 queue for `jobs`, in that order. `mixed/x` is not a lock claim, so it blocks the lock `mixed`.
     for (name, lease) in [("jobs/2", 2), ("jobs/3", 3), ("jobs/1", 1), ("jobs/a/1", 1), ("mixed/x", 1), ("mixed/2", 2)]
     {
         http.put(&format!("{name}?lease={lease}"), if name == "jobs/a/1" { "host" } else { "" }).await;

@@ -77,7 +77,7 @@ async fn a_command_is_terminated_when_another_client_releases_its_lock() {
     assert!(notes.contains("the lock is lost: another client released it"), "{notes}");
 }
 
-/// A shell with a running step that ignores SIGTERM, and prints its process id.
+/// A shell script whose subprocess ignores SIGTERM and prints its process id.
 const STUBBORN_STEP: &str = "sh -c 'trap \"\" TERM; echo $$; exec sleep 300'; echo next step";
 
 fn next_line(out: &mut BufReader<ChildStdout>) -> String {
@@ -136,7 +136,7 @@ async fn signals_are_forwarded_and_the_lock_is_held_until_the_command_exits() {
         "for s in INT HUP QUIT USR1 USR2; do trap \"echo $s\" $s; done; echo $$; until read -r line; do :; done";
     let (mut child, mut out, _) = lock_with_pid(&node.url, "30s", script);
     let mut signals = vec![(Signal::INT, "INT"), (Signal::USR1, "USR1"), (Signal::USR2, "USR2")];
-    // The tests may run under nohup or in the background, where these are ignored and stay so.
+    // Under nohup or in the background, SIGHUP or SIGQUIT is ignored, and child processes inherit that.
     signals.extend([(Signal::HUP, "HUP"), (Signal::QUIT, "QUIT")].into_iter().filter(|(_, name)| {
         let probe = format!("trap 'exit 0' {name}; kill -{name} $$; exit 1");
         Command::new("sh").args(["-c", &probe]).status().unwrap().success()
@@ -162,7 +162,7 @@ async fn the_command_stays_in_the_process_group_that_has_the_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_finishes_may_leave_a_server_running() {
+async fn a_background_process_survives_when_the_locked_command_exits_normally() {
     let node = support::single_node().await;
     let (child, out, server) = lock_with_pid(&node.url, "30s", "sleep 300 >/dev/null 2>&1 & echo $!");
     let (code, _, notes) = end(child, out);

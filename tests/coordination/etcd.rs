@@ -106,7 +106,7 @@ async fn a_live_etcd_is_copied_at_one_revision_and_watched_until_interrupted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_terminal_each_catch_up_is_reported() {
+async fn an_import_without_a_terminal_reports_each_time_it_catches_up_with_etcd() {
     let node = support::single_node().await;
     // An empty etcd at revision 5. It gets one write when the test raises the revision.
     let revision = Arc::new(AtomicU64::new(5));

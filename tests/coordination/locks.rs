@@ -160,7 +160,7 @@ async fn locks_with_nested_names_are_independent() {
     http.txn(json!({ "success": puts })).await;
     let nested = lock(&http, "jobs/a", json!({"ttl_seconds": 600})).await;
     http.refused(&refused("GET", "/v1/locks/jobs", 404, "lock_not_held")).await;
-    // Its key `jobs/10` is the first that follows the keys under `jobs/1/`.
+    // Lease 16 (hex 10) gives the claim `jobs/10`, which sorts right after the keys under `jobs/1/`.
     assert_eq!(post(&http, "/v1/leases", json!({"ttl_seconds": 600, "id": 16})).await.0, 201);
     let outer = lock(&http, "jobs", json!({"lease": 16})).await;
     lock(&http, "jobs/a/b", json!({"ttl_seconds": 600})).await;

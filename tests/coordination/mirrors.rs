@@ -33,7 +33,7 @@ pub(crate) async fn await_sync_error(http: &Http, by: &str) {
 }
 
 #[tokio::test]
-async fn rejoin_saves_the_differing_keys_to_a_file() {
+async fn sync_rejoin_saves_the_keys_that_differ_from_the_source_to_a_file() {
     let (old, new, folder) = (support::single_node().await, support::single_node().await, tempfile::tempdir().unwrap());
     let (http, there) = (Http::new(&old.url), Http::new(&new.url));
     for (side, prefix) in [(&http, "k/"), (&there, "copy/")] {

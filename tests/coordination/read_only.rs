@@ -41,7 +41,7 @@ async fn a_read_only_transaction_writes_no_log_entry_unless_it_has_an_idempotenc
     assert_eq!(commands(&http).await, before + 1);
     assert_eq!(http.send("GET", "/v1/outcomes/once", &[], "").await.status(), 200);
 
-    // The command carries the past range, so the stored response has it.
+    // A read at a past revision is part of the logged command, so the stored response includes its result.
     let past = json!({"success": [{"put": {"key": "a/1", "value": "new"}}, {"get": {"prefix": "a/", "revision": 1}}]});
     for _attempt in 0..2 {
         let reply = http.send("POST", "/v1/txn", &[("idempotency-key", "past")], past.to_string()).await;

@@ -54,7 +54,7 @@ impl Pair {
         await_sync_error(&self.here, "the quota").await;
     }
 
-    /// Sets the switching state without the checks, as a new leader may find it.
+    /// Marks the mirror as switching without the usual checks, as if a previous leader had begun the switchover.
     async fn inherit_switch(&self) {
         let switch = MirrorChange::Switch { name: "k".into() };
         self.mirror.node.change_mirrors(switch, quorate::clock::now() + PATIENCE).await.unwrap();
@@ -193,7 +193,7 @@ async fn a_mirrored_lease_keeps_its_ttl_although_some_of_its_keys_were_deleted_d
     for key in ["a", "b", "c"] {
         assert_eq!(pair.there.send("PUT", &format!("/v1/kv/k/{key}?lease=7"), &[], "1").await.status(), 201);
     }
-    // The quota holds the first copy at the revision that still has all three keys.
+    // The quota stalls the initial copy at the revision that still has all three keys.
     assert_eq!(pair.here.send("PUT", "/v1/quotas/k/", &[], r#"{"limit_bytes":1}"#).await.status(), 200);
     add(&pair.here, "/v1/syncs/k", &[&pair.source.url], "k/", "k/").await;
     await_sync_error(&pair.here, "the quota").await;
@@ -229,7 +229,7 @@ async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorde
     let pair = Pair::new().await;
     pair.start().await;
     assert!(!cli_output(&pair.here, "sync promote k").contains("may not expire"));
-    // This mirror never reaches a source. Its progress is what a copy below level 9 leaves.
+    // This mirror never reaches a source. Fake the progress of a copy below format level 9, which records no leases.
     add(&pair.here, "/v1/syncs/old", &[&pair.mirror.url], "old/", "old/").await;
     let was = pair.mirror.node.mirrors().get("old").unwrap().progress.clone();
     let now = MirrorProgress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };

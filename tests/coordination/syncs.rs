@@ -26,7 +26,7 @@ pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T
     }
 }
 
-/// A new cluster raises its level by itself, but not before it serves.
+/// Waits for the newest format level. A new cluster raises its level only after it has started serving.
 pub(crate) async fn newest_level(node: &support::TestNode) {
     node.node.raise_level(quorate::state::Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
 }
@@ -216,7 +216,7 @@ async fn a_mirror_survives_a_failover_and_reports_loops() {
 }
 
 #[tokio::test]
-async fn an_invalid_declaration_is_refused() {
+async fn an_invalid_sync_declaration_is_refused() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("full/x", "1").await;
@@ -268,7 +268,7 @@ async fn compacted_history_and_a_full_quota_only_delay_a_mirror() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_differing_keys_among_many_are_repaired() {
+async fn a_mirror_repair_rewrites_only_the_keys_that_differ_from_the_source() {
     let (source, here) = (support::single_node().await, support::single_node().await);
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     for thousand in 0..12 {

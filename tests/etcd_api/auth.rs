@@ -280,7 +280,7 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
     assert_eq!(tokens.len(), 1);
     let bob = &with_token(first, tokens.first().unwrap());
 
-    // More tokens than a user may have, which all outlast the shared one.
+    // Exceed the per-user token limit with tokens that all expire later than the shared sign-in token.
     let node = &cluster.nodes[0].node;
     let expires =
         Some(WallTime::new(quorate::clock::wall().get() + Duration::from_secs(7 * 86_400).as_millis() as u64));

@@ -15,7 +15,7 @@ const SETTINGS: u8 = 4;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// The newest entry of the HPACK table.
+/// An HPACK reference to the newest dynamic table entry, which is the previous `:authority`.
 const REPEATED_AUTHORITY: &[u8] = &[0x80 | 62];
 /// `http://a`, `https://www.example.com` and `#i` in Huffman code, and two values as text.
 const INVALID_AUTHORITIES: [&[u8]; 5] = [

@@ -81,7 +81,7 @@ async fn unstarted_members_are_listed_and_never_count_for_a_quorum() {
     let added = add(client, &ports[0].1, false).await.unwrap();
     let unstarted = added.member.unwrap();
     assert_eq!(added.members, [own.clone(), unstarted.clone()]);
-    // In etcd, one of two voters would be down by now.
+    // etcd would have lost its quorum here, because it counts the unstarted member as a voter.
     let second = add(client, &ports[1].1, false).await.unwrap().member.unwrap();
     put(client, "k", "v").await.unwrap();
 
@@ -108,7 +108,7 @@ async fn a_node_joins_under_the_id_and_in_the_role_that_it_was_added_with() {
     eventually(async || voters(&first).await == [1, voter]).await;
     assert_eq!(second.node.status().id.get(), voter);
 
-    // From here on through the follower.
+    // Send the remaining requests through the follower.
     let client = &connect(&second.url);
     assert_eq!(get(client, "k").await.unwrap().count, 1);
     let (peers, url) = peer_port();
@@ -166,7 +166,7 @@ async fn every_user_lists_the_members_and_only_an_administrator_changes_them() {
     assert_eq!(list(ada).await.unwrap().members.len(), 2);
 }
 
-/// Without a Raft thread, the requests below succeed only after an election.
+/// If Raft did not run on its own thread, the requests below would succeed only after an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_leader_whose_serving_thread_is_blocked_keeps_leading_and_committing() {
     let cluster = support::cluster(3).await;

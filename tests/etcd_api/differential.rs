@@ -25,7 +25,7 @@ use session::{Action, Session, Step, visit};
 /// The seeds of the recorded sample.
 const SAMPLE: Range<u64> = 1..5;
 
-/// Sequences that run at a time. They mostly wait.
+/// The number of request sequences that run concurrently. They spend most of their time waiting.
 const CONCURRENCY: usize = 6;
 
 /// After a difference the two stores may have diverged, so only the first few are reported.
@@ -120,7 +120,7 @@ async fn compare(steps: &[Step]) -> Vec<String> {
         if both.etcd != both.quorate {
             let (action, Comparison { etcd, quorate, .. }) = (json!(step.action), both);
             differences.push(format!("step {at}: {action}\n    etcd:    {etcd}\n    Quorate: {quorate}"));
-            // The client's state differs too, so later steps could wait in vain.
+            // After a difference in a stream or a blocking call, later steps could wait for replies that never come.
             if differences.len() == DIFFERENCES_MAX || !matches!(step.action, Action::Call(..)) {
                 break;
             }

@@ -340,7 +340,7 @@ async fn a_repeated_compaction_fails_over_grpc_on_every_member_but_succeeds_over
     for value in ["2", "3", "4"] {
         put(&clients[0], "a", value).await.unwrap();
     }
-    // At once, so that no member knows of the others' compactions when it proposes its own.
+    // Compact concurrently, so that no member knows of the others' compactions when it proposes its own.
     let outcomes = futures::future::join_all(clients.iter().map(|client| compact(client, 3))).await;
     let (done, refused): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(Result::is_ok);
     assert_eq!(done.into_iter().map(|response| revision(response.unwrap().header)).collect::<Vec<_>>(), [4]);

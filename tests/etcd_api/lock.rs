@@ -94,7 +94,7 @@ async fn a_lock_waiter_leaves_the_queue_when_its_request_is_canceled_or_its_leas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_waiter_keeps_its_position_across_a_failover() {
+async fn a_lock_waiter_keeps_its_queue_position_across_a_failover() {
     let mut cluster = support::cluster(3).await;
     let leader = cluster.leader().await;
     let client = connect(&cluster.nodes[(leader + 1) % 3].url);

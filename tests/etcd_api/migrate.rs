@@ -48,7 +48,7 @@ impl Running {
         command.args(arguments).args(["--output", "json"]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let _ = child.stdin.take().unwrap().write_all(b"pw\n");
-        // Ends a wait for a line that never comes.
+        // Kill the command after a timeout, so that a test never waits forever for a line of output.
         let pid = Pid::from_child(&child);
         tokio::spawn(async move {
             tokio::time::sleep(support::PATIENCE).await;
@@ -341,7 +341,7 @@ fn disturbed() -> Store {
     store
 }
 
-/// Changes that a watch misses, because it hangs or their history is gone.
+/// Makes changes that the command's watch misses, because it hangs or they are compacted. Waits for the catch-up.
 fn interrupt_the_watch(command: &mut Running, source: &Source, hangs: bool) {
     source.with(|store| {
         (store.restarts, store.hangs, store.token) = (store.restarts + 1, hangs, store.token.map(|token| token + 1));
@@ -370,7 +370,7 @@ async fn a_migration_in_follow_mode_survives_compactions_etcd_restarts_and_token
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_migration_is_invisible_and_can_be_repeated() {
+async fn an_interrupted_migration_creates_no_cluster_and_can_be_repeated() {
     let mut store = Store::at(1);
     store.put("a", "1");
     let (target, source) = (Target::new(), Source::start(store).await);
@@ -436,7 +436,7 @@ fn with_users(root_has_password: bool) -> Store {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_keep_their_passwords_and_gain_no_permission() {
+async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
     let (target, source) = (Target::new(), Source::start(with_users(true)).await);
     let (result, errors) = target.migrate(&source.url, &["--source-user", "root"]).exits_with(0);
     assert_eq!([&result["users"], &result["roles"]], [3, 3]);
@@ -490,7 +490,7 @@ async fn an_import_through_grpc_survives_faults_and_a_silent_watch() {
     let pairs = |keys: Vec<KeyValue>| keys.into_iter().map(|kv| (kv.key, kv.value)).collect::<Vec<_>>();
     assert!(pairs(list(&connect(&node.url), 0).await.unwrap().kvs) == pairs(keys));
 
-    // Without the copy, there is nothing to compare with.
+    // `--after` skips the initial copy, so the import can't recover from compacted history by comparing keys.
     let (_, errors) = Running::start(&[&import[..], &["--after", "5600"]].concat()).exits_with(2);
     assert!(errors.contains("no longer has the changes after revision 5600"), "{errors}");
 }

@@ -1,4 +1,4 @@
-//! Random requests by users with random key, range and prefix grants, against the plain meaning of a grant.
+//! Checks random requests by users with random key, range and prefix grants against a simple model of permissions.
 //!
 //! A request must be denied exactly if it could read or change a key without permission, in whatever branch of a
 //! transaction. A denied request changes nothing. `disclosure` checks the responses of every method by the same model.
@@ -59,7 +59,7 @@ impl Keys {
         }
     }
 
-    /// The first key after these, unless they have no end.
+    /// The first key after this key or range. Not meaningful for an open-ended range.
     fn successor(&self) -> String {
         if self.range_end.is_empty() { format!("{}\0", self.key) } else { self.range_end.clone() }
     }
@@ -72,7 +72,7 @@ impl Keys {
 
 type Grants = Vec<(u64, Keys)>;
 
-/// The first key without permission is the first of the range, or follows a grant.
+/// Whether the grants cover all of `keys`. A gap can begin only at the start of `keys` or right after a grant.
 fn is_granted(grants: &Grants, permission: u64, keys: &Keys) -> bool {
     let mut candidates = grants.iter().map(|(_, granted)| granted.successor()).chain([keys.key.clone()]);
     candidates.all(|key| {

@@ -43,7 +43,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool)
     tokio::time::timeout(PATIENCE, checking).await.expect(what);
 }
 
-/// Returns once the node has closed an idle connection that is newer than all others.
+/// Waits out the idle timeout: opens an idle connection, and returns once the node has closed it.
 pub(crate) async fn outlast_idle_timeout(url: &str) {
     let mut idle = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
     idle.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
@@ -60,7 +60,7 @@ pub(crate) async fn enable_auth(url: &str) -> String {
 async fn watch(client: &Client, key: &str) -> Result<Streaming<WatchResponse>, Status> {
     let create = WatchCreateRequest { key: bytes(key), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // The requests end, because the client cancels a dropped stream only then.
+    // End the request stream. Otherwise dropping the response stream would not cancel the call.
     let requests = stream::iter([request]);
     let mut responses: Streaming<WatchResponse> = client.stream("/etcdserverpb.Watch/Watch", requests).await?;
     assert!(responses.message().await?.unwrap().created);
@@ -158,7 +158,7 @@ async fn unauthenticated_requests_that_are_slow_or_large_do_not_shut_out_users()
     assert_eq!(&status, b"HTTP/1.1 100");
     put(&client, "a", "1").await.unwrap();
     for path in ["/etcdserverpb.Auth/Authenticate", "/grpc.health.v1.Health/Check"] {
-        // The first field of both requests is a text.
+        // Both request types have a string as field 1, so one message works for both methods.
         let large = connect(&node.url).unary::<_, ()>(path, HealthCheckRequest { service: "x".repeat(5_000) }).await;
         assert_error(large, Code::InvalidArgument, "etcdserver: request is too large");
     }
@@ -198,7 +198,7 @@ async fn writes_beyond_the_write_limit_wait_instead_of_failing() {
     let node = support::single_node().await;
     let (client, value) = (with_metadata(&connect(&node.url), "grpc-timeout", "60S"), "x".repeat(32 * 1024));
     put(&client, "first", "").await.unwrap();
-    // Six times the initial limit.
+    // 400 concurrent writes are six times the initial write limit.
     let keys: Vec<_> = (0..400).map(|number| format!("key/{number}")).collect();
     future::try_join_all(keys.iter().map(|key| put(&client, key, &value))).await.unwrap();
 }

@@ -88,7 +88,7 @@ pub(crate) fn under(name: &str) -> WatchCreateRequest {
     WatchCreateRequest { range_end: bytes(&format!("{name}0")), ..key(&format!("{name}/")) }
 }
 
-/// Such as `a=1@2` for a put, `-a@3` for a delete, and `<1` after either for a previous value.
+/// Formats events: `a=1@2` for a put, `-a@3` for a delete, and `<1` after either for a previous value.
 pub(crate) fn shown(events: &[Event]) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let show = |event: &Event| {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::pages::{files_below, manual, root};
 
-/// Pages that only forward a path which released versions print.
+/// Stub pages that only link to a new location, because released versions still print their paths.
 const FORWARDERS: [&str; 4] = ["docs/backups.md", "docs/recovery.md", "docs/security.md", "docs/syncs.md"];
 
 /// The text of a page without its code blocks.

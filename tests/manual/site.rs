@@ -27,7 +27,7 @@ use crate::pages::{self, Block, root};
 /// How long a scene may take on a machine that is busy.
 const SCENE_MAX: Duration = Duration::from_secs(240);
 
-/// Names the program of the last release, for a scene that upgrades from it.
+/// The environment variable with the path of the last release's binary, for a scene that upgrades from it.
 const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";
 
 /// Replacements for the names in the manual, applied in this order. Machine N is 127.0.7.N. `stage.sh` and the scenes
@@ -48,7 +48,7 @@ const NAMES: &[(&str, &str)] = &[
     ("/var/lib/", "${DISK}/lib/"),
     ("/etc/", "${DISK}/config/"),
     ("s3://bucket/prefix", "file://${SITE}/bucket"),
-    // A folder has no region.
+    // The S3 bucket is replaced by a local folder, which takes no region option.
     (" options.aws_region=eu-central-1", ""),
     ("age1...", "${RECIPIENT}"),
     ("URL,URL,URL", "${QUORATE_ENDPOINT}"),

@@ -89,7 +89,7 @@ impl Group {
         self.nodes.insert(name.to_owned(), node);
     }
 
-    /// Names of voters and of learners, as one node has them.
+    /// The names of the voters and of the learners, according to the node `at`.
     async fn roles(&self, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
         let members = self.node(at).cluster().await.unwrap().members;
         let (voters, learners): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.voter);
@@ -111,7 +111,7 @@ impl Group {
             if let Some(member) = members.iter().find(|member| member.member.name == name) {
                 return member.id;
             }
-            // The node that is asked may not have heard of it yet.
+            // The queried node may not know the new member yet.
             assert!(quorate::clock::now() < deadline, "{name} is no member: {members:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -191,7 +191,7 @@ async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_an
     assert!(why.contains("it was removed from cluster"), "{why}");
     assert!(matches!(put(&gone, "k", "v").await, Err(WriteError::NotReady(_))));
 
-    // Its directory is of no use any more; an empty one gets another id.
+    // A removed member can't reuse its data directory. With an empty directory, it joins under a new id.
     group.stop("n4").await;
     group.erase("n4").await;
     group.join("n4", false).await.unwrap();
@@ -203,7 +203,7 @@ async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
-    // A new cluster writes one entry by itself.
+    // Wait for the one entry that a new cluster writes by itself, which raises the format level.
     until("the level to rise", || async { group.any().format_levels().level == quorate::state::Level::NEWEST }).await;
     let before = group.any().status().last_log_index;
     let reply = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
@@ -286,7 +286,7 @@ async fn a_member_removed_while_it_was_down_learns_of_its_removal_after_a_restar
     group.finish().await;
 }
 
-/// Its flags still list it as an initial member, and an empty directory has no record of the removal.
+/// The removed node is still in its own `--initial-cluster`, and an empty directory has no record of the removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_initial_member_rejoins_once_its_directory_is_empty() {
     let mut group = Group::form(&["n1", "n2", "n3"]).await;
@@ -389,7 +389,7 @@ async fn an_acknowledged_membership_change_is_visible_on_every_node_at_once() {
         let moved = group.node(at).transfer_leadership(*id, Node::deadline_in(PATIENCE)).await.unwrap();
         for name in group.nodes.keys() {
             let reply = group.leader_view(name).await;
-            // Unless somebody else was elected since.
+            // The transfer's target must be the leader, unless there has been another election since.
             assert!(reply.leader == Some(*id) || reply.term > moved.term, "on {name}: {moved:?}, {reply:?}");
         }
     }

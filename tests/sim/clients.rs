@@ -39,7 +39,7 @@ pub(crate) struct Op {
     pub(crate) floor: Revision,
     /// The newest acknowledged compaction before the call.
     pub(crate) oldest: Revision,
-    /// The steps for which its machine's monotonic clock has stopped.
+    /// The number of steps for which the operation's machine was suspended, with its monotonic clock stopped.
     pub(crate) suspended: u64,
 }
 
@@ -141,12 +141,12 @@ pub(crate) fn put(id: u64) -> OpKind {
     OpKind::Write(Txn { success: vec![put], ..Txn::default() })
 }
 
-/// The operation of a client that only reads. Its revision must cover the writes to other keys too.
+/// The operation of a client that only reads. The response's revision must reflect writes to other keys too.
 pub(crate) fn get(consistency: Consistency) -> OpKind {
     OpKind::Read { consistency, at: None, of: ReadScope::Key(key(1)) }
 }
 
-/// Draws an operation.
+/// Generates a random operation.
 pub(crate) fn draw(random: &mut SmallRng, id: u64, keys: usize, floor: Revision, lease: Option<LeaseId>) -> OpKind {
     let one = key(random.random_range(0..keys));
     let put = |key: &Key, random: &mut SmallRng| TxnOp::Put {
@@ -230,7 +230,7 @@ pub(crate) fn call(machine: &Machine, op: &Op, patience: Duration, ends: &Ends, 
     if let (true, OpKind::Read { consistency, .. }) = (lies, &mut what) {
         *consistency = Consistency::Stale;
     }
-    // In a run with users, these clients are not subject to their permissions.
+    // In a run with authentication, these clients bypass the permission checks.
     let principal = if machine.outside.is_some() { Principal::System } else { Principal::Anonymous };
     machine
         .within(|node, runtime| {

@@ -1,4 +1,4 @@
-//! Runs in which a stored value changes below all checksums, on any members, while others are down.
+//! Runs in which a stored value is corrupted without failing any checksum, on any members, while others are down.
 //!
 //! A transaction keeps comparing that value, so a corrupt replica soon has another state hash too. Both of its branches
 //! make one revision, and the clients use other keys, so every response to them must still be right. The checks at the
@@ -27,7 +27,7 @@ use crate::{run_through, staged};
 const RIGHT: &str = "the right value";
 const WRONG: &str = "the wrong value";
 
-/// Until this step the value is written, and from then on it is compared, each at this interval.
+/// A transaction runs every `TXN_INTERVAL` steps. It writes the value until this step, and compares it afterwards.
 const WRITTEN_BY: u64 = 2_200;
 const TXN_INTERVAL: u64 = 50;
 
@@ -44,7 +44,7 @@ pub(crate) struct Corruption {
     /// How many replicas the plan corrupts.
     pub(crate) planned: usize,
     pub(crate) first: Option<MachineIndex>,
-    /// The replicas that are not repaired yet: their process, and since which step it serves.
+    /// For each unrepaired replica: the number of its current process, and the step since which it has been serving.
     unrepaired: BTreeMap<MachineIndex, (u64, u64)>,
 }
 
@@ -56,7 +56,7 @@ impl Corruption {
     }
 }
 
-/// The plan of every tenth seed from 1000 on.
+/// A corruption plan for every tenth seed from 1000 on, and `None` for other seeds.
 pub(crate) fn plan(seed: u64) -> Option<Plan> {
     if seed < 1_000 || seed % 10 != 9 {
         return None;
@@ -144,14 +144,14 @@ impl World {
         }
         let key = Key::new("~value").expect("a key");
         let record = standby.view().and_then(|view| view.get(&key).expect("memory does not fail"));
-        // A corrupt majority confirms its value.
+        // Check only runs with one corrupt replica: a corrupt majority would confirm the wrong value to the standby.
         match record.filter(|record| record.value == WRONG && self.corruption.planned == 1) {
             Some(record) => Err(Violation::new("a standby never takes a corrupt value", format!("{record:?}"))),
             None => Ok(()),
         }
     }
 
-    /// Whether a machine may still have the wrong state. Fails if it has served that for too long.
+    /// Whether a machine's replica may still be corrupt. Fails if it has served corrupt data for too long.
     pub(crate) fn is_corrupt(&mut self, place: MachineIndex) -> Result<bool, Violation> {
         let machine = &self.machines[place];
         let Some((life, since)) = self.corruption.unrepaired.get_mut(&place) else { return Ok(false) };

@@ -1,7 +1,7 @@
 //! Combinations of faults that are aimed at early commit, read leases and fast failover.
 //!
-//! Each needs several faults at the right machines within a few hundred milliseconds, which independent random faults
-//! rarely are. Seeds draw episodes with random roles and times (`plan`), and `scenarios` runs each with fixed ones.
+//! Each such episode needs several faults at the right machines within a few hundred milliseconds, which independent
+//! random faults rarely achieve. `plan` gives episodes random roles and times, and `scenarios` uses fixed ones.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -32,19 +32,20 @@ pub(crate) enum Episode {
     LeaderLosesPower,
     /// The follower takes over while the other disks are too slow to record its vote.
     TransferWithSlowDisks,
-    /// The follower gets notices for entries that a new leader then replaces. It takes five voters.
+    /// The follower gets early-commit flush notices for entries that a new leader then replaces. Needs five voters.
     LeaderInMinority,
     /// The leader is alive and serves reads, but all its connections are reset.
     LeaderIsReset,
-    /// The last promises reach the leader late.
+    /// The followers' last read lease promises (not to vote for another member) reach the leader late.
     LatePromises,
     /// The leader's machine is suspended until another member leads.
     LeaderIsSuspended,
-    /// The lease rests on the promise of the follower alone, and the follower restarts.
+    /// The leader's read lease depends on one follower's promise not to vote, and that follower restarts.
     PromiserRestarts,
     /// The leader transfers its leadership, and learns late that the transfer has succeeded.
     UnnoticedTransfer,
-    /// The follower has a full log and is bound by no promise, while the others suspect the leader and are bound.
+    /// The follower has an up-to-date log and its read lease promise has expired. The other followers suspect the
+    /// leader, but their promises still forbid them to vote.
     OnlyOnePromise,
     /// The leader responds to calls, but its own calls are dropped.
     LeaderCannotCall,
@@ -162,7 +163,7 @@ impl Episode {
                 (vec![late, undelivered, vec![(10, Fault::Transfer { to: follower })]], 800)
             }
             Self::OnlyOnePromise => {
-                // A writer at the follower stops first, so that no log grows after the follower's.
+                // First stop the writes that the follower forwards, so that no log grows longer than the follower's.
                 let undelivered = vec![(0, Fault::Reset { from: follower, to: leader, steps: 100 })];
                 let parts =
                     vec![undelivered, resets(100, leader, [follower], 1_600), resets(850, leader, roles.others(), 850)];

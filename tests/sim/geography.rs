@@ -5,13 +5,13 @@ use rand::rngs::SmallRng;
 
 use crate::plan::MACHINES;
 
-/// The first three machines are 1+1+1, and all five are 2+2+1 with machine 2 alone in its zone.
+/// The zone of each machine. The first three are in different zones; of all five, only machine 2 is alone in its zone.
 const ZONES: [&str; MACHINES] = ["a", "b", "c", "a", "b"];
 
 /// The rate of a clock that keeps true time.
 pub(crate) const TRUE_RATE: u64 = 1_000;
 
-/// The fastest clock that read leases allow beside a true one.
+/// The highest clock rate at which read leases are still safe if another clock runs at `TRUE_RATE`.
 pub(crate) const RATE_MAX: u64 = 1_100;
 
 /// By sender and receiver, the steps that a link adds to each packet.

@@ -13,7 +13,7 @@ use serde_json::json;
 /// The subject of a JWT that has no user in the cluster.
 pub(crate) const GUEST: &str = "auth0|guest";
 
-/// The values of the claim. All are also names of roles, which must grant nothing by themselves.
+/// The groups that a JWT can claim. Each is also a role name, but must grant nothing without a claim mapping.
 pub(crate) const GROUPS: [&str; 3] = ["one", "two", "admin"];
 
 static KEY: LazyLock<Ed25519KeyPair> = LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("a key"));

@@ -123,7 +123,7 @@ struct Process {
     threads: LocalSet,
     runtime: Runtime,
     epoch: Instant,
-    /// The step at which it began, plus the steps for which it was suspended.
+    /// The step at which the process started, plus the steps for which it was suspended.
     begun_at: u64,
     /// A queue per pipe, whose requests are handled in order.
     pipes: BTreeMap<u64, mpsc::UnboundedSender<Packet>>,
@@ -159,7 +159,7 @@ fn backup_target(archiving: &Archiving) -> TargetSettings {
     }
 }
 
-/// Comparisons and scrubs so often that they meet every fault.
+/// Replica comparisons and scrubs run often enough to overlap with every fault.
 fn verification() -> VerifyConfig {
     let mut config = VerifyConfig::default();
     config.compare_interval = Some(Duration::from_millis(200));
@@ -344,7 +344,7 @@ impl Machine {
         Duration::from_millis(steps * self.clock_rate / TRUE_RATE)
     }
 
-    /// The counters of the process that runs.
+    /// How often the running process has used early commit, read leases and fast failover.
     pub(crate) fn fast_paths(&self) -> FastPaths {
         let of_process = |process: &Process| self.within(|_, _| FastPaths::of(&process.metrics));
         self.process.as_ref().and_then(of_process).unwrap_or_default()
@@ -481,7 +481,7 @@ impl Machine {
         files
     }
 
-    /// The stored state, as a starting process would find it. There are two while one replaces the other.
+    /// The state stores on disk, as a starting process would find them. There are two while one replaces the other.
     pub(crate) fn states(&self) -> impl Iterator<Item = StateMachine> {
         let open = |engine| StateMachine::open(Arc::new(engine), StateConfig::new(64 << 20, 0));
         self.engines.all().into_iter().map(move |engine| open(engine).expect("memory does not fail"))

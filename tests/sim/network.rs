@@ -96,7 +96,7 @@ pub(crate) struct Packet {
     pub(crate) id: u64,
     pub(crate) from: MachineIndex,
     pub(crate) to: MachineIndex,
-    /// Its pipe, if any. Packets in a pipe stay in order, and losing one breaks the pipe.
+    /// The pipelined connection, if any. Packets in a pipe stay in order, and losing one breaks the pipe.
     pub(crate) pipe: Option<u64>,
     pub(crate) load: Load,
 }
@@ -267,11 +267,11 @@ pub(crate) struct Network {
     link_conditions: LinkConditions,
     /// The number of active cuts of each direction.
     cuts: BTreeMap<(MachineIndex, MachineIndex), u32>,
-    /// Callers whose connections to a machine are reset, once for each fault.
+    /// The (caller, callee) pairs whose connections are reset, with one entry per active fault.
     resets: Vec<(MachineIndex, MachineIndex)>,
-    /// Callers whose requests to a machine are dropped, once for each fault. Their responses to it pass.
+    /// The (caller, callee) pairs whose requests are dropped, with one entry per active fault. Responses pass.
     blocked: Vec<(MachineIndex, MachineIndex)>,
-    /// By the number of a packet that TCP retransmits, its last pause.
+    /// The last backoff of each packet that TCP is retransmitting, by packet number.
     pauses: BTreeMap<u64, u64>,
     /// By pipe and sender, the step of the next retransmission. Later packets wait for it.
     stalled: BTreeMap<(u64, MachineIndex), u64>,
@@ -324,7 +324,7 @@ impl Network {
         self.resets.swap_remove(position.expect("the reset has begun"));
     }
 
-    /// Turns on the model of TCP, in which a connect takes two of these round trips.
+    /// Turns on the TCP model, in which opening a connection takes twice `round_trip` steps.
     pub(crate) fn model_tcp(&mut self, round_trip: u64) {
         self.outbox.conditions.lock().round_trip = Some(Duration::from_millis(round_trip));
     }
@@ -342,7 +342,7 @@ impl Network {
         self.waiting.clear();
     }
 
-    /// Begins or ends to drop the requests of `from` to `to`.
+    /// Starts or stops dropping the requests that `from` sends to `to`.
     pub(crate) fn block_calls(&mut self, from: MachineIndex, to: MachineIndex, on: bool) {
         match self.blocked.iter().position(|blocked| *blocked == (from, to)) {
             Some(position) if !on => drop(self.blocked.swap_remove(position)),

@@ -14,7 +14,7 @@ use quorate::transport::{Channel, PeerHandler};
 /// The peer echo request (`node::neighbours`). In the response, the member's newest format level follows the time.
 const TIME_QUESTION: &[u8] = &[0xF8, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// A member's handler, with another level in its answers.
+/// Wraps a member's peer handler, and replaces the format level in its echo responses.
 pub(crate) struct Advertising {
     pub(crate) handler: Arc<dyn PeerHandler>,
     pub(crate) level: Arc<AtomicU8>,

@@ -40,7 +40,7 @@ const DAMAGES: [Damage; 6] = [
 /// The prefixes that get quotas: all keys, the most written keys, a few of those, and the register keys.
 pub(crate) const PREFIXES: [&str; 4] = ["", "k", "k00", "h"];
 
-/// A store that refuses everything.
+/// An object store that rejects every request.
 const AWAY: StoreBehaviour = StoreBehaviour { delay: (1, 5), refused: 1_000, unanswered: 0 };
 
 /// Something that goes wrong, or that an operator does.
@@ -66,7 +66,7 @@ pub(crate) enum Fault {
     Reset { from: MachineIndex, to: MachineIndex, steps: u64 },
     /// The requests of one machine to the other are dropped. Calls in the other direction still get their responses.
     BlockCalls { from: MachineIndex, to: MachineIndex, steps: u64 },
-    /// From now on, connections and retransmissions are modelled (`network`). Only staged plans have it.
+    /// From now on, connections and retransmissions are modelled (`network`). Random plans never use this.
     ModelTcp { round_trip: u64 },
     /// A firewall forgets all connections, and resets each when it is next used. It needs [`Self::ModelTcp`].
     ResetOldConnections,
@@ -90,8 +90,8 @@ pub(crate) enum Fault {
     Snapshot { place: MachineIndex },
     /// A compaction keeps `kept` revisions before the newest one that any client has seen.
     Compact { place: MachineIndex, kept: u64 },
-    /// An etcd client's request arrives, so the level is raised and an empty store takes revision 1. Only staged plans
-    /// have it.
+    /// An etcd client's request arrives, so the format level is raised and an empty store takes revision 1. Random
+    /// plans never use this.
     FirstRevision { place: MachineIndex },
     /// Sets the quota of the prefix with this index in [`PREFIXES`], or removes it if `limit` is `None`.
     Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },
@@ -108,7 +108,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// The machines that it names.
+    /// The machines that the fault refers to.
     pub(crate) fn places(&mut self) -> Vec<&mut MachineIndex> {
         match self {
             Self::Kill { place, .. }
@@ -157,12 +157,12 @@ pub(crate) struct Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) level: Level,
-    /// The step at which the operator raises it to the newest.
+    /// The step at which the operator raises the format level to the newest.
     pub(crate) upgrade_at: Option<u64>,
 }
 
 impl Access {
-    /// Every fourth seed has them: at the newest level, at level 8, and at level 8 or 9 with an upgrade.
+    /// Every fourth seed has users and syncs: at the newest format level, at level 8, or upgrading from 8 or 9.
     fn of(seed: u64) -> Option<Self> {
         let upgrade_at = Some(random_for(seed, 5).random_range(2_000..7_000));
         match seed % 16 {
@@ -175,7 +175,7 @@ impl Access {
     }
 }
 
-/// The clusters that get clock drift, read leases and episodes besides their other faults.
+/// The zone layout of a run that gets clock drift, read leases and episodes besides its other faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layout {
     /// No zones, and any timers.
@@ -185,7 +185,7 @@ enum Layout {
 }
 
 impl Layout {
-    /// Seven of sixteen seeds have one. Seed 10 also has users.
+    /// Seven of every sixteen seeds have a layout. Those with `seed % 16 == 10` also have users.
     fn of(seed: u64) -> Option<Self> {
         match seed % 16 {
             1 | 9 | 10 => Some(Self::Zoned(FOUNDERS)),
@@ -219,7 +219,7 @@ pub(crate) struct Plan {
     pub(crate) access: Option<Access>,
 }
 
-/// A kind of fault, as the swarm draws them.
+/// A kind of fault. Each seed enables a random subset of the kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Kill,

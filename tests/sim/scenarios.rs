@@ -168,11 +168,11 @@ fn an_admin_command_waits_for_the_leaders_response() {
     let (idle, with_quotas) = (Scenario::far(3, &[], &[]), Scenario::far(3, &[], &[]));
     let report = run_through(&with_quotas.plan(READY + 1_200, faults));
     assert_eq!(report.coverage.quotas.0, 3, "{report}");
-    // The setup has a transaction.
+    // The setup's own transaction may commit early, so compare with an idle run instead of zero.
     assert_eq!(report.measures.fast_paths.early_commits, idle.run(READY, Vec::new()).fast_paths.early_commits);
 }
 
-/// At that level a member may restart as a version that knows neither protocol.
+/// At format level 8, a member may restart as an older version that supports neither early commit nor read leases.
 #[test]
 fn nothing_is_committed_early_or_read_under_a_lease_at_level_8() {
     let access = Some(Access { level: Level::LINKED_VALUES, upgrade_at: None });
@@ -187,7 +187,7 @@ fn slow_disks_delay_no_read_and_depose_no_leader() {
     let (all_slow, end) = (READY + 1_400, READY + 4_000);
     let faults = [slow_disks(READY, [1, 2], 400, 1_400), slow_disks(all_slow, 0..3, 1_500, end - all_slow)];
     let measures = Scenario::far(3, &[1], &[0, 2]).run(end, faults.concat());
-    // The first notice is sent before the leader can know that the followers are slow.
+    // Skip 600 steps: reads wait for the first entry offered for early commit, before the slow disks are noticed.
     assert!(latency(&measures.reads, 0, READY + 600..all_slow, 100) <= 2);
     assert!(latency(&measures.reads, 0, end - 1_000..end, 100) <= 2);
     assert!(latency(&measures.reads, 2, end - 1_000..end, 50) < ONE_ROUND_TRIP);
@@ -271,7 +271,7 @@ fn the_bad_link_of_one_follower_never_deposes_a_healthy_leader() {
     assert!(measures.longest_outage(READY..end) < 3 * RTT);
 }
 
-/// As when their common host is paused. The leader resumes last.
+/// Simulates a pause of a host that runs all members. The leader resumes last.
 #[test]
 fn a_pause_of_all_members_deposes_no_leader() {
     let pause = |at, place, steps| (READY + at, Fault::Pause { place, steps });
@@ -311,7 +311,7 @@ fn check_cuts(scenario: Scenario, lengths: &[u64], cut: impl Fn(u64, u64) -> Sch
     resumed.into_iter().filter_map(|steps| steps.into_iter().max()).collect()
 }
 
-/// Each is just longer than the time to a retransmission, so TCP's next one is as late as possible.
+/// Cut lengths in steps. Each cut ends just after a TCP retransmission, so the next one comes as late as possible.
 const CUTS: [u64; 4] = [250, 650, 1_450, 3_100];
 
 #[test]
@@ -360,7 +360,7 @@ fn a_leader_that_a_losing_candidate_deposes_is_elected_again_at_once() {
         (cut, Fault::Partition { side: vec![0], steps: healed - cut }),
         (cut, Fault::BlockCalls { from: 2, to: 1, steps: 3_000 }),
         (cut, Fault::BlockCalls { from: 1, to: 2, steps: healed - cut - 300 }),
-        // Its vote requests leave only after its own vote is flushed.
+        // Delay machine 1's vote requests: it sends them only after flushing its own vote.
         slow_disks(healed - 300, [1], 450, 250).remove(0),
     ];
     let measures = Scenario::local(&[0], &[]).without_leases().run_over_tcp(healed + 1_500, faults);
@@ -386,9 +386,9 @@ fn a_leader_whose_outgoing_rpcs_are_dropped_is_replaced_as_quickly_as_a_paused_l
     let frozen = elected_after(vec![(at, Fault::Pause { place: 0, steps: 1_200 })]);
     let (mute, deaf) = (episode(Episode::LeaderCannotCall), episode(Episode::LeaderHearsNothing));
     println!("elections after {frozen}, {mute} and {deaf} steps");
-    // Silence is counted in steps of 50 ms.
+    // Followers measure the leader's silence in ticks of 50 ms, so allow one more tick.
     assert!(frozen < 800 && mute <= frozen + 50, "{frozen}, {mute}");
-    // This one's heartbeats arrive until it has noticed.
+    // A leader that receives nothing keeps sending heartbeats until it notices that it has lost its quorum.
     assert!(deaf < 600 + 800, "{deaf}");
 }
 
@@ -399,7 +399,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
     let mut scenario = Scenario::far(3, writers, &[0, 1]);
     let timers = Timers::for_rtt(Duration::from_millis(rtt));
     scenario.settings = Settings { timers, read_leases, geography: Geography::zoned(|| 0), ..scenario.settings };
-    // The cluster forms on short links. The connections that long ones need are open after a few round trips.
+    // The cluster bootstraps with low latency. After the latency rises, allow a few round trips for new connections.
     let measured = READY + 5 * rtt..READY + 17 * rtt + 300;
     let end = measured.end + 3 * rtt;
     let links = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to);
@@ -412,7 +412,7 @@ fn latencies(rtt: u64, read_leases: bool) -> Vec<[u64; 2]> {
     reads.into_iter().chain(writers.iter().map(|place| of(&measures.writes, *place))).collect()
 }
 
-/// The lease holds at the first round trip, has gaps at the second, and never holds at the third.
+/// The read lease is always valid at an RTT of 50 ms, lapses at times at 400 ms, and is never valid at 640 ms.
 #[test]
 fn read_leases_slow_down_no_read_and_no_write() {
     for rtt in [50, 400, 640] {

@@ -41,7 +41,7 @@ pub(crate) struct Standby {
 }
 
 impl Standby {
-    /// Its mirror tries the machine `first` first.
+    /// Starts the standby. Its mirror tries the source machine `first` before the others.
     pub(crate) fn start(plan: &Plan, home: &Path, store: &Store, first: MachineIndex) -> Self {
         let mut machine = Machine::new(0, &home.join("standby"), !plan.seed, plan.behaviour, store);
         let outbox = Network::new(random_for(plan.seed, 12), plan.link_conditions).outbox;
@@ -56,7 +56,7 @@ impl Standby {
         Self { machine, requests }
     }
 
-    /// Delivers its requests, and lets it run for a step.
+    /// Delivers the standby's requests to the source, and runs the standby for one step.
     pub(crate) fn step(&mut self, now: u64, source: &[Machine]) {
         for (request, reply) in std::mem::take(&mut *self.requests.lock()) {
             let address = format!("{}:1", request.url().host_str().expect("a host"));
@@ -77,7 +77,7 @@ impl Standby {
         });
     }
 
-    /// Its keys now; `None` while it starts.
+    /// The standby's current state; `None` while it is starting.
     pub(crate) fn view(&self) -> Option<StateView> {
         let read = |node: &Node| {
             let (consistency, deadline) = (Consistency::Stale, Node::deadline_in(TIMEOUT));
@@ -115,7 +115,7 @@ async fn mirror(node: Node, add: MirrorChange, requests: Requests) {
     quorate::keep_mirrors(node, Arc::new(send), CancellationToken::new()).await;
 }
 
-/// Runs on the machine that is asked, so that its crash ends the response.
+/// Serves one request of the standby. Runs on the source machine, so a crash there aborts the response.
 async fn exchange(router: Router, mut request: reqwest::Request, reply: oneshot::Sender<reqwest::Response>) {
     let host = request.url().authority().parse().expect("a header value");
     request.headers_mut().insert(http::header::HOST, host);
@@ -139,7 +139,7 @@ fn differences(views: [&StateView; 2]) -> Vec<String> {
 }
 
 impl World {
-    /// The standby reaches the true state without an operator, and continues above all revisions of its source.
+    /// Checks that the standby repairs itself, and after a promotion uses revisions above all those of its source.
     pub(crate) fn check_standby(&mut self) -> Result<(), Violation> {
         let (truth, enough) = (self.checks.true_state(), self.now + EQUAL_WITHIN);
         let (key, mut is_promoted) = (Key::new("~promoted").expect("a key"), false);

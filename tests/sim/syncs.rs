@@ -32,7 +32,7 @@ pub(crate) const FEED_PREFIX: &str = PREFIXES[0];
 /// The number of keys at the source.
 pub(crate) const SOURCE_KEYS: u64 = 3;
 
-/// The syncs' ends outside of the cluster, shared by all machines.
+/// The mirror's source and the feed's sink, which all machines share.
 #[derive(Clone, Default)]
 pub(crate) struct Outside {
     /// The events that the sink has received and that are not checked yet.
@@ -51,7 +51,7 @@ pub(crate) fn source_write(revision: u64) -> (Bytes, Option<Bytes>) {
 /// The next change that the operator makes: declare a sync that is missing, or, if `resumes`, resume one that is
 /// paused.
 pub(crate) fn missing(mirrors: &Mirrors, resumes: bool) -> Option<MirrorChange> {
-    // Never called: `run` replaces both.
+    // This URL is never contacted: `run` simulates both the source and the sink.
     let url = "http://127.0.0.1:9";
     let mirror = json!({ "source": [url], "data": [{ "from": "", "into": MIRROR_PREFIX }] });
     let feed = json!({ "sink": url, "changes_only": true, "data": [{ "from": FEED_PREFIX }] });
@@ -77,7 +77,7 @@ pub(crate) async fn run(node: Node, outside: Outside) {
 async fn take(outside: Outside, event: Bytes) -> Result<(), String> {
     sleep(Duration::from_millis(host::random() % 20)).await;
     let fate = if outside.is_quiet.load(Ordering::Relaxed) { u64::MAX } else { host::random() % 20 };
-    // By content, because the feed's next delivery of the event would undo a random loss.
+    // The planted bug picks events by checksum, because a randomly dropped event could arrive when it is resent.
     let checksum: u64 = event.iter().copied().map(u64::from).sum();
     let is_lost = checksum.is_multiple_of(20) && outside.planted == Some(Planted::LostEvent);
     if fate != 0 && !is_lost {
@@ -92,7 +92,7 @@ async fn mirror(node: &Node, outside: &Outside) {
         if let Some(was) = progress {
             let change = MirrorChange::Take { name: MIRROR.into(), steps: steps(&was, outside.planted), was };
             for _ in 0..=u64::from(host::random().is_multiple_of(4)) {
-                // The result shows in the log.
+                // Ignore the result: the invariants see it in the committed log.
                 drop(node.change_mirrors(change.clone(), Node::deadline_in(Duration::from_secs(1))).await);
             }
         }

@@ -39,7 +39,7 @@ const BEGIN: u64 = 700;
 /// The mean number of steps between requests.
 const REQUEST_INTERVAL: u32 = 12;
 
-/// How often the operator adds what is missing, in steps.
+/// The interval in steps at which `set_up` runs.
 const SETUP_INTERVAL: u64 = 100;
 
 /// The timeout of requests.
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// The operator does the next missing thing: raise the format level, declare or resume a sync, issue a token.
+    /// Does the operator's next pending task: raise the format level, declare or resume a sync, or issue a token.
     fn set_up(&mut self, level: Level, active: bool) {
         self.machines.iter().for_each(|machine| machine.advertise_level(level));
         let place = self.users.random.random_range(0..MACHINES);
@@ -150,7 +150,7 @@ impl World {
         let token = if active && !needs_raise { self.new_token() } else { None };
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
-            // The results show in the log.
+            // Ignore the results: the invariants see them in the committed log.
             runtime.spawn(async move {
                 let deadline = Node::deadline_in(TIMEOUT);
                 if needs_raise && active {
@@ -222,7 +222,7 @@ impl World {
     /// Checks what users have received since the last step.
     pub(crate) fn check_user_responses(&mut self) -> Result<(), Violation> {
         for (id, received) in std::mem::take(&mut *self.users.received.lock()) {
-            // Bodies hold request ids, which are not drawn from the seed.
+            // Keep response bodies out of the trace hash: their request ids are not determined by the seed.
             let number = match &received {
                 Received::Response { status, .. } => u64::from(*status),
                 Received::Changes { revision } => *revision,

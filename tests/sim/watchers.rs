@@ -31,14 +31,14 @@ const RETRY_AFTER: u64 = 40;
 /// The most short watches beside one watcher.
 const SHORT_WATCHES_MAX: usize = 3;
 
-/// A short watch begins once in this many steps on average, and stays for at most this many.
+/// The mean number of steps between two short watches. Each lasts at most `SHORT_STAY` steps.
 const SHORT_INTERVAL: u32 = 100;
 const SHORT_STAY: u64 = 400;
 
 /// A short watch replays at most this many revisions.
 const SHORT_REPLAY: u64 = 12;
 
-/// Selects the random numbers of the short watches.
+/// Identifies the separate random generator of the short watches.
 const SHORT_RANDOM: u64 = 0x5707;
 
 /// A change, and the key's previous record.
@@ -114,14 +114,14 @@ fn draw_selector(random: &mut SmallRng) -> Selector {
 }
 
 pub(crate) struct Watcher {
-    /// Its selection, and the last revision that it has received.
+    /// The watched keys, and the last revision that the watcher has received.
     pub(crate) wanted: WatchSpec,
-    /// The machine, and which of its processes.
+    /// The machine that serves the watch, and the number of its process.
     at: Option<(MachineIndex, u64)>,
     until: u64,
     watch: OpenWatch,
     short: Vec<ShortWatch>,
-    /// For the short watches.
+    /// The random generator for the short watches.
     random: Option<SmallRng>,
 }
 

@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use libtest_mimic::{Arguments, Trial};
 use tokio::sync::Semaphore;
 
-/// Light tests that run at a time. That many keep two cores busy.
+/// The number of light tests that run concurrently, which is enough to keep two cores busy.
 pub(crate) const SLOTS: u32 = 4;
 
 /// A registered test.
 pub(crate) struct Test {
-    /// With the crate's name in front, as `module_path!` gives it.
+    /// The test's path, starting with the crate's name as in `module_path!`.
     pub(crate) path: &'static str,
     pub(crate) body: fn(),
 }

@@ -9,7 +9,7 @@ use crate::surface::public_members;
 use crate::{Finding, Mention, Source};
 
 impl Source {
-    /// Whether the mention only keeps the old paths of items in `compat`.
+    /// Whether the mention is a glob re-export from `compat`, which only keeps old public paths working.
     pub(crate) fn re_exports_compat(&self, mention: &Mention) -> bool {
         let line = || self.text.lines().nth(mention.line - 1).unwrap_or_default();
         mention.starts_with("crate::compat") && line().starts_with("pub use ") && line().ends_with("::*;")

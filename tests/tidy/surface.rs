@@ -54,7 +54,7 @@ fn paths(names: &Names<'_>) -> (BTreeSet<String>, BTreeMap<ItemPath, String>) {
     (lines, shortest.into_iter().map(|(definition, (.., path))| (definition, path)).collect())
 }
 
-/// Programs can list all parts of an exhaustive type, so those share one line, which any addition changes.
+/// Formats fields or variants. An exhaustive type gets a single line, because any addition is a breaking change.
 fn parts(parts: Vec<String>, is_exhaustive: bool) -> Vec<String> {
     match is_exhaustive {
         true => vec![format!(" {{ {} }}", parts.join(", "))],
@@ -67,7 +67,7 @@ fn field_names(fields: &syn::Fields, is_listed: impl Fn(&Visibility) -> bool) ->
     listed.map(|(at, field)| field.ident.as_ref().map_or(at.to_string(), ToString::to_string)).collect()
 }
 
-/// The type that an item adds public members to, and the ends of their lines.
+/// The type to which an item adds public members, and the text after the type's path on each line of the API list.
 fn members(item: &Item) -> Option<(ItemPath, Vec<String>)> {
     let members = match item {
         Item::Struct(item) => {

@@ -74,7 +74,7 @@ async fn a_corrupt_member_archives_the_log_but_neither_its_hash_nor_its_revision
     assert_eq!(restored["state_mismatches"], Value::Null);
 }
 
-/// A single member archives wrong hashes, as every member of release 0.2.0 did.
+/// A corrupt one-member cluster archives wrong state hashes, as any corrupt member did in release 0.2.0.
 #[apply(concurrent_test!)]
 async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     let (cluster, url) = with_corrupt_archiver(1).await;
@@ -85,7 +85,7 @@ async fn an_archive_with_wrong_hashes_restores_the_true_state_and_warns() {
     let (restored, warnings) = restore(node, &url, "").await;
     assert!(warnings.contains("no hash confirms it") && warnings.contains("failed a check"), "{warnings}");
     assert_eq!(restored["state_confirmed"], false);
-    // The repaired node can't show the true hash, because the record of its fault changes that.
+    // Get the correct hash from a second cluster: a repair records the fault in the state, which changes the hash.
     let mut healthy = cluster_of(1, &[]).await;
     healthy.start_all().await;
     fill(&healthy, 0).await;
@@ -150,7 +150,7 @@ async fn a_restore_to_a_revision_works_after_a_diverged_replica_archived_higher_
     assert_eq!(put_offsite(node, "meanwhile", "50s").await, 201);
     repair(node).await;
     assert!(replica(node, "", |_| true).await.report.unwrap().reason.contains("writes had wrong outcomes here"));
-    // The wrong replica was at revision 7, and the true state at 4.
+    // The diverged replica reached revision 7 and the correct state only 4, so the repair skips to revision 8.
     until("the skip", async || node.status().await.filter(|status| status.revision == 8)).await;
     assert_eq!(put_offsite(node, "later", "50s").await, 201);
     for wanted in [4, 6] {

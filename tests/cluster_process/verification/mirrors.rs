@@ -110,7 +110,7 @@ async fn changes_from_a_diverged_replica_are_undone_after_its_repair() {
     let copy = &standby.nodes[0];
     serves(copy, "extra", "x").await;
     assert_eq!(quorate(&source.nodes[1], "", "verify").await.0, 4);
-    // Without another write, because the source skips the revision of the wrong replica.
+    // The standby is repaired without another write, because the source skips past the diverged replica's revision.
     serves(copy, "outcome", "equal").await;
     put(&source.nodes[1], "later", "x".into()).await;
     serves(copy, "later", "x").await;
@@ -125,9 +125,9 @@ async fn misled_standby() -> (Cluster, Cluster) {
     copy.kill();
     corrupt(&mut source).await;
     source.ready().await;
-    // So that no slow probe makes the mirror choose another member.
+    // Move the other members to new client ports, so that a slow probe can't make the mirror choose one of them.
     source.nodes[1..].iter_mut().for_each(Member::kill);
-    // Their URLs stay, because a membership change would make the mirror compare.
+    // Keep their advertised URLs, because a membership change would make the mirror compare itself with the source.
     for node in &mut source.nodes[1..] {
         let url = node.url("");
         node.settings.flags.extend(["--advertise-client-url".to_owned(), url]);

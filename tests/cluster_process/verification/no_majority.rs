@@ -8,7 +8,8 @@ fn right_value(key: Bytes, row: Bytes) -> Option<Write> {
     Some(Write::Put(key, [row.strip_suffix(WRONG.as_bytes())?, VALUE.as_bytes()].concat().into()))
 }
 
-/// Lets the victim diverge, and restores its value, so that no scrub can prove it wrong. Comparisons must be off.
+/// Lets the victim's state diverge, then undoes the corruption, so that a local scrub finds nothing. Periodic replica
+/// comparisons must be disabled.
 pub(super) async fn diverge_without_trace(cluster: &mut Cluster, victim: usize) {
     let node = &mut cluster.nodes[victim];
     assert!(node.terminate().await.success());
@@ -23,13 +24,13 @@ pub(super) async fn diverge_without_trace(cluster: &mut Cluster, victim: usize) 
     until("a checkpoint", async || (counter(node, "checkpoint_records").await > before).then_some(())).await;
     node.settings.flags.pop();
     assert!(node.terminate().await.success());
-    // The failed snapshot may have led to a comparison.
+    // The failed snapshot may have triggered a replica comparison, which records the mismatch in this file.
     let _ = fs::remove_file(node.dir.join("disputed.json"));
     plant_and_start(node, right_value);
     serves(node, "outcome", "different").await;
 }
 
-/// Waits until a node has judged the difference several times, and checks that it still serves.
+/// Waits until a node has seen the replica mismatch in several comparisons, and checks that it still serves.
 async fn keeps_serving(node: &Member, outcome: &str) {
     alarms(node, &["replica_mismatch"]).await;
     replica(node, "", |own| own.last_scrub.is_some() && !own.pending).await;
@@ -108,7 +109,7 @@ async fn a_diverged_replica_and_its_snapshot_recipient_do_not_outvote_the_intact
     for node in [victim, healthy] {
         purge_log(&cluster.nodes[victim], &cluster.nodes[node]).await;
     }
-    // Only the wrong replica can send the snapshot.
+    // With the healthy member down, only the diverged replica can send the snapshot.
     cluster.nodes[healthy].kill();
     cluster.nodes[copy].start();
     serves(&cluster.nodes[copy], "outcome", "different").await;
@@ -118,7 +119,7 @@ async fn a_diverged_replica_and_its_snapshot_recipient_do_not_outvote_the_intact
     assert_eq!(quorate(&cluster.nodes[healthy], "", "verify").await.0, 4);
     keeps_serving(&cluster.nodes[healthy], "equal").await;
 
-    // Not even after a restart, and without the healthy member, do the two confirm each other.
+    // The two diverged replicas must not confirm each other, even after a restart with the healthy member down.
     until("the dispute", async || cluster.nodes[victim].dir.join("disputed.json").exists().then_some(())).await;
     [healthy, victim].into_iter().for_each(|node| cluster.nodes[node].kill());
     cluster.nodes[victim].start();

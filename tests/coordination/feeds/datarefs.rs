@@ -1,4 +1,4 @@
-//! The URL in a `dataref`: which member it names, and that it never returns another value.
+//! A feed event's `dataref` URL, which replaces a large value: it names a live member, and returns only that value.
 
 use serde_json::json;
 

@@ -64,7 +64,7 @@ impl Broker {
         format!("kafka://127.0.0.1:{}/{TOPIC}", self.port)
     }
 
-    /// The log, once it has this many records.
+    /// Waits until the broker has `count` records, and returns them.
     async fn records(&self, count: usize) -> Vec<Record> {
         until("the records arrive", async || Some(self.log.lock().unwrap().clone()).filter(|log| log.len() >= count))
             .await
@@ -246,7 +246,7 @@ async fn batches_and_values_are_cut_down_to_max_message_bytes() {
     let put = |number: usize| json!({ "put": { "key": keys[number], "value": value(number) } });
     http.txn(json!({ "success": (0..60).map(put).collect::<Vec<_>>() })).await;
     let mut records = broker.records(60).await;
-    // Stable, so that each partition keeps its order.
+    // The sort is stable, so each partition keeps its order.
     records.sort_by_key(|record| record.partition);
     assert!(records.is_sorted_by_key(|record| (record.partition, record.key.clone())));
     records.sort_by_key(|record| record.key.clone());
@@ -259,7 +259,7 @@ async fn batches_and_values_are_cut_down_to_max_message_bytes() {
         );
     }
 
-    // A key cannot be replaced with a reference.
+    // Unlike an oversized value, an oversized key cannot be replaced with a `dataref` URL.
     http.put(&format!("k/{}", "k".repeat(3_000)), "1").await;
     await_sync_error(&http, "raise max.message.bytes").await;
 }

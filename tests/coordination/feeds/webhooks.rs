@@ -20,7 +20,7 @@ fn changes_to(url: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_attempt_waits_for_retry_after() {
+async fn a_webhook_retry_waits_as_long_as_the_retry_after_header_says() {
     let node = support::single_node().await;
     let (http, times) = (Http::new(&node.url), Arc::new(Mutex::new(Vec::new())));
     let recorded = times.clone();

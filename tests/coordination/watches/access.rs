@@ -68,7 +68,7 @@ async fn a_watch_that_ends_while_it_waits_for_memory_does_not_count_the_change_a
     let mut unread =
         begin(&http, "/v1/kv?prefix=large", &format!("authorization: {root}\r\naccept: application/x-ndjson\r\n"))
             .await;
-    // The head of a listing comes before its memory is reserved.
+    // A listing's headers are sent before its memory is reserved, so wait for the first byte of the body.
     tokio::io::AsyncReadExt::read_u8(&mut unread).await.unwrap();
     let revoked = Lines::open(&http, "/v1/watch?key=a", Some(&ada)).await;
     let stopped = Lines::open(&http, "/v1/watch?key=a", Some(&root)).await;
@@ -104,7 +104,7 @@ async fn a_streamed_listing_is_broken_off_when_its_permission_is_revoked() {
 async fn a_snapshot_download_is_broken_off_when_its_user_is_removed() {
     let (_node, http, root) = node_with_auth().await;
     let ada = user(&http, &root, "ada", json!([{ "right": "admin", "prefix": "" }])).await;
-    // Random, so that the file is as large.
+    // Random bytes do not compress, so the snapshot file is as large as the value.
     let mut value = vec![0_u8; 4 * MIB];
     rand::fill(&mut value[..]);
     assert_eq!(http.send("PUT", "/v1/kv/a", &[("authorization", &root)], value).await.status(), 201);

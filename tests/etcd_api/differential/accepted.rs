@@ -149,7 +149,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
 /// One step with both replies.
 pub(super) struct Comparison<'a> {
     pub(super) step: &'a Step,
-    /// The steps before it.
+    /// The earlier steps of the sequence.
     pub(super) earlier: &'a [Step],
     pub(super) etcd: Value,
     pub(super) quorate: Value,
@@ -195,7 +195,7 @@ impl Comparison<'_> {
     }
 }
 
-/// Changes a generated request so that it meets no accepted difference.
+/// Changes a generated request so that it triggers none of the accepted differences.
 pub(super) fn avoid_accepted(method: &str, request: &mut Value) {
     for (_, handling) in ACCEPTED {
         if let Avoid(rule) = handling {

@@ -1,6 +1,6 @@
 //! Generates a sequence from a seed while running it against etcd, whose replies guide the next requests.
 //!
-//! There are few keys and leases, so that requests meet. About a quarter of the requests are invalid in some way.
+//! There are few keys and leases, so that requests often use the same ones. About a quarter of requests are invalid.
 
 mod auth;
 mod coordination;
@@ -29,7 +29,7 @@ struct Generator {
     watchers: BTreeMap<i64, i64>,
     has_watch_stream: bool,
     has_users: bool,
-    /// The keys of the grants so far, by role and first key.
+    /// The key range of each permission granted so far, by role and start key.
     granted: BTreeMap<String, Value>,
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct JsonClient {
 }
 
 impl JsonClient {
-    /// Connects with the first call.
+    /// Creates a client that connects lazily, on its first call.
     pub(crate) fn new(url: &str) -> Self {
         Self { channel: Endpoint::from_shared(url.to_owned()).unwrap().connect_lazy(), token: None }
     }

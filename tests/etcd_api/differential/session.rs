@@ -92,7 +92,7 @@ impl Session {
         Self { client, tokens, started: None, watch: None, observer: None, chosen_leases: Vec::new() }
     }
 
-    /// Runs an action. `expected` is etcd's reply, if this is the other server: it says how many events to wait for.
+    /// Runs an action. Against Quorate, `expected` is etcd's reply, which says how many events to wait for.
     pub(super) async fn run(&mut self, action: &Action, expected: Option<&Value>) -> Value {
         let mut reply = Value::Null;
         match action {
@@ -225,7 +225,7 @@ impl WatchStream {
             let wait = match expected.and_then(|reply| reply["events"].as_object()) {
                 None => ETCD_SILENCE,
                 Some(all) if all.iter().any(|(id, items)| self.lacks(id, items)) => EVENT_TIMEOUT,
-                // An event too many is found by the next step that reads this stream.
+                // A surplus event is detected by the next step that reads this stream.
                 Some(_) => break,
             };
             let Ok(Some(reply)) = timeout(wait, self.replies.next()).await else { break };
@@ -241,7 +241,7 @@ impl WatchStream {
         last.map(position) < expected.as_array().and_then(|items| items.last()).map(position)
     }
 
-    /// A revision that is split over two responses becomes two items, and so differs.
+    /// Records a watch response. A revision split over two responses becomes two items, which shows as a difference.
     fn store(&mut self, mut reply: Value) {
         let items = self.arrived.entry(reply["watch_id"].as_i64().unwrap_or(0).to_string()).or_default();
         let revision = |event: &Value| event["kv"]["mod_revision"].as_i64();

@@ -50,7 +50,7 @@ async fn the_first_revision_survives_a_snapshot_and_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_compaction_is_not_accepted_again_after_a_restart() {
+async fn compacting_the_same_revision_again_fails_even_after_a_restart() {
     let node = single_node_restarted_after(async |node| {
         let client = connect(&node.url);
         put(&client, "a", "").await.unwrap();

@@ -110,7 +110,7 @@ async fn paging_over_http_reads_each_key_a_few_times_with_and_without_a_cursor()
     }
 }
 
-/// These are the counts of a listing over HTTP with `revision` and `start`.
+/// Runs the count queries that an HTTP listing makes when it is paged with `revision` and `start`.
 #[test]
 fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_times() {
     let mut machine = StateMachine::open(Arc::new(MemoryEngine::new()), StateConfig::default()).unwrap();
@@ -132,13 +132,13 @@ fn counts_of_pages_at_a_revision_before_the_last_checkpoint_read_each_key_a_few_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_range_is_never_cut_short() {
+async fn a_large_range_without_a_limit_returns_all_keys() {
     let (node, client) = start().await;
     fill(&node, KEYS, "v").await;
     let all = || range_op("k/", "k0");
     let responses = [
         range(&client, between("k/", "k0")).await.unwrap(),
-        // More keys than a transaction in the log may pass.
+        // Nine full ranges scan more keys than a writing transaction may, but this transaction only reads.
         first_range(txn(&client, all_of(vec![all(); 9])).await.unwrap()),
         first_range(txn(&client, all_of([all(), put_op("x", "")])).await.unwrap()),
     ];
@@ -179,7 +179,7 @@ async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
         let metrics = http.client.get(format!("{}/metrics", node.url)).send().await.unwrap().text().await.unwrap();
         let counted =
             metrics.lines().find_map(|line| line.strip_prefix("quorate_http_in_flight_bytes{kind=\"answers\"} "));
-        // The JSON takes no memory beside the message.
+        // The gateway's JSON encoding reserves no memory in addition to the protobuf message.
         assert_eq!(counted.unwrap().parse::<usize>().unwrap() / MIB, 17, "{path}");
         put(&client, "a", "1").await.unwrap();
     }
@@ -187,7 +187,7 @@ async fn writes_do_not_wait_for_a_client_that_reads_an_oversized_response() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_transaction_of_counts_stops_at_its_deadline() {
-    // Too few for the count index, so each count reads them.
+    // Too few keys for the count index, so each count scans all of them.
     const FEW_KEYS: i64 = 500;
     let nodes = [single_node_with(|api| api.scans_max = 1).await];
     let (client, http) = (connect(&nodes[0].url), Http::new(&nodes[0].url));
@@ -197,7 +197,7 @@ async fn a_transaction_of_counts_stops_at_its_deadline() {
     let counts = json!({"success": vec![json!({"request_txn": {"success": vec![count; 100]}}); 10]});
     let request = http.client.post(format!("{}/v3/kv/txn", http.url)).header("grpc-timeout", "100m");
     let status = request.json(&counts).send().await.unwrap().status();
-    // This range waits for the one scan slot.
+    // Only one scan runs at a time, so this range returns only after the transaction has stopped scanning.
     range(&client, between("a", "b")).await.unwrap();
     let rows = rows_read(&nodes).await;
     assert!(status == 200 || rows < 1_000 * FEW_KEYS, "{status} after {rows} rows");
@@ -219,7 +219,7 @@ async fn only_the_member_that_receives_a_write_reads_its_ranges_at_past_revision
     let first = first_range(txn(&clients[0], all_of(reads.chain([put_op("a", "1")]))).await.unwrap());
     assert_eq!((first.count, first.more, &first.kvs[0].key), (FEW_KEYS, true, &bytes(&name(0))));
     assert_eq!(get(&clients[1], "a").await.unwrap().kvs[0].value, "1");
-    // It passes the deleted keys once, unless its sweep has found them already.
+    // The other member scans the deleted keys once, unless its background sweep has found them already.
     let rows = rows_read(&cluster.nodes[1..2]).await - before;
     assert!(rows <= 5 * FEW_KEYS / 2, "{rows} rows");
 }

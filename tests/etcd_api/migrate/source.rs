@@ -53,7 +53,7 @@ impl Store {
         Self { revision, ..Self::default() }
     }
 
-    /// One revision: puts with a value and a lease, and deletes.
+    /// Applies the changes in one revision. `Some((value, lease))` is a put, and `None` is a delete.
     pub(super) fn write(&mut self, changes: &[(&str, Option<(&str, i64)>)]) {
         self.revision += 1;
         for (key, put) in changes {
@@ -129,7 +129,7 @@ impl Store {
         let live = self.keys_at(self.compacted);
         let is_kept = |kv: &KeyValue| kv.mod_revision > self.compacted || live.contains(kv);
         let kept = self.history.iter().filter(|event| event.kv.as_ref().is_some_and(is_kept));
-        // A stored lease has the fields of this request, in the opposite order.
+        // etcd stores a lease as (id, TTL). The grant request has those fields in the opposite order, so swap them.
         let lease = |(id, ttl): (&i64, &i64)| {
             (id.to_be_bytes().into(), LeaseGrantRequest { ttl: *id, id: *ttl }.encode_to_vec())
         };
@@ -146,7 +146,7 @@ impl Store {
 
 type Elements = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// A leaf page, with as many overflow pages as it needs.
+/// A bbolt leaf page, with as many overflow pages as it needs.
 fn leaf(number: usize, flags: u32, elements: &Elements) -> Vec<u8> {
     let mut page = [&number.to_le_bytes()[..], &[2, 0], &(elements.len() as u16).to_le_bytes(), &[0; 4]].concat();
     let mut offset = elements.len() * 16;
@@ -179,7 +179,7 @@ fn bolt_file(buckets: &[(&str, Elements)]) -> Vec<u8> {
     [&file[..], &hash].concat()
 }
 
-/// A running model. It stops with the test's runtime.
+/// A running fake etcd server. It stops with the test's runtime.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) url: String,

@@ -9,7 +9,7 @@ use prost_reflect::DescriptorPool;
 
 use super::*;
 
-/// Granted before authentication is enabled, so it has no owner.
+/// A lease that is granted before authentication is enabled, so it has no owner.
 const SHARED_LEASE: i64 = 1;
 const ROOTS_LEASE: i64 = 2;
 
@@ -76,7 +76,7 @@ fn key_requests(method: &str, secret: &Secret) -> Option<Vec<(Value, Needs)>> {
             let compares = [json!({"target": 3, "value": secret.value()}), json!({"target": 2, "mod_revision": 1})];
             let compares =
                 compares.into_iter().flat_map(reading).map(|(compare, needs)| (json!({"compare": [compare]}), needs));
-            // Each also in a transaction that writes, which takes another path.
+            // Repeat each transaction with a write added, because writing transactions take a different code path.
             let with_write = |(txn, needs): (Value, Needs)| {
                 let mut writing = txn.clone();
                 writing["failure"] = json!([{"request_put": {"key": "a/own"}}]);
@@ -88,8 +88,7 @@ fn key_requests(method: &str, secret: &Secret) -> Option<Vec<(Value, Needs)>> {
             .map(|(create, needs)| (json!({"create_request": create}), needs))
             .into(),
         "LeaseTimeToLive" => vec![(json!({"ID": lease, "keys": true}), Needs::Nothing)],
-        // The lease of a claim holds the lock already, and a key without a lease blocks it for good. So none of them
-        // waits.
+        // These calls never wait: either the lease already holds the lock, or a key without a lease makes them fail.
         "Lock" | "Campaign" => vec![(json!({"name": name, "lease": lease}), Needs::Nothing)],
         "Unlock" => vec![(json!({"key": key}), Needs::Nothing)],
         "Proclaim" | "Resign" => vec![(json!({"leader": leader}), Needs::Nothing)],
@@ -228,7 +227,8 @@ async fn no_response_discloses_a_key_that_the_caller_may_not_read() {
             }
         }
     }
-    // The check notices a secret wherever an entitled user gets one. A lock names the key that blocks it.
+    // Show that the check works: it saw these methods return a secret to an authorized user. Lock and Campaign are
+    // included because their error names the key that blocks the lock.
     let expected =
         ["Campaign", "DeleteRange", "Leader", "LeaseTimeToLive", "Lock", "Observe", "Put", "Range", "Txn", "Watch"];
     assert_eq!(Vec::from_iter(reading_methods), expected);

@@ -14,23 +14,23 @@ use crate::support::TestNode;
 const KIB: usize = 1024;
 const VALUE_BYTES: usize = 300 * KIB;
 
-/// Large reads have seven eighths of it, and writes another quarter.
+/// The memory limit for responses. Large reads may use 7/8 of it, and writes have a separate budget of 1/4 of it.
 const MEMORY: usize = 4 * 1024 * KIB;
 
-/// Their responses together are twice the memory.
+/// Enough requests for their responses to total twice `MEMORY`.
 const REQUESTS: usize = 28;
 
 struct Setup {
     node: TestNode,
     http: Http,
-    /// Takes little of a response until the test reads it.
+    /// A client that buffers little, so a response stays in the node's memory until the test reads it.
     slow: reqwest::Client,
-    /// For the metrics, once authentication is enabled.
+    /// The token for reading the metrics, once authentication is enabled.
     token: String,
 }
 
 impl Setup {
-    /// A node with the key `large`, which never drops a response.
+    /// Starts a node that has the key `large` and never drops a stalled response.
     async fn start(in_flight_max: usize) -> Self {
         let node = support::single_node_with(|api| {
             (api.answer_bytes_max, api.in_flight_max) = (MEMORY, in_flight_max);
@@ -232,7 +232,7 @@ async fn clients_that_flood_streams_without_reading_responses_fail_no_put_or_lea
     let node = support::single_node_with(|api| api.in_flight_bytes_max = MEMORY).await;
     let client = connect(&node.url);
     put(&client, "a", "").await.unwrap();
-    // Without a window for responses, the node soon stops reading the requests of a stream.
+    // With an HTTP/2 receive window of zero the node can't respond, so it soon stops reading the stream's requests.
     let deaf = http2().http2_initial_stream_window_size(0).build().unwrap();
     let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
     let requests = Bytes::from(frame(&progress.encode_to_vec()).repeat(MEMORY / 4 / 7));

@@ -31,11 +31,11 @@ pub(crate) struct Moment {
     pub(crate) step: u64,
     /// How many entries were committed.
     pub(crate) committed: u64,
-    /// How many the request's node had applied.
+    /// How many entries the request's node had applied.
     pub(crate) applied: u64,
 }
 
-/// How far the users of a run got. All are counts of requests, except `changes`.
+/// Coverage counters for access control. All count requests, except `changes`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct AccessEvents {
     /// Effects and disclosures that were checked while authentication was enabled.
@@ -43,7 +43,7 @@ pub(crate) struct AccessEvents {
     pub(crate) disclosures: u64,
     /// Refused with 401 or 403.
     pub(crate) denied: u64,
-    /// Authorized when the head was sent, but no longer when the body was.
+    /// Requests that were authorized when their headers were sent, but no longer when their body was sent.
     pub(crate) overtaken: u64,
     /// Changes of users, roles and tokens.
     pub(crate) changes: u64,
@@ -67,7 +67,7 @@ struct Version {
 }
 
 pub(super) struct Access {
-    /// In the order of the log; never empty.
+    /// The history of the permissions, in log order; never empty.
     versions: Vec<Version>,
     open: BTreeMap<u64, Open>,
     /// For each revision: the number of entries up to the one that made it, and when that was proposed.
@@ -93,7 +93,7 @@ impl Default for Access {
     }
 }
 
-/// The effect of a command, if only a request of a user can have it.
+/// The effect of a command, or `None` if the command need not come from a user's request.
 fn effect(operation: &Operation) -> Option<Effect> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let of_users = |key: &[u8]| PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes())).then(|| text(key));
@@ -177,9 +177,9 @@ impl Access {
         let has_written = !self.revisions.contains_key(&revision.get());
         self.revisions.entry(revision.get()).or_insert((entries, proposed_at));
         let changes = |effect: &Effect| match effect {
-            // A repetition with the same token changes nothing.
+            // Repeating `auth enable` with the same token changes nothing.
             Effect::EnableAuth => !self.permissions().is_enabled(),
-            // The lock permission allows the release of a claim that is gone, and `a/2` looks like a claim.
+            // Ignore no-op deletes: the lock permission may release a missing claim, and `a/2` looks like a claim.
             Effect::Delete { .. } => has_written,
             _ => true,
         };
@@ -216,7 +216,7 @@ impl Access {
             Received::Response { status, body } => (*status, String::from_utf8_lossy(body)),
             Received::Changes { revision } => {
                 let (entries, proposed_at) = self.revisions.get(revision).copied().unwrap_or_default();
-                // A leader's stamp may be ahead of its clock by the error with which it measures the other clocks.
+                // A command's timestamp may be ahead of the leader's clock, by the error in measuring peer clocks.
                 return self.disclosed(id, entries, proposed_at.saturating_sub(500), &format!("revision {revision}"));
             }
         };

@@ -24,7 +24,7 @@ pub(super) struct Acknowledged {
     /// The rejected writes, with their errors.
     refused: BTreeMap<u64, String>,
     floor: Revision,
-    /// The floor after each step at which it rose.
+    /// The floor (the newest revision that any client has seen), for each step at which it rose.
     floors: BTreeMap<u64, Revision>,
 }
 

@@ -14,7 +14,7 @@ use super::committed_log::CommittedLog;
 use super::{NodeLog, Violation};
 use crate::network::MachineIndex;
 
-/// The reigns that were seen, each with the machine of its leader.
+/// Every leadership (term, node) seen so far, with the leader's machine.
 #[derive(Default)]
 pub(super) struct Election {
     reigns: BTreeMap<(u64, NodeId), MachineIndex>,

@@ -213,7 +213,7 @@ impl Checks {
         self.history.acknowledged()
     }
 
-    /// Entries that are known to be committed.
+    /// The number of entries that are known to be committed.
     pub(crate) fn committed(&self) -> u64 {
         self.committed_log.len()
     }
@@ -258,7 +258,7 @@ impl Checks {
         self.ids[place]
     }
 
-    /// The members by the last change that was committed.
+    /// The last committed membership.
     pub(crate) fn members(&self) -> Option<&Membership> {
         self.committed_log.membership_at(self.committed_log.len().checked_sub(1)?)
     }
@@ -307,22 +307,22 @@ impl Checks {
         self.history.check(&self.reference)
     }
 
-    /// The format level after all that is committed.
+    /// The format level after the last committed entry.
     pub(crate) fn level(&self) -> Level {
         self.reference.newest().1
     }
 
-    /// The keys after all that is committed.
+    /// The reference state after the last committed entry.
     pub(crate) fn true_state(&self) -> StateView {
         self.reference.at(self.reference.newest().0).expect("the newest revision exists")
     }
 
-    /// The syncs after all that is committed.
+    /// The mirrors and feeds after the last committed entry.
     pub(crate) fn mirrors(&self) -> &Mirrors {
         self.reference.mirrors()
     }
 
-    /// The permissions after all that is committed.
+    /// The permissions after the last committed entry.
     pub(crate) fn permissions(&self) -> &Permissions {
         self.access.permissions()
     }
@@ -368,7 +368,7 @@ impl Checks {
         self.archive.as_ref().map_or(Ok(()), |archive| archive.is_complete(&self.committed_log, self.purged))
     }
 
-    /// For a run in which a majority is corrupt, and so confirms a wrong state.
+    /// Tolerates wrong state hashes in the archive, for a run in which a corrupt majority confirms a wrong state.
     pub(crate) fn allow_wrong_archived_hashes(&mut self) {
         self.archive.iter_mut().for_each(|archive| archive.has_wrong_hashes = true);
     }
@@ -379,7 +379,7 @@ impl Checks {
         archive.as_mut().map_or(Ok(()), |archive| archive.restores(reference, random))
     }
 
-    /// Restores and recovers with the real program.
+    /// Runs `quorate restore` and `quorate recover` on the archive, and checks that revisions never go back.
     pub(crate) fn successors(&self, random: &mut SmallRng) -> Result<(), Violation> {
         self.archive.as_ref().map_or(Ok(()), |archive| archive.successors(&self.reference, random))
     }
@@ -409,7 +409,7 @@ impl Checks {
         state_hash::check(place, status, &self.reference)
     }
 
-    /// What replica verification reports on a machine.
+    /// Checks the replica verification status that a machine reports.
     pub(crate) fn verification(
         &mut self,
         machine: &Machine,

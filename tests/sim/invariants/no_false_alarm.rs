@@ -1,5 +1,5 @@
-//! Replica verification never doubts a healthy replica, whatever crashes, partitions, compactions and snapshots there
-//! are.
+//! Replica verification never reports a healthy replica as corrupt, despite crashes, partitions, compactions and
+//! snapshots.
 //!
 //! It is checked in runs that change no stored record, so any report of a difference is false. A corrupt file may be
 //! reported only on a machine whose disk was damaged.
@@ -14,7 +14,7 @@ use crate::network::MachineIndex;
 
 const INVARIANT: &str = "no false alarm of replica verification";
 
-/// How much verification was seen to do, so that a run can show that the invariant was put to the test.
+/// Coverage counters, which show that replica verification ran at all.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct VerifyEvents {
     /// Comparisons at a new log position that found another member equal.

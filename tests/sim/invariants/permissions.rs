@@ -101,7 +101,7 @@ impl Permissions {
             Need::OwnerOrAdmin(owner) => name == *owner,
             Need::Keys(right, keys) => roles.iter().filter_map(|role| self.roles.get(role)).flatten().any(|grant| {
                 let includes = grant.right == *right || (grant.right, *right) == (Permission::Read, Permission::Watch);
-                // No key or range that is granted here holds a whole prefix, or its start.
+                // A prefix can be checked like a key: no key or range grant in these runs covers a prefix's start.
                 let keys = keys.as_bytes();
                 includes
                     && match &grant.scope {

@@ -86,7 +86,7 @@ impl Reads {
         }
     }
 
-    /// Records an operation on such a key. `end` is `None` if it will never get a response.
+    /// Records an operation for the linearizability checker. `end` is `None` if it will never get a response.
     pub(super) fn note(&mut self, op: &Op, end: Option<&End>, step: u64) {
         let Some((key, put)) = plain(op) else { return };
         let done = |answer| (Outcome::Done(answer), Some(step));
@@ -111,7 +111,7 @@ impl Reads {
     }
 }
 
-/// The key of a put or a linearizable read of a key that is only put and read, and the value that is put.
+/// For a put or linearizable read of a `PLAIN` key: the key and, for a put, the value.
 fn plain(op: &Op) -> Option<(String, Option<String>)> {
     let (key, put) = match &op.what {
         OpKind::Write(txn) => match &txn.success[..] {

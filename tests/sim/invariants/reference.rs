@@ -51,7 +51,7 @@ pub(crate) struct Summary {
 /// The state that all nodes should have.
 pub(crate) struct Reference {
     machine: StateMachine,
-    /// By operation id.
+    /// The committed writes, by operation id.
     writes: BTreeMap<u64, Applied>,
     /// The state after each entry.
     after: Vec<Summary>,
@@ -241,7 +241,7 @@ impl Reference {
         self.after.get(usize::try_from(index).ok()?).copied()
     }
 
-    /// Entries that were applied.
+    /// The number of applied entries.
     pub(crate) fn len(&self) -> u64 {
         self.after.len() as u64
     }

@@ -1,7 +1,8 @@
 //! Revisions never go back across restores and recoveries.
 //!
-//! The real program works on a copy of the simulated archive. It restores the end, recovers the result as another
-//! cluster, and then restores an earlier point. Nothing that it can read has the revisions of those successors.
+//! The real binary works on a copy of the simulated archive. It restores the latest point, recovers the result as
+//! another cluster, and then restores an earlier point. The archive does not record the revisions of these new
+//! clusters.
 
 use std::path::Path;
 use std::process::Command;

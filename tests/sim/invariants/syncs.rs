@@ -54,7 +54,7 @@ impl Syncs {
             self.undelivered
                 .extend(under(FEED_PREFIX).map(|change| (change.key.as_bytes().clone(), change.revision.get())));
         }
-        // Until its first step, a mirror may hold what users wrote there before.
+        // Until the mirror first applies a change, its prefix may hold keys that users wrote earlier.
         let Some(progress) = accepted.mirrors.get(MIRROR).map(|mirror| &mirror.progress) else { return Ok(()) };
         let reached = progress.revision.get();
         let has_moved = std::mem::replace(&mut self.mirrored, reached) != reached;

@@ -28,7 +28,7 @@ pub(super) struct Conditions {
     pub(super) round_trip: Option<Duration>,
     /// The callers that can't connect to a machine.
     pub(super) unconnectable: BTreeSet<(MachineIndex, MachineIndex)>,
-    /// How often a firewall has made all connections old.
+    /// How many times a firewall has invalidated all open connections.
     pub(super) epoch: u64,
 }
 
@@ -40,7 +40,7 @@ struct Connection {
 
 struct Pool {
     slots: Arc<Semaphore>,
-    /// The one that is used next is at the end.
+    /// The idle connections. The last one is used next.
     idle: Mutex<Vec<Connection>>,
     epoch: Mutex<u64>,
 }
@@ -101,7 +101,7 @@ impl PooledLine {
             let _slot = pool.slots.clone().acquire_owned().await.expect("it is never closed");
             let epoch = conditions.lock().epoch;
             if std::mem::replace(&mut *pool.epoch.lock(), epoch) < epoch {
-                // The worst case: the pool had one more connection than it needed.
+                // Assume the worst case: the pool also holds a spare connection from before the firewall reset.
                 pool.idle.lock().push(Connection { epoch: 0, established_at: clock::now() });
             }
             let idle = if is_fresh { None } else { pool.idle.lock().pop() };

@@ -65,7 +65,7 @@ fn a_bounded_read_counts_the_delay_of_the_leaders_response() {
     assert!(run_through(&Plan { reader_consistency, ..plan }).measures.reads.len() >= 5);
 }
 
-/// It takes many readers, because each is stuck at its first read that names a minimum revision.
+/// The test needs many readers, because each one blocks at its first read with a `min_revision`.
 #[test]
 fn a_clock_that_is_set_back_does_not_extend_the_bound_of_a_read() {
     let reader_consistency = Consistency::Bounded { max_staleness: Duration::from_millis(15) };

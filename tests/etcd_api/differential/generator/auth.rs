@@ -116,7 +116,7 @@ impl Generator {
         self.call(method, request).await;
     }
 
-    /// A valid permission. See `ACCEPTED`: all grants of a role from one key have the same end.
+    /// A valid permission. A role's grants with the same start key get the same range end; see `ACCEPTED`.
     fn permission(&mut self, role: &str) -> Value {
         let keys = std::iter::repeat_with(|| self.keys(70)).find(|keys| keys["key"] != "").unwrap();
         let mut permission = self.granted.entry(format!("{role} {}", keys["key"])).or_insert(keys).clone();

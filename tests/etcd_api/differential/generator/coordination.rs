@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::super::session::{Action, CHOSEN_LEASE};
 use super::Generator;
 
-/// Small, beyond 2^53, and negative.
+/// Lease ids: two small ones, one beyond 2^53, and a negative one.
 const LEASES: [i64; 4] = [1, 7, 0x7abc_def0_1234_5678, -5];
 
 /// The leases of the two rivals for a lock or an election.

@@ -103,8 +103,9 @@ impl Generator {
         json!({"compare": compares, "success": self.branch(3, depth), "failure": self.branch(2, depth)})
     }
 
-    /// etcd misses an overlap of a put with an open-ended delete, or with a delete in a later nested transaction. See
-    /// `ACCEPTED`: a branch has neither, and nothing whose permissions etcd 3.4 does not check.
+    /// Generates a transaction branch that avoids the differences in `ACCEPTED`. No put overlaps an open-ended delete
+    /// or a delete in a later nested transaction, which etcd fails to reject. No operation escapes etcd 3.4's
+    /// permission checks.
     fn branch(&mut self, most: usize, depth: usize) -> Vec<Value> {
         let mut may_nest = depth < 2 && !self.has_users;
         let count = self.random.random_range(0..=most);
@@ -127,7 +128,8 @@ impl Generator {
         (0..count).map(op).collect()
     }
 
-    /// Deletes all keys and puts one in the same transaction. Only the events differ, so they are compacted away.
+    /// Deletes all keys and puts one in the same transaction. etcd and Quorate produce different watch events for that,
+    /// so the revision is then compacted.
     async fn replace_all(&mut self) {
         self.close_watch().await;
         let all = json!({"key": "\0", "range_end": "\0"});
@@ -151,7 +153,7 @@ impl Generator {
             3 => ("value", json!(self.pick(&VALUES))),
             _ => ("lease", json!(self.pick(&[0, lease]))),
         };
-        // Now and then the operand is missing, or is that of another target.
+        // Sometimes the operand is missing, or does not match the comparison's target.
         self.maybe(95, &mut compare, field, |_| operand);
         compare["target"] = json!(if self.percent(95) { target } else { (target + 1) % 5 });
         compare["result"] = json!(self.random.random_range(0..4));

@@ -32,7 +32,7 @@ const CONCURRENCY: usize = 6;
 const DIFFERENCES_MAX: usize = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_are_those_of_etcd() {
+async fn responses_match_those_of_a_real_etcd() {
     let etcd = std::env::var_os("QUORATE_TEST_ETCD").map(PathBuf::from);
     let seeds = std::env::var("QUORATE_TEST_ETCD_SEEDS").ok().filter(|_| etcd.is_some()).map_or(SAMPLE, |range| {
         let (first, end) = range.split_once("..").expect("a range like 1..100");

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_committed_during_or_before_a_membership_change() {
+    fn no_entry_is_committed_early_during_or_before_a_membership_change() {
         assert_eq!(committed(&[&[1, 2, 3], &[1, 2, 4]], &[(1, 9), (2, 9)], 9), None);
         assert_eq!(committed(&[&[1, 2, 3]], &[(1, 5), (2, 5)], 5), None);
     }

@@ -120,7 +120,7 @@ fn a_watch_cannot_start_at_a_compaction_revision_whose_tombstones_were_removed_b
 }
 
 #[test]
-fn nothing_is_removed_while_a_reader_or_a_copy_may_need_it() {
+fn compaction_removes_no_version_that_a_reader_or_a_snapshot_may_need() {
     let mut harness = history();
     let view = harness.machine.reader().view_at(Revision::new(2)).unwrap();
     compact_and_remove(&mut harness, 9);

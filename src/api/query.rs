@@ -13,7 +13,7 @@ use crate::types::{LeaseId, Revision};
 use crate::wire::Invalid;
 
 /// The most bytes of a client's name or value that an error message quotes.
-const SHOWN_CHARS_MAX: usize = 64;
+const SHOWN_BYTES_MAX: usize = 64;
 
 /// The parameters of one request.
 #[derive(Debug)]
@@ -141,8 +141,8 @@ fn wrong(name: &str, value: &[u8], allowed: &str) -> Invalid {
 
 /// Escapes and truncates a client's bytes for an error message.
 pub(super) fn shown(bytes: &[u8]) -> String {
-    match bytes.get(..SHOWN_CHARS_MAX) {
-        Some(head) if bytes.len() > SHOWN_CHARS_MAX => format!("{}…", head.escape_ascii()),
+    match bytes.get(..SHOWN_BYTES_MAX) {
+        Some(head) if bytes.len() > SHOWN_BYTES_MAX => format!("{}…", head.escape_ascii()),
         _ => bytes.escape_ascii().to_string(),
     }
 }

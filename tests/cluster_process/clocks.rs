@@ -54,7 +54,7 @@ async fn a_leader_whose_clock_runs_ahead_raises_an_alarm_and_uses_the_time_of_th
     let has_alarm = |reply: &AlarmsReply| {
         reply.alarms.iter().any(|alarm| alarm.name == "clock_differs" && alarm.subject == node.name)
     };
-    // A node can tell that its clock is wrong only after comparing it with both other members' clocks.
+    // A node detects that its clock is wrong only after comparing it with both other members' clocks.
     let is_outvoted =
         |reply: &AlarmsReply| reply.alarms.iter().any(|alarm| alarm.detail.contains("writes with their time"));
     until(other, "/v1/alarms", |reply| has_alarm(reply) && is_outvoted(reply)).await;

@@ -921,7 +921,7 @@ mod violations {
     }
 
     #[test]
-    fn a_front_end_that_uses_the_node_is_found() {
+    fn a_front_end_that_uses_the_node_is_detected() {
         let code = "use crate::node::{ReadError,\n Node as N};\nfn f(api: &Api) {\n api.service().node().users();\n}";
         check(front_ends, "src/api/users.rs", code, &[2, 4]);
         check(front_ends, "src/api/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
@@ -952,7 +952,7 @@ mod violations {
     }
 
     #[test]
-    fn long_files_and_functions_are_found_and_tests_are_not_counted() {
+    fn long_files_and_functions_are_detected_and_tests_are_not_counted() {
         let body = "    call();\n".repeat(FUNCTION_CODE_LINES_MAX - 1);
         check(sizes_and_names, "src/raft/a.rs", &format!("\nfn f() {{\n{body}}}\n"), &[2]);
         check(sizes_and_names, "src/raft/a.rs", &format!("impl A {{\nfn f() {{\n{body}}}\n}}\n"), &[2]);
@@ -966,7 +966,7 @@ mod violations {
     }
 
     #[test]
-    fn a_missing_header_is_found() {
+    fn a_missing_header_is_detected() {
         check(headers, "src/raft/a.rs", "use a;", &[1]);
         check(headers, "src/raft/a.rs", "//! raft", &[1]);
         check(
@@ -978,7 +978,7 @@ mod violations {
     }
 
     #[test]
-    fn an_unregistered_process_test_is_found() {
+    fn an_unregistered_process_test_is_detected() {
         let code = "#[tokio::test]\nasync fn f() {}\n#[apply(concurrent_test!)]\nasync fn g() {}\n#[test]\nfn h() {}";
         check(unregistered_tests, "tests/cluster_process/a.rs", code, &[1, 5]);
         check(unregistered_tests, "tests/coordination/a.rs", code, &[]);

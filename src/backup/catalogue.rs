@@ -775,7 +775,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_manifest_that_is_missing_or_was_replaced_is_noticed() {
+    async fn a_manifest_that_is_missing_or_was_replaced_is_detected() {
         let repository = repository();
         let mut catalogue = Catalogue::empty(CLUSTER);
         for at in 0..5 {

@@ -53,7 +53,7 @@ pub struct MaintenanceSettings {
     pub verify: Schedule,
     /// The verification level.
     pub level: Level,
-    /// A file of private keys, needed from level 3 on where the archive is encrypted.
+    /// A file of private keys, needed from verification level 3 on where the archive is encrypted.
     pub identity_file: Option<PathBuf>,
     /// The retention policy. Without one, no data object is ever deleted.
     pub keep: Option<RetentionPolicy>,

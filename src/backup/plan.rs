@@ -64,7 +64,7 @@ pub fn rfc3339(time: WallTime) -> String {
 /// A point in an archive, as far as the manifests describe it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PointInfo {
-    /// The entry.
+    /// The log entry.
     pub index: LogIndex,
     /// The revision after that entry.
     pub revision: Option<Revision>,

@@ -85,9 +85,9 @@ pub enum RebuildError {
     /// Commands can't be read.
     #[error("the commands of entry {index}: {source}")]
     Commands {
-        /// The entry.
+        /// The index of the log entry.
         index: u64,
-        /// What is wrong with them.
+        /// Why the entry's commands can't be decoded.
         #[source]
         source: BatchError,
     },

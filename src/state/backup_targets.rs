@@ -97,21 +97,21 @@ pub struct Targets {
 pub struct ExtendedState {
     /// The format level.
     pub level: Level,
-    /// Maps times to revisions. Empty below level 2.
+    /// Maps times to revisions. Empty below format level 2.
     pub timeline: Timeline,
     /// In a copy of the state, the records that compaction has removed. Each replica compacts at its own pace, so
     /// members do not compare this.
     pub removed: RemovedRecords,
-    /// The revision and compaction progress of internal records. Zero below level 3.
+    /// The revision and compaction progress of internal records. Zero below format level 3.
     #[serde(skip)]
     pub internal: InternalMark,
-    /// The quotas. Empty below level 3.
+    /// The quotas. Empty below format level 3.
     #[serde(skip)]
     pub quotas: Quotas,
-    /// Users, roles and tokens: an in-memory copy of internal records. Empty below level 5.
+    /// Users, roles and tokens: an in-memory copy of internal records. Empty below format level 5.
     #[serde(skip)]
     pub users: Users,
-    /// Mirrors and feeds: an in-memory copy of internal records. Empty below level 6.
+    /// Mirrors and feeds: an in-memory copy of internal records. Empty below format level 6.
     #[serde(skip)]
     pub mirrors: Mirrors,
 }
@@ -147,7 +147,7 @@ impl Targets {
     }
 
     /// The part that is stored in markers and headers. It omits what internal records hold: always users and mirrors,
-    /// and the targets from level 3 on.
+    /// and the targets from format level 3 on.
     pub(super) fn written(&self) -> Self {
         let is_in_records = self.extended.level >= Level::INTERNAL_RECORDS;
         let declared = if is_in_records { Arc::default() } else { Arc::clone(&self.declared) };

@@ -87,7 +87,7 @@ impl RecordKey for InternalKey<'_> {
     }
 }
 
-/// The number and size of one user's stored responses. From level 9 on.
+/// The number and size of one user's stored responses. From format level 9 on.
 pub(super) struct ResponseShareKey<'a>(pub(super) &'a str);
 
 impl RecordKey for ResponseShareKey<'_> {

@@ -127,9 +127,9 @@ pub enum MirrorChange {
         /// Whether existing keys under the prefixes may be overwritten or deleted.
         overwrites: bool,
     },
-    /// Promotes a mirror: its keys stay, and clients may write there. From level 9 on, the keys get their leases back,
-    /// and the next revision is far above the source's. If one command cannot attach all leases, the mirror stays,
-    /// paused: repeat the command.
+    /// Promotes a mirror: its keys stay, and clients may write there. From format level 9 on, the keys get their leases
+    /// back, and the next revision is far above the source's. If one command cannot attach all leases, the mirror
+    /// stays, paused: repeat the command.
     Remove {
         /// Its name.
         name: String,

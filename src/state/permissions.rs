@@ -267,8 +267,8 @@ pub(super) fn covers(coverages: &[&Coverage], right: Permission, keys: KeySpan<'
     }
 }
 
-/// Whether the `lock` permission covers `key` as a claim of `lease`. Below level 10, the id in the key must be
-/// unsigned.
+/// Whether the `lock` permission covers `key`: a lock or election key that ends with the id of `lease`. Below format
+/// level 10, the id must be unsigned.
 pub(super) fn is_claim_at(level: Level, lease: LeaseId, key: &[u8]) -> bool {
     lease.is_claim(key) && (level >= Level::OWN_CLAIMS || key.ends_with(format!("/{:x}", lease.get()).as_bytes()))
 }

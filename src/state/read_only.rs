@@ -96,11 +96,11 @@ impl StateReader {
         Ok(authorized.map(|()| applied))
     }
 
-    /// Refuses a transaction that would read the rows of very many deleted keys again and again. Blocks on the disk.
+    /// Refuses a transaction whose ranges at past revisions would scan too many rows. Blocks on the disk.
     ///
-    /// The gap index does not reach far into the past, and `apply` can't count deleted keys, because replicas compact
-    /// at different times. So this is checked before a transaction is proposed, for the ranges that `past_reads` has
-    /// left in it. One range alone is never refused.
+    /// A read at an old revision can't always skip deleted keys. `apply` can't enforce this limit, because replicas
+    /// compact at different times and would count different rows. So the check runs before the proposal, on the ranges
+    /// that have not been read already. A single range is never refused.
     ///
     /// # Errors
     /// [`Rejection::Malformed`] with the reason, or that the caller is not authorized; or the local disk failed.

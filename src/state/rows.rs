@@ -1,8 +1,8 @@
 //! The byte encoding of records and pointers in the engine. The engine's keys and the marker are in `schema`.
 //!
 //! A long value is stored apart from its record, because an engine reads and writes whole pages of many rows. From
-//! level 3 on it is in a value file (`long_values`), and the record holds its location. Below level 3, or if it is long
-//! only together with its key, it is split into separate rows.
+//! level 3 on it is in a value file (`long_values`), and the record holds its location. Below format level 3, or if it
+//! is long only together with its key, it is split into separate rows.
 //!
 //! Every record and pointer starts with its format. An unknown format, or truncated or foreign bytes, are
 //! [`Error::Damaged`], never a panic. A decoded record shares the memory of its input.

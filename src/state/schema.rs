@@ -47,7 +47,7 @@ const MARKER_PLAIN: u8 = 2;
 const MARKER_TARGETS: u8 = 3;
 /// Adds the format level and the timeline. Written at level 2.
 const MARKER_LEVELS: u8 = 4;
-/// Adds the internal revision and the quotas, and drops the backup targets. Written from level 3 on.
+/// Adds the internal revision and the quotas, and drops the backup targets. Written from format level 3 on.
 const MARKER_VERSION: u8 = 5;
 
 /// The position, revision and hash of a state. Stored as the applied marker.
@@ -63,8 +63,8 @@ pub struct Applied {
     pub membership: Bytes,
     /// The wrapping sum of the hashes of all records, internal ones among them.
     pub hash: u128,
-    /// The declared backup targets. From level 3 on this is an in-memory copy of internal records, and is in neither
-    /// the marker nor a snapshot's header.
+    /// The declared backup targets. From format level 3 on this is an in-memory copy of internal records, and is in
+    /// neither the marker nor a snapshot's header.
     #[serde(skip)]
     pub targets: Targets,
 }

@@ -441,7 +441,7 @@ fn valid_name(kind: &str, name: &str) -> Result<String, Denial> {
     name.parse::<Name>().map(|name| name.to_string()).map_err(invalid)
 }
 
-/// Validates a user name. Below level 9 it must be a [`Name`], because older members accept nothing else.
+/// Validates a user name. Below format level 9 it must be a [`Name`], because older members accept nothing else.
 fn valid_user_name(name: &str, level: Level) -> Result<String, Denial> {
     if level < Level::CHECKED_APPLY {
         return valid_name("user", name);

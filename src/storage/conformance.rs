@@ -34,7 +34,7 @@ const PINNED_ROUNDS: u64 = 40;
 /// Pairs per scan page in the concurrent checks: few enough that many pages start within the same leaf.
 const PINNED_PAGE: usize = 37;
 
-/// Runs every part, each on a fresh medium.
+/// Runs every conformance test, each on empty storage.
 ///
 /// # Panics
 /// If the engine breaks the contract.

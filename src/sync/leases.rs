@@ -1,7 +1,7 @@
 //! Records the leases that a mirror's keys have at the source, so that a promotion can restore them. Needs format level 9.
 //!
 //! Watch events and listings carry only a lease's id, so its TTL is looked up. A scan of all keys covers what no event reported: the
-//! first copy, a comparison, and keys that were copied below level 9.
+//! first copy, a comparison, and keys that were copied below format level 9.
 
 use std::collections::BTreeMap;
 

@@ -261,7 +261,7 @@ async fn the_history_is_linearizable_when_the_leader_is_killed_during_a_membersh
 
 /// Shows that the checker can fail a recorded history.
 #[apply(concurrent_test!)]
-async fn a_stale_read_in_a_recorded_history_is_found() {
+async fn a_stale_read_in_a_recorded_history_is_detected() {
     let (mut cluster, links) = Links::start(&Settings::default()).await;
     let follower = cluster.follower().await;
     let mut registers = Registers::start(&cluster.endpoints());

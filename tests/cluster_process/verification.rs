@@ -358,7 +358,7 @@ async fn a_corrupt_record_found_during_a_snapshot_starts_a_repair_and_the_node_k
 }
 
 #[apply(concurrent_test!)]
-async fn corrupt_snapshots_and_log_chunks_are_found_and_replaced_while_the_node_runs() {
+async fn corrupt_snapshots_and_log_chunks_are_detected_and_replaced_while_the_node_runs() {
     let addresses = [address()];
     let settings = Settings::flags(&["--snapshot-log-bytes", "256KiB"]);
     let mut cluster = Cluster::prepare_behind(&settings, &addresses, &addresses).await;

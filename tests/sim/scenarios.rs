@@ -174,7 +174,7 @@ fn an_admin_command_waits_for_the_leaders_response() {
 
 /// At format level 8, a member may restart as an older version that supports neither early commit nor read leases.
 #[test]
-fn nothing_is_committed_early_or_read_under_a_lease_at_level_8() {
+fn nothing_is_committed_early_or_read_under_a_lease_at_format_level_8() {
     let access = Some(Access { level: Level::LINKED_VALUES, upgrade_at: None });
     let plan = Scenario::far(3, &[0, 1, 2], &[0, 1, 2]).plan(READY + 700, Vec::new());
     let Measures { fast_paths, reads, writes, .. } = run_through(&Plan { access, ..plan }).measures;

@@ -1,6 +1,6 @@
-//! A standby of one node that mirrors the simulated cluster with the product's code, in the runs of `corruption`.
+//! A single-node standby that mirrors the simulated cluster, in the runs that inject corruption.
 //!
-//! Its requests reach the router of any running machine within a step. The standby itself has no faults.
+//! It runs the real mirror code. Its HTTP requests bypass the simulated network, and no faults are injected into it.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -63,7 +63,7 @@ fn the_items_of_earlier_releases_are_deprecated_and_unused() {
 }
 
 #[test]
-fn the_use_of_an_old_name_and_a_missing_deprecation_are_found() {
+fn the_use_of_an_old_name_and_a_missing_deprecation_are_detected() {
     let sources = [
         Source::new("src/lib.rs", "mod compat; mod node; mod cli;"),
         Source::new("src/node.rs", "pub struct New;\npub use crate::compat::*;"),

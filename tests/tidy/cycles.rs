@@ -81,7 +81,7 @@ fn no_import_cycle_appears_or_grows() {
 }
 
 #[test]
-fn a_cycle_is_found_through_a_re_export_but_not_through_a_parent_or_a_test() {
+fn a_cycle_is_detected_through_a_re_export_but_not_through_a_parent_or_a_test() {
     let with = |last: &str| {
         cycles(&[
             Source::new("src/lib.rs", "mod node;"),

@@ -88,7 +88,7 @@ async fn an_intact_archive_passes_at_every_level() {
 }
 
 #[tokio::test]
-async fn a_missing_or_truncated_object_is_found_at_level_1() {
+async fn a_missing_or_truncated_object_is_detected_at_verification_level_1() {
     let setup = setup(true).await;
     let object = setup.object(Kind::Log, 1);
     let kept = setup.archive.repository.get(&object.name, 1 << 20).await.unwrap();
@@ -101,7 +101,7 @@ async fn a_missing_or_truncated_object_is_found_at_level_1() {
 }
 
 #[tokio::test]
-async fn a_flipped_byte_is_found_at_level_3() {
+async fn a_flipped_byte_is_detected_at_verification_level_3() {
     for encrypted in [false, true] {
         let setup = setup(encrypted).await;
         for (kind, end) in [(Kind::Log, ".log.zst"), (Kind::Full, ".snapshot.zst")] {
@@ -134,7 +134,7 @@ async fn a_modified_corrupt_or_missing_manifest_in_mid_chain_fails_verification(
 }
 
 #[tokio::test]
-async fn a_manifest_missing_before_a_base_manifest_is_found_at_level_2() {
+async fn a_manifest_missing_before_a_base_manifest_is_detected_at_verification_level_2() {
     let mut setup = setup(false).await;
     for _ in 0..crate::backup::catalogue::BASE_EVERY {
         setup.archive.catalogue.append(&setup.archive.repository, "n1", vec![], vec![]).await.unwrap();
@@ -164,7 +164,7 @@ async fn objects_of_an_archive_without_manifests_are_reported_as_lost() {
 }
 
 #[tokio::test]
-async fn a_wrong_base_manifest_is_found_at_level_2() {
+async fn a_wrong_base_manifest_is_detected_at_verification_level_2() {
     let mut setup = setup(false).await;
     let catalogue = &mut setup.archive.catalogue;
     let head = catalogue.head().unwrap();
@@ -192,7 +192,7 @@ async fn a_wrong_base_manifest_is_found_at_level_2() {
 }
 
 #[tokio::test]
-async fn diverged_logs_under_one_cluster_id_are_found_at_level_2() {
+async fn diverged_logs_under_one_cluster_id_are_detected_at_verification_level_2() {
     let mut setup = setup(false).await;
     let object = setup.object(Kind::Log, 2);
     let mark = object.state.unwrap();
@@ -208,7 +208,7 @@ async fn diverged_logs_under_one_cluster_id_are_found_at_level_2() {
 }
 
 #[tokio::test]
-async fn an_intact_object_with_the_wrong_entries_is_found_at_level_3() {
+async fn an_intact_object_with_the_wrong_entries_is_detected_at_verification_level_3() {
     let mut setup = setup(false).await;
     let (log, other) = (setup.object(Kind::Log, 0), setup.object(Kind::Log, 1));
     // A valid object with a matching hash and size, but with other entries.
@@ -220,7 +220,7 @@ async fn an_intact_object_with_the_wrong_entries_is_found_at_level_3() {
 }
 
 #[tokio::test]
-async fn a_wrong_state_hash_is_found_at_level_4() {
+async fn a_wrong_state_hash_is_detected_at_verification_level_4() {
     // Archive a wrong state hash, as a member with a corrupt replica would.
     let (repository, faults) = Faults::repository();
     let (mut archive, mut sample) = (Archive::new(repository, Recipients::default()).await, Sample::new(2, 30));

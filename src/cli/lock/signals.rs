@@ -112,7 +112,7 @@ impl Drop for GroupProbe {
 pub(super) struct WakeUpTimer(Child);
 
 impl WakeUpTimer {
-    /// Fires after each pause in turn.
+    /// Starts a shell that sends SIGCONT to this process after `pauses[0]`, and again `pauses[1]` later.
     pub(super) fn spawn(pauses: [Duration; 2]) -> Option<Self> {
         let pauses = pauses.map(|pause| format!("{:.3}", pause.as_secs_f64()));
         shell(WAKE_UP_SCRIPT).arg(getpid().to_string()).args(pauses).process_group(0).spawn().ok().map(Self)

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_request_waits_for_a_new_round_trip_after_a_pause_long_enough_for_a_write() {
+    async fn a_watch_created_after_a_pause_of_half_a_round_trip_catches_up_with_the_leader_again() {
         let mut queue = queue();
         assert_eq!(start_one(&mut queue).await, ROUND_TRIP);
         for _ in 0..5 {

@@ -18,8 +18,9 @@ const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 /// The names of the key column, the best first.
 const KEY_NAMES: [&str; 7] = ["key", "keys", "name", "variable", "setting", "parameter", "property"];
 
-/// How many rows are searched for the header, and how many decide the separator if there is none.
+/// The most rows that are searched for a header.
 const HEADER_ROWS_MAX: usize = 30;
+/// The most rows that are sampled to detect the separator of a table without a header.
 const SAMPLE_ROWS_MAX: usize = 1000;
 
 /// The user's choices for reading a table. Anything left open is detected.

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn credentials_that_were_renewed_are_noticed_once_the_store_fails() {
+    async fn credentials_that_were_renewed_are_detected_once_the_store_fails() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("keys");
         std::fs::write(&file, "AWS_SESSION_TOKEN=old\n").unwrap();

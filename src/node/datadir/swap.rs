@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_interrupted_at_any_step_is_found_and_resumed() {
+    fn a_swap_interrupted_at_any_step_is_detected_and_resumed() {
         let (dir, swap) = begun(&PARTS);
         let mut steps = 0;
         while swap.advance().unwrap() {

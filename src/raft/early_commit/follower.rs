@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn no_entry_is_committed_early_during_or_before_a_membership_change() {
+    fn early_commit_requires_a_non_joint_membership_and_an_entry_after_the_membership_entry() {
         assert_eq!(committed(&[&[1, 2, 3], &[1, 2, 4]], &[(1, 9), (2, 9)], 9), None);
         assert_eq!(committed(&[&[1, 2, 3]], &[(1, 5), (2, 5)], 5), None);
     }

@@ -37,7 +37,7 @@ const BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 /// The highest revision that a promotion skips to, so that a faulty source can't exhaust the revisions.
 pub(super) const REVISION_FLOOR_MAX: u64 = JSON_INTEGER_MAX / 2;
 
-/// The TTL for a lease whose TTL the source does not report. At level 9, longer TTLs are also cut to this.
+/// The TTL for a lease whose TTL the source does not report. At format level 9, longer TTLs are also cut to this.
 const UNKNOWN_TTL_MS: u64 = 90 * 24 * 60 * 60 * 1_000;
 
 /// The TTL of a lock claim whose TTL is unknown. A live holder keeps the lease alive.
@@ -102,7 +102,7 @@ impl StateView {
         Ok(found.map(|(_, lease)| lease))
     }
 
-    /// Whether a key of a mirror has a lease that a promotion at level 9 would shorten. Blocks on the disk.
+    /// Whether a key of a mirror has a lease that a promotion at format level 9 would shorten. Blocks on the disk.
     pub(crate) fn has_long_source_lease(&self, mirror: &str) -> Result<bool, Error> {
         let range = KeyRange::prefix(lease_prefix(mirror)).map_err(|error| Error::Damaged(error.to_string()))?;
         let (space, at) = (&self.store.internal, internal_keys::revision_of(self.internal_revision));

@@ -271,7 +271,7 @@ fn a_version_one_snapshot_with_records_in_key_order_stays_readable() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed() {
+fn every_flipped_bit_is_detected() {
     for bytes in [FIXTURE.to_vec(), FIXTURE_V1.to_vec(), encoded(&some_records()[..2]), encoded(&[])] {
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();

@@ -13,7 +13,7 @@ use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term
 
 const NOT_SIGNED_IN: Outcome = Err(Rejection::Denied(Denial::NotSignedIn));
 
-/// A cluster at one level. Below level 9 it checks and logs commands as a node does.
+/// A cluster at one level. Below format level 9 it checks and logs commands as a node does.
 struct Cluster {
     harness: Harness,
     now: WallTime,
@@ -253,7 +253,7 @@ fn is_invalid(outcome: &Outcome) -> bool {
 }
 
 #[test]
-fn provider_names_and_claim_mappings_are_accepted_from_level_9() {
+fn provider_names_and_claim_mappings_are_accepted_from_format_level_9() {
     let mut cluster = Cluster::new(Level::LINKED_VALUES);
     let changes = [
         set_user("system:serviceaccount:shop:api", &[]),
@@ -365,7 +365,7 @@ fn users_manage_their_own_tokens_and_cannot_extend_their_access() {
 }
 
 #[test]
-fn after_the_raise_to_level_9_only_the_clusters_own_commands_need_no_credential() {
+fn after_the_raise_to_format_level_9_only_the_clusters_own_commands_need_no_credential() {
     let mut cluster = Cluster::new(Level::LINKED_VALUES);
     let root = cluster.enable();
     let too_low = Rejection::LevelTooLow { level: Level::LINKED_VALUES, needed: Level::CHECKED_APPLY };
@@ -461,7 +461,7 @@ fn without_the_read_permission_only_the_callers_own_lock_key_is_readable() {
 }
 
 #[test]
-fn below_level_10_apply_still_allows_reading_the_lock_key_of_another_user() {
+fn below_format_level_10_apply_still_allows_reading_the_lock_key_of_another_user() {
     let mut cluster = Cluster::new(Level::CHECKED_APPLY);
     let (root, ada) = (cluster.enable(), cluster.user("ada", &["write:svc/"]));
     for op in [grant(2), leased("svc/db/2", 2)] {
@@ -614,7 +614,7 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
 }
 
 #[test]
-fn the_lock_permission_covers_a_lock_key_with_a_negative_lease_id_from_level_10() {
+fn the_lock_permission_covers_a_lock_key_with_a_negative_lease_id_from_format_level_10() {
     at_each_level(|mut cluster| {
         cluster.enable();
         let (ada, bob) = (cluster.user("ada", &["lock:svc/"]), cluster.user("bob", &["lock:svc/"]));

@@ -100,7 +100,7 @@ fn deletes_of_the_compaction_revision_stay_until_the_next_compaction() {
 }
 
 #[test]
-fn a_watch_cannot_start_at_a_compaction_revision_whose_tombstones_were_removed_below_level_9() {
+fn a_watch_cannot_start_at_a_compaction_revision_whose_tombstones_were_removed_below_format_level_9() {
     let mut outcomes = Vec::new();
     for steps_before_raise in 0..16 {
         let mut harness = eight_deletes(Level::LINKED_VALUES);

@@ -149,7 +149,7 @@ fn an_old_view_still_skips_earlier_tombstones_after_newer_deletes_and_a_checkpoi
 }
 
 #[test]
-fn a_deleted_range_indexed_by_an_old_view_does_not_hide_keys_put_later() {
+fn scanning_deleted_keys_at_an_old_revision_does_not_make_later_scans_skip_new_keys() {
     for is_checkpointed in [false, true] {
         let mut harness = emptied(Level::NEWEST);
         let view = harness.machine.reader().view();

@@ -23,7 +23,7 @@ pub(super) struct Model {
     pub(super) records: Vec<VersionedRecord>,
     /// The compaction revision.
     pub(super) compacted: Revision,
-    /// The last revision that was compacted below level 9, which does not keep its changes for watches.
+    /// The last revision that was compacted below format level 9, which does not keep its changes for watches.
     compacted_before_watches: Revision,
     pub(super) level: Level,
     targets: Targets,

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_noticed() {
+    fn every_changed_byte_is_detected() {
         let text = written(&[operation(1)]);
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();

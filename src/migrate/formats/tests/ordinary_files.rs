@@ -128,7 +128,7 @@ fn a_syntax_error_in_a_json_document_is_reported_once() {
 }
 
 #[test]
-fn nested_settings_become_key_paths_with_scalars_as_typed() {
+fn nested_settings_become_key_paths_and_scalars_keep_their_source_text() {
     let expected = ["db/host=h", "db/ports/0=1", "db/ports/1=1e3", "on=true", "version=1.10"];
     for (name, text) in [
         ("a.json", r#"{"version": 1.10, "on": true, "db": {"host": "h", "ports": [1, 1e3]}}"#),

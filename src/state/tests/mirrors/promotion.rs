@@ -14,7 +14,7 @@ fn take_leased(was: u64, now: u64, keys: &[(&'static str, Option<SourceLease>)])
     change(MirrorChange::TakeLeased { name: "m".to_owned(), was: at(was), steps, completes_leases: true })
 }
 
-/// A mirror at level 9 that is at revision 5,000 of its source and has these keys.
+/// A mirror at format level 9 that is at revision 5,000 of its source and has these keys.
 fn leased(keys: &[(&'static str, Option<SourceLease>)]) -> Harness {
     let mut harness = mirrored();
     harness.done(operation(Operation::Raise(Level::CHECKED_APPLY)));

@@ -117,7 +117,7 @@ fn a_stale_read_is_detected_by_its_revision_or_by_its_value() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn a_lost_write_is_detected() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1));
     assert_detects(
         base().get((20, 30), "k", 1, record("a", 1, 1, 1)),
@@ -142,7 +142,7 @@ fn a_lost_write_is_found() {
 }
 
 #[test]
-fn a_write_applied_twice_is_found() {
+fn a_write_applied_twice_is_detected() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1));
     // The same value appears at another revision.
     assert_detects(
@@ -200,7 +200,7 @@ fn a_delete_with_unknown_outcome_explains_a_missing_key_only_once() {
 }
 
 #[test]
-fn a_rejected_write_that_is_visible_is_found() {
+fn a_rejected_write_that_is_visible_is_detected() {
     let base = || Script::default().refused(0, 10, put("k", "a"));
     let seen = base().get((20, 30), "k", 1, record("a", 1, 1, 1));
     assert_detects(base().get((20, 30), "k", 1, None), seen, ViolationKind::Phantom, &[0, 1]);
@@ -233,7 +233,7 @@ fn two_puts_response(revision: u64) -> Response {
 }
 
 #[test]
-fn a_split_transaction_is_found_whether_its_outcome_is_known_or_not() {
+fn a_split_transaction_is_detected_whether_its_outcome_is_known_or_not() {
     let known =
         || Script::default().done(0, 10, two_puts(), two_puts_response(1)).get((20, 30), "k", 1, record("tk", 1, 1, 1));
     let unknown = || Script::default().unknown(0, two_puts()).get((20, 30), "k", 1, record("tk", 1, 1, 1));
@@ -286,7 +286,7 @@ fn a_comparison_is_checked_against_the_state_before_its_transaction() {
 }
 
 #[test]
-fn a_wrongly_evaluated_precondition_is_found() {
+fn a_wrongly_evaluated_precondition_is_detected() {
     let if_revision = |at| {
         let (key, value) = ("k".to_owned(), "b".to_owned());
         Action::Put(Put { key, value, if_revision: Some(at), if_absent: false })
@@ -316,7 +316,7 @@ fn a_wrongly_evaluated_precondition_is_found() {
 }
 
 #[test]
-fn a_bounded_read_beyond_its_bound_is_found() {
+fn a_bounded_read_beyond_its_bound_is_detected() {
     let base = || Script::default().put((0, 10), "k", "a", (1, 1, 1)).put((20, 30), "k", "b", (2, 1, 2));
     let bounded = |called, bound| {
         let get = Get { consistency: Consistency::Bounded, max_staleness_ms: Some(bound), ..get("k") };

@@ -2,16 +2,27 @@
 
 use std::time::Duration;
 
-use quorate::api::model::{SyncInfo, SyncState, SyncsReply};
+use quorate::api::model::{Record, SyncInfo, SyncState, SyncsReply};
 use serde_json::json;
 
 use crate::http::{Http, Refused, refused};
 use crate::support::{self, PATIENCE};
 
+/// The records under a prefix, from all pages.
+async fn records(http: &Http, prefix: &str) -> Vec<Record> {
+    let (mut records, mut query) = (Vec::new(), format!("prefix={prefix}"));
+    loop {
+        let page = http.list(&format!("{query}&limit=500")).await;
+        records.extend(page.items);
+        let Some(cursor) = page.next_cursor else { return records };
+        query = format!("cursor={cursor}");
+    }
+}
+
 /// Keys and values under a prefix, with the prefix stripped.
 pub(crate) async fn pairs(http: &Http, prefix: &str) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let items = http.list(&format!("prefix={prefix}&limit=1000")).await.items;
+    let items = records(http, prefix).await;
     items.iter().map(|item| (text(&item.key[prefix.len()..]), text(item.value.as_ref().unwrap()))).collect()
 }
 
@@ -158,9 +169,7 @@ async fn repeated_switchovers_under_load_lose_no_write() {
     written.sort();
     equal((&sides[1 - to], "k/"), (&sides[to], "k/")).await;
     let found: Vec<String> = pairs(&sides[to], "k/").await.into_iter().map(|(key, _)| key).collect();
-    let leased = async |side: &Http| {
-        side.list("prefix=k/&limit=1000").await.items.into_iter().filter(|item| item.lease != 0).count()
-    };
+    let leased = async |side: &Http| records(side, "k/").await.into_iter().filter(|item| item.lease != 0).count();
     assert_eq!(leased(&sides[1 - to]).await, 1, "the key still expires on the writable side");
     until("the mirror has no lease of its own", async || (leased(&sides[to]).await == 0).then_some(())).await;
     assert!(written.len() > 4);

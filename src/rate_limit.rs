@@ -3,6 +3,8 @@
 //! Both are a leaky bucket in its virtual scheduling form (GCRA). Crates for it, such as `governor`, have their own clocks,
 //! which a test cannot pause with Tokio's, and wake waiters in no particular order.
 
+mod event_throttle;
+
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+pub(crate) use self::event_throttle::EventThrottle;
 use crate::clock::{self, Instant};
 
 /// The most keys that a [`KeyedRateLimiter`] remembers.

@@ -93,7 +93,8 @@ pub enum LogFormat {
     /// For people: time, level, module, message, fields. Coloured on a terminal.
     #[default]
     Text,
-    /// For machines: one JSON object per line, with the event's fields beside the message.
+    /// For machines: one JSON object per line, with the event's fields beside the message. No field may be named
+    /// `timestamp`, `level`, `target` or `message`, because the object would have that key twice.
     Json,
 }
 

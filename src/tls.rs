@@ -1,27 +1,40 @@
 //! TLS between members, for clients, and for outbound connections.
 //!
 //! After [`install`], every TLS connection of this process uses ring, and outbound connections are verified against the
-//! system's root certificates. Members accept only each other as peers (`members`).
+//! system's root certificates. Members accept only each other as peers (`verifier`).
 
+mod address;
 mod ca;
 mod client;
+mod crypto;
 mod der;
+mod errors;
 mod expiry;
 mod identity;
-mod members;
+mod leaf;
+mod loaded;
 mod names;
 mod node;
 mod pem;
+mod revocation;
+mod settings;
 mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
+mod trust;
+mod verifier;
 
 pub use ca::{CertificateAuthority, IssuedCertificate};
 pub use client::{ClientTls, remedy};
 pub(crate) use client::{certificate_rejection, explain};
+pub(crate) use errors::{describe, is_untrusted};
+pub(crate) use expiry::FileExpiry;
+#[cfg(test)]
 pub(crate) use expiry::{ChainLink, Expiry};
-pub use node::{NodeTls, TlsFiles};
+pub use node::NodeTls;
 pub(crate) use pem::ignored_certificates;
+pub use settings::TlsFiles;
+pub(crate) use settings::{PeerIdentity, TlsSettings, TlsVersion};
 pub use stream::Stream;
 
 #[doc(hidden)]

@@ -67,8 +67,18 @@ const MODULES: &[Module] = &[
     },
     Module {
         name: "tls",
-        may_use: &["types", "codec", "host", "clock"],
-        crates: &["rustls", "tokio_rustls", "rustls_native_certs", "webpki", "rcgen"],
+        may_use: &["types", "codec", "host", "clock", "rate_limit"],
+        crates: &[
+            "rustls",
+            "tokio_rustls",
+            "rustls_native_certs",
+            "webpki",
+            "rcgen",
+            "p256",
+            "p384",
+            "p521",
+            "dns_lookup",
+        ],
     },
     Module { name: "telemetry", may_use: &["types", "clock"], crates: &["tracing_subscriber"] },
     Module {

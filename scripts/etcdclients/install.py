@@ -10,6 +10,8 @@ from cluster import ROOT, Failure, run, say
 
 CONDA_FORGE = {
     "kubernetes": ("kubernetes-server=1.34", "kubernetes-client=1.34"),
+    "kubelet": ("kubernetes-node=1.34",),
+    "etcd-3.5": ("etcd=3.5.16",),
     "helm": ("kubernetes-helm=4.2",),
     "vault": ("vault=2.0",),
     "postgresql": ("postgresql=18",),

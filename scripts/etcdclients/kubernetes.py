@@ -233,10 +233,10 @@ def compaction(lab: Lab, plane: ControlPlane, old_version: str) -> None:
         raise Failure("the store still has the history that kube-apiserver compacted")
 
 
-def run(lab: Lab) -> None:
+def run(lab: Lab, *etcd_flags: str) -> None:
     lab.step("starting the control plane")
     plane = ControlPlane(
-        lab, lab.store.endpoints(), "--etcd-compaction-interval=20s", "--event-ttl=15s", "--lease-reuse-duration-seconds=1"
+        lab, lab.store.endpoints(), "--etcd-compaction-interval=20s", "--event-ttl=15s", "--lease-reuse-duration-seconds=1", *etcd_flags
     )
     namespace = plane.create("/api/v1/namespaces", "shop")
     lab.step("lists, watches and conflicts")
@@ -262,7 +262,7 @@ def run(lab: Lab) -> None:
     lab.step("restarting kube-apiserver without its watch cache")
     before = plane.items(CONFIGMAPS)
     plane.kill("apiserver")
-    plane.flags = ("--watch-cache=false",)
+    plane.flags = ("--watch-cache=false", *etcd_flags)
     plane.start_apiserver(lab.store.endpoints())
     expect_equal(plane.items(CONFIGMAPS), before, "the ConfigMaps after the restart")
     plane.call(CONFIGMAPS, "DELETE")

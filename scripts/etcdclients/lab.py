@@ -15,6 +15,7 @@ from typing import Self
 from cluster import Failure, Processes, say
 
 from .checks import WAIT_SECONDS, expect
+from .deployment import DeployedStore, Deployment
 from .install import Cache
 from .store import QuorateStore, Store, etcd_store
 
@@ -42,8 +43,9 @@ def isolate_network() -> None:
 class Lab:
     """`quorate` is the binary under test, or None to run against etcd. Everything is stopped on exit, the clients first."""
 
-    def __init__(self, folder: Path, cache: Cache, quorate: Path | None, kills_leader: bool) -> None:
+    def __init__(self, folder: Path, cache: Cache, quorate: Path | None, kills_leader: bool, deployment: Deployment | None = None) -> None:
         self.folder, self.cache, self.quorate, self.kills_leader = folder, cache, quorate, kills_leader
+        self.deployment = deployment
         self.cleanup = contextlib.ExitStack()
         self.files = folder / "files"
         # The programs inherit nothing: no credentials, proxies or configuration of the user.
@@ -56,7 +58,10 @@ class Lab:
             self.cleanup.callback(shutil.rmtree, self.files, ignore_errors=True)
             store_processes = self.cleanup.enter_context(Processes(self.folder / "store"))
             self.store: Store
-            if self.quorate:
+            if self.deployment:
+                binary, subcommand = (self.quorate, ["etcd"]) if self.quorate else (self.cache.program("etcd", "etcd"), [])
+                self.store = DeployedStore(binary, subcommand, store_processes, self.deployment)
+            elif self.quorate:
                 self.store = QuorateStore(self.quorate, store_processes)
             else:
                 self.store = etcd_store(self.cache.program("etcd", "etcd"), store_processes)
@@ -66,6 +71,11 @@ class Lab:
 
     def __exit__(self, *_: object) -> None:
         self.cleanup.close()
+
+    def deployed_store(self) -> DeployedStore:
+        if not isinstance(self.store, DeployedStore):
+            raise Failure("this scenario needs a store with etcd's flags; give it a deployment")
+        return self.store
 
     def start_etcd(self) -> Store:
         """A second cluster, of real etcd."""

@@ -7,9 +7,12 @@ import subprocess
 from pathlib import Path
 
 from .checks import WAIT_SECONDS, expect
+from .deployment import Deployment
 from .lab import Lab
 
 DRIVERS = Path(__file__).parent / "drivers"
+TOKEN_TTL_SECONDS = 10
+SHORT_TOKENS = Deployment(authentication=True, flags=(f"--auth-token-ttl={TOKEN_TTL_SECONDS}",))
 
 
 def drive(lab: Lab, *command: Path) -> None:
@@ -36,6 +39,12 @@ def run_rust(lab: Lab) -> None:
 
 def run_aetcd(lab: Lab) -> None:
     drive(lab, lab.cache.program("python", "python"), DRIVERS / "with_aetcd.py")
+
+
+def run_aetcd_token(lab: Lab) -> None:
+    password = lab.deployed_store().add_user("app", "app/")
+    driver = [lab.cache.program("python", "python"), DRIVERS / "with_aetcd_token.py"]
+    lab.output([*driver, TOKEN_TTL_SECONDS, password, *lab.store.urls.values()])
 
 
 def run_etcd3gw(lab: Lab) -> None:

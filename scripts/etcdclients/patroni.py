@@ -15,7 +15,7 @@ TIMERS = {"ttl": 22, "loop_wait": 2, "retry_timeout": 10}
 
 
 class Node:
-    def __init__(self, lab: Lab, name: str) -> None:
+    def __init__(self, lab: Lab, name: str, etcd_options: dict[str, str]) -> None:
         self.lab, self.name, self.data = lab, name, lab.files / name
         api_port, self.port = free_ports(2)
         api, address = f"127.0.0.1:{api_port}", f"127.0.0.1:{self.port}"
@@ -24,7 +24,7 @@ class Node:
             "scope": "demo",
             "name": name,
             "restapi": {"listen": api, "connect_address": api},
-            "etcd3": {"hosts": [url.removeprefix("http://") for url in lab.store.urls_leader_first()]},
+            "etcd3": {"hosts": [url.partition("://")[2] for url in lab.store.urls_leader_first()], **etcd_options},
             "bootstrap": {"dcs": TIMERS, "initdb": ["no-sync"]},
             "watchdog": {"mode": "off"},
             "postgresql": {
@@ -72,11 +72,11 @@ def patronictl(lab: Lab, node: Node, *arguments: str) -> str:
     return lab.output([lab.cache.program("python", "patronictl"), "-c", node.file, *arguments])
 
 
-def run(lab: Lab) -> None:
+def run(lab: Lab, **etcd_options: str) -> None:
     lab.step("bootstrapping a primary and a replica")
-    first = Node(lab, "pg1")
+    first = Node(lab, "pg1", etcd_options)
     wait_until("pg1 is the primary", first.is_primary)
-    second = Node(lab, "pg2")
+    second = Node(lab, "pg2", etcd_options)
     wait_until("pg2 streams from pg1", second.is_streaming)
     expect(first.sql("create table t as select 1 as n"), "pg1 rejected a write")
     second.wait_for_rows(1)

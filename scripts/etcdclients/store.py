@@ -2,6 +2,7 @@
 
 import base64
 import shutil
+import ssl
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,14 @@ def encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
+def prefix_range(prefix: str) -> dict[str, str]:
+    return {"key": encoded(prefix), "range_end": encoded(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
+
+
 class Store:
     """Bootstraps the cluster. `urls` has the three initial members only."""
+
+    tls: ssl.SSLContext | None = None
 
     def __init__(self, launcher: Launcher, leader_metric: str) -> None:
         self.launcher, self.leader_metric = launcher, leader_metric
@@ -41,7 +48,7 @@ class Store:
     def leader(self) -> str:
         def find() -> str | None:
             running = (name for name in self.urls if name in self.launcher.running)
-            leaders = [name for name in running if metric(request(f"{self.urls[name]}/metrics"), self.leader_metric)]
+            leaders = [name for name in running if metric(request(f"{self.urls[name]}/metrics", tls=self.tls), self.leader_metric)]
             return leaders[0] if len(leaders) == 1 else None
 
         return wait_until("the store has a leader", find)
@@ -50,14 +57,17 @@ class Store:
         leader = self.leader()
         return [self.urls[name] for name in sorted(self.urls, key=lambda name: name != leader)]
 
+    def headers(self, url: str) -> dict[str, str]:
+        """The credentials for a request to this member."""
+        return {}
+
     def gateway(self, path: str, body: dict[str, Any]) -> Any:
         """Calls the JSON gateway of a running member."""
         url = next(url for name, url in self.urls.items() if name in self.launcher.running)
-        return request(f"{url}/v3/{path}", "POST", body)
+        return request(f"{url}/v3/{path}", "POST", body, self.headers(url), self.tls)
 
     def prefix(self, prefix: str, **options: object) -> Any:
-        end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
-        return self.gateway("kv/range", {"key": encoded(prefix), "range_end": encoded(end), **options})
+        return self.gateway("kv/range", {**prefix_range(prefix), **options})
 
 
 def etcd_store(binary: Path, processes: Processes) -> Store:

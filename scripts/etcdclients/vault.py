@@ -19,13 +19,13 @@ ENVIRONMENT = {
 
 
 class Server:
-    def __init__(self, lab: Lab, name: str) -> None:
+    def __init__(self, lab: Lab, name: str, etcd_options: dict[str, str]) -> None:
         self.lab, self.name, self.token = lab, name, ""
         api, cluster = (f"127.0.0.1:{port}" for port in free_ports(2))
         self.url = f"http://{api}"
         storage = {"address": lab.store.endpoints(), "etcd_api": "v3", "ha_enabled": "true", "request_timeout": "20s"}
         configuration = {
-            "storage": {"etcd": storage},
+            "storage": {"etcd": storage | etcd_options},
             "listener": {"tcp": {"address": api, "cluster_address": cluster, "tls_disable": True}},
             "api_addr": self.url,
             "cluster_addr": f"https://{cluster}",
@@ -52,8 +52,8 @@ class Server:
             expect_equal(self.call(f"secret/{name}")["data"], {"value": name}, f"the secret {name}")
 
 
-def run(lab: Lab) -> None:
-    first, second = Server(lab, "vault1"), Server(lab, "vault2")
+def run(lab: Lab, **etcd_options: str) -> None:
+    first, second = Server(lab, "vault1", etcd_options), Server(lab, "vault2", etcd_options)
     lab.step("initializing and unsealing")
     keys = first.call("sys/init", {"secret_shares": 1, "secret_threshold": 1})
     for server in (first, second):

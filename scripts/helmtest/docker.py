@@ -23,14 +23,14 @@ def docker(*arguments: object, check: bool = True) -> str:
 class Docker:
     """Everything that a run creates has its label, and is removed on exit."""
 
-    def __init__(self) -> None:
-        self.name = f"quorate-helm-test-{secrets.token_hex(4)}"
-        self.label = f"quorate-helm-test={self.name}"
+    def __init__(self, script: str = "helm-test") -> None:
+        self.name = f"quorate-{script}-{secrets.token_hex(4)}"
+        self.label = f"quorate-{script}={self.name}"
         self.images: list[str] = []
 
     def __enter__(self) -> Self:
         has_engine = shutil.which("docker") and docker("version", "--format", "{{.Server.Version}}", check=False)
-        expect(has_engine, "no Docker engine responds; start one, or run only the scenario `chart`")
+        expect(has_engine, "no Docker engine responds; start one (only `scripts/helm-test chart` runs without it)")
         docker("network", "create", "--internal", "--label", self.label, self.name)
         return self
 
@@ -49,10 +49,19 @@ class Docker:
     def run_command(self, *options: str) -> list[str]:
         return ["run", "--rm", "--pull", "never", "--label", self.label, *options]
 
-    def make_image(self, quorate: Path) -> str:
+    def image_name(self, tag: str) -> str:
+        """The name for an image that is removed on exit."""
+        self.images.append(f"{self.name}:{tag}")
+        return self.images[-1]
+
+    def debian_image(self, tag: str, *packages: str) -> str:
+        image = self.image_name(tag)
+        run([PACKAGING / "debian-image", image, *packages], timeout=10 * WAIT_SECONDS)
+        return image
+
+    def make_image(self, quorate: Path, base: str | None = None) -> str:
         """The image that `scripts/release --base local` would make of this program."""
-        base, runtime, image = self.images = [f"{self.name}:{tag}" for tag in ("base", "runtime", "test")]
-        run([PACKAGING / "debian-image", base], timeout=10 * WAIT_SECONDS)
+        base, runtime, image = base or self.debian_image("base"), self.image_name("runtime"), self.image_name("test")
         with tempfile.TemporaryDirectory() as folder:
             context = Path(folder)
             build = ("build", "--quiet", "--force-rm", "--network=none")

@@ -24,6 +24,29 @@ MANUAL = DOCS / "operate" / "monitoring.md"
 METRICS = DOCS / "reference" / "metrics.md"
 ALARMS = DOCS / "reference" / "alarms.md"
 EQUIVALENTS = DOCS / "reference" / "etcd-equivalents.md"
+# What the alerts and dashboards in etcd's contrib/mixin query, besides `up` and the process metrics.
+MIXIN_SERIES = {
+    "etcd_disk_backend_commit_duration_seconds",
+    "etcd_disk_wal_fsync_duration_seconds",
+    "etcd_mvcc_db_total_size_in_bytes",
+    "etcd_mvcc_db_total_size_in_use_in_bytes",
+    "etcd_network_client_grpc_received_bytes_total",
+    "etcd_network_client_grpc_sent_bytes_total",
+    "etcd_network_peer_received_bytes_total",
+    "etcd_network_peer_round_trip_time_seconds",
+    "etcd_network_peer_sent_bytes_total",
+    "etcd_network_peer_sent_failures_total",
+    "etcd_server_has_leader",
+    "etcd_server_leader_changes_seen_total",
+    "etcd_server_proposals_applied_total",
+    "etcd_server_proposals_committed_total",
+    "etcd_server_proposals_failed_total",
+    "etcd_server_proposals_pending",
+    "etcd_server_quota_backend_bytes",
+    "grpc_server_handled_total",
+    "grpc_server_handling_seconds",
+    "grpc_server_started_total",
+}
 
 
 def promtool(*arguments: str | Path) -> Iterator[str]:
@@ -89,6 +112,9 @@ def metric_problems() -> Iterator[str]:
         for name in sorted(set(re.findall(r"(?<![:\w])quorate_\w+", text))):
             if not {name, re.sub(r"_(bucket|sum|count)$", "", name)} & documented:
                 yield f"{source} uses {name}, which {METRICS.name} does not list"
+    # tests/cluster_process/listen_urls.rs checks that a node serves every series of that table.
+    for name in sorted(MIXIN_SERIES - table_keys(METRICS, "| etcd's series |")):
+        yield f"etcd's mixin uses {name}, which {METRICS.name} does not list"
 
 
 def alarm_problems() -> Iterator[str]:

@@ -20,7 +20,7 @@ use super::context::Api;
 use super::path::KEY_PREFIX;
 use super::problem::{Failure, HttpError};
 use super::routes::Route;
-use super::{audit, credentials, guard, request_log};
+use super::{audit, credentials, guard, ops, request_log};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::service::{Credentials, OverloadReason, ServiceError};
@@ -169,11 +169,13 @@ impl Api {
         let credentials = FrontEnd::credentials(&call.head);
         // A malformed timeout is refused by the handlers that take one.
         let deadline = self.service().deadline(call.timeout().unwrap_or_default());
-        call.permit = self
-            .service()
-            .admitter
-            .admit(route.kind(&call.head.method), &mut call.caller, credentials, deadline)
-            .await?;
+        let kind = route.kind(&call.head.method);
+        let admitted = self.service().admitter.admit(kind, &mut call.caller, credentials, deadline).await;
+        if route == Route::Metrics && ops::is_open_scrape(self, call) {
+            let authorized = admitted.map_err(Failure::from).and_then(|_| ops::get_metrics(self, call));
+            return authorized.or_else(|_| ops::get_public_metrics(self, call));
+        }
+        call.permit = admitted?;
         let mut result = route.handle(self, call, body).await;
         // A read that lacked memory for its response runs again once it has that memory.
         while result.is_err()

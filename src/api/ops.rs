@@ -10,6 +10,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{Stream, StreamExt, stream};
+use http::Method;
 use http::header::{self, HeaderName, HeaderValue};
 
 use super::accept::{VARY, preference};
@@ -82,7 +83,15 @@ pub(super) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     Ok(metrics_response(call, api.service().monitoring.visible_metrics(&call.caller, api.metrics_text())?))
 }
 
-/// `/metrics` on the probe port.
+/// Whether a scrape gets the public metrics if its caller is not a user. etcd serves its metrics without a token. A
+/// wrong token or password is still denied and audited.
+pub(super) fn is_open_scrape(api: &Api, call: &Call) -> bool {
+    api.service().etcd_config().metrics
+        && matches!(call.head.method, Method::GET | Method::HEAD)
+        && !call.headers().contains_key(header::AUTHORIZATION)
+}
+
+/// `/metrics` for an unknown caller.
 pub(super) fn get_public_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     Ok(metrics_response(call, api.service().monitoring.public_metrics(api.metrics_text())))

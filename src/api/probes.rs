@@ -22,7 +22,7 @@ use super::problem::{Failure, HttpError};
 use super::routes::Route;
 use super::{guard, ops, raw_response};
 use crate::node::ReadError;
-use crate::service::OverloadReason;
+use crate::service::{OverloadReason, Service};
 
 const ROUTES: [Route; 3] = [Route::Healthz, Route::Readyz, Route::Metrics];
 const METHODS: &str = "GET, HEAD";
@@ -55,6 +55,24 @@ impl ProbeFrontEnd {
     /// Answers for this node from now on. Must be called on the node's runtime.
     pub(crate) fn attach(&self, api: Api, started: CancellationToken) {
         let _ = self.0.node.set(OpenNode { api, runtime: Handle::current(), started });
+    }
+
+    /// The node's service between its start and its shutdown, or else the reason why the node does not serve.
+    pub(crate) fn running_service(&self) -> Result<Arc<Service>, &'static str> {
+        let node = self.0.node.get().filter(|node| node.started.is_cancelled()).ok_or("it is starting")?;
+        if node.api.shutdown_token().is_cancelled() { Err("it is stopping") } else { Ok(node.api.shared_service()) }
+    }
+
+    /// Runs the handler of another front end on the node's runtime, if the node is open.
+    pub(crate) async fn run_on_node(&self, handler: impl Future<Output = Response> + Send + 'static) -> Response {
+        let Some(node) = self.0.node.get() else { return handler.await };
+        let response = AbortOnDropHandle::new(node.runtime.spawn(handler)).await;
+        response.unwrap_or_else(|error| raw_response::without_node(&HttpError::Internal(error.to_string()).into()))
+    }
+
+    /// Rejects a plaintext request to a URL that requires TLS.
+    pub(crate) fn reject_plaintext() -> Response {
+        raw_response::without_node(&HttpError::NotEncrypted.into())
     }
 
     /// Serves a request. `has_slot` is false for one over the connection limit.

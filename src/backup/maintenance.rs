@@ -285,7 +285,7 @@ impl Maintainer {
         let proof = report?.proof(&self.author, began, clock::wall());
         report::write(&self.repository, self.cluster, &proof).await?;
         if proof.passed {
-            tracing::info!(url = self.repository.url(), level = proof.level, "an archive was verified");
+            tracing::info!(url = self.repository.url(), verify_level = proof.level, "an archive was verified");
         } else {
             tracing::error!(url = self.repository.url(), findings = ?proof.findings, "an archive is corrupt");
         }

@@ -432,7 +432,7 @@ impl Replay {
                 self.is_skipped = applied.revision < wanted;
                 return Ok(done);
             }
-            let Some(steps) = command.split_mirror_steps() else {
+            let Some(steps) = command.split_mirror_steps(applied.level) else {
                 machine.apply_entry(position, std::slice::from_ref(command))?;
                 continue;
             };

@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use super::connect::Global;
 use super::failure::note;
 use super::output::Format;
-use super::{Failure, Output, run_server, serve};
+use super::{Failure, Output, etcd_data, run_server, serve};
 use crate::config::{self, NodeSettings, ResolvedConfig};
 use crate::node;
 use crate::server::{MemberConfig, ServerError};
@@ -103,17 +103,23 @@ fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Fai
         run_server::raise_file_limit(std::slice::from_ref(config)),
         server.api.validate().map_err(|error| Failure::usage(error.to_string())),
         secret_files,
+        etcd_data::refuse_etcd_directory(&config.data_dir),
     ];
     // Skip these checks if a secret file is missing: their errors show its path, which may be the secret itself.
     if has_secret_files {
         results
             .extend([run_server::member_config_with_secrets(config).map(drop), check_data(config, &server, warnings)]);
     }
-    for (address, purpose, flag) in [
-        (Some(&config.client_addr), "clients", "--client-addr"),
-        (Some(&config.peer_addr), "members", "--peer-addr"),
+    let listen = &config.listen;
+    let mut addresses = vec![
+        (listen.clients.is_empty().then_some(&config.client_addr), "clients", "--client-addr"),
+        (listen.peers.is_empty().then_some(&config.peer_addr), "members", "--peer-addr"),
         (config.probe_listen.as_ref(), "probes", "--probe-listen"),
-    ] {
+    ];
+    addresses.extend(listen.clients.iter().map(|url| (url.host_port(), "clients", "--client-listen")));
+    addresses.extend(listen.peers.iter().map(|url| (url.host_port(), "members", "--peer-listen")));
+    addresses.extend(listen.metrics.iter().map(|url| (url.host_port(), "metrics", "--metrics-listen")));
+    for (address, purpose, flag) in addresses {
         let Some(address) = address.map(ToString::to_string) else { continue };
         results.push(match check_address(&address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => {

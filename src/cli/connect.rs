@@ -76,6 +76,9 @@ pub(super) struct Global {
     /// Private key of --cert, in PEM
     #[arg(long, global = true, env = "QUORATE_CERT_KEY", value_name = "FILE", hide_env_values = true)]
     cert_key: Option<PathBuf>,
+    /// Accept any server certificate, such as one from --tls-auto; an attacker can then pose as the node
+    #[arg(long, global = true)]
+    insecure_skip_tls_verify: bool,
     #[arg(skip)]
     sources: Sources,
     /// Resolved on first use, so that a command that does not connect never reads the contexts.
@@ -105,6 +108,7 @@ impl Global {
             cacert: self.cacert.clone(),
             cert: self.cert.clone(),
             cert_key: self.cert_key.clone(),
+            insecure_skip_tls_verify: self.insecure_skip_tls_verify,
             context: None,
         }
     }

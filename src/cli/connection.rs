@@ -48,6 +48,7 @@ pub(super) struct Connection {
     pub(super) cacert: Option<PathBuf>,
     pub(super) cert: Option<PathBuf>,
     pub(super) cert_key: Option<PathBuf>,
+    pub(super) insecure_skip_tls_verify: bool,
     /// The name of the context that the endpoints belong to.
     pub(super) context: Option<String>,
 }
@@ -100,11 +101,15 @@ impl Connection {
             (None, None) => None,
             _ => return Err(Failure::usage("--cert and --cert-key must be given together")),
         };
-        if self.cacert.is_none() && identity.is_none() {
+        if self.cacert.is_none() && identity.is_none() && !self.insecure_skip_tls_verify {
             return Ok(None);
         }
         secret_file::require("--cert-key", self.cert_key.as_deref())?;
-        let tls = ClientTls::new(self.cacert.as_deref(), identity);
+        let tls = if self.insecure_skip_tls_verify {
+            ClientTls::without_verification(identity)
+        } else {
+            ClientTls::new(self.cacert.as_deref(), identity)
+        };
         tls.map(Some).map_err(|error| Failure::usage(error.to_string()))
     }
 
@@ -182,6 +187,7 @@ mod tests {
             cacert: None,
             cert: None,
             cert_key: None,
+            insecure_skip_tls_verify: false,
             context: None,
         };
         connection.is_downgrade(advertised)

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use crate::config::ConfigError;
+use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, redact_urls};
 use crate::{client, migrate, raft};
@@ -172,7 +172,12 @@ pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitC
         }
         _ => {
             let command = command_of(definition, std::env::args_os());
-            Failure::usage(parser_line(&error.to_string(), &command)).report()
+            let failure = Failure::usage(parser_line(&error.to_string(), &command));
+            let starts_node = matches!(command.as_str(), "quorate" | "quorate serve");
+            if starts_node && std::env::args_os().any(|word| etcd::is_only_for_etcd(&word.to_string_lossy())) {
+                return failure.with("to start a node with etcd's flags, use 'quorate etcd'").report();
+            }
+            failure.report()
         }
     }
 }
@@ -186,7 +191,7 @@ fn mistaken_for_help(words: impl Iterator<Item = OsString>) -> Option<String> {
 }
 
 /// Reduces clap's message to one line without the usage block, and points to `--help`.
-fn parser_line(rendered: &str, command: &str) -> String {
+pub(super) fn parser_line(rendered: &str, command: &str) -> String {
     let paragraphs = rendered.split("\n\n").map(str::trim).take_while(|paragraph| !paragraph.starts_with("Usage:"));
     let kept: Vec<_> = paragraphs.filter(|paragraph| !paragraph.starts_with("For more information")).collect();
     let line = one_line(kept.join("; ").trim_start_matches("error: "));

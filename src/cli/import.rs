@@ -120,9 +120,12 @@ pub(super) struct SourceArgs {
     /// User for authentication at etcd; the password is prompted for, or read from standard input
     #[arg(long, value_name = "NAME")]
     source_user: Option<String>,
-    /// CA certificates to trust for etcd, in PEM [default: the system's]
+    /// CA certificates to trust for etcd, or its self-signed certificate, in PEM [default: the system's]
     #[arg(long, value_name = "FILE")]
     source_cacert: Option<PathBuf>,
+    /// Accept any certificate of etcd, such as one from --auto-tls. An attacker on the network can then pose as etcd
+    #[arg(long, conflicts_with = "source_cacert")]
+    source_insecure_skip_tls_verify: bool,
     /// Client certificate for mTLS with etcd, in PEM; needs --source-cert-key
     #[arg(long, value_name = "FILE", requires = "source_cert_key")]
     source_cert: Option<PathBuf>,
@@ -229,8 +232,12 @@ impl SourceArgs {
     pub(super) fn options(&self, url: &str) -> Result<SourceOptions, Failure> {
         secret_file::require("--source-cert-key", self.source_cert_key.as_deref())?;
         let identity = self.source_cert.as_deref().zip(self.source_cert_key.as_deref());
-        let tls = (self.source_cacert.is_some() || identity.is_some())
-            .then(|| ClientTls::new(self.source_cacert.as_deref(), identity));
+        let tls = if self.source_insecure_skip_tls_verify {
+            Some(ClientTls::without_verification(identity))
+        } else {
+            (self.source_cacert.is_some() || identity.is_some())
+                .then(|| ClientTls::new(self.source_cacert.as_deref(), identity))
+        };
         let tls = tls.transpose().map_err(|error| Failure::usage(error.to_string()))?;
         let user = self.source_user.as_ref().map(|user| {
             let password = password(&format!("etcd password for {user}: "))?;

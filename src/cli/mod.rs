@@ -21,6 +21,8 @@ mod dev;
 mod doctor;
 mod encryption_key;
 mod environment;
+mod etcd;
+mod etcd_data;
 mod export;
 mod failure;
 mod fields;
@@ -92,6 +94,7 @@ struct Cli {
 enum Command {
     Serve(Box<serve::Serve>),
     Dev(dev::Dev),
+    Etcd(etcd::Etcd),
     #[command(subcommand)]
     Config(config::ConfigCommand),
     Put(kv::Put),
@@ -151,7 +154,7 @@ enum Command {
 pub fn run() -> ExitCode {
     let variables = std::env::vars_os().collect();
     let mut definition = environment::normalized(Cli::command(), &variables);
-    let matches = definition.try_get_matches_from_mut(std::env::args_os());
+    let matches = definition.try_get_matches_from_mut(etcd::command_line(std::env::args_os().collect()));
     if matches.as_ref().is_ok_and(|matches| matches.value_source("token") == Some(ValueSource::CommandLine)) {
         return Failure::usage("--token would expose the token in the process list; use QUORATE_TOKEN or --token-file")
             .report();
@@ -165,17 +168,22 @@ pub fn run() -> ExitCode {
         Err(error) => return failure::usage_of(&error.format(&mut definition), &definition),
     };
     cli.global.set_sources(sources);
-    match dispatch(cli, &environment::unknown(&declared, &variables), warnings) {
+    match dispatch(cli, &variables, &environment::unknown(&declared, &variables), warnings) {
         Ok(code) => code,
         Err(failure) => failure.report(),
     }
 }
 
 /// `unknown` are the unrecognized `QUORATE_*` variables. `warnings` are about the arguments.
-fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitCode, Failure> {
+fn dispatch(
+    cli: Cli,
+    variables: &environment::Variables,
+    unknown: &[String],
+    warnings: Vec<String>,
+) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     // `serve` logs them instead. Warn only on a terminal, because a script may treat all output as the result.
-    if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_)) {
+    if std::io::stderr().is_terminal() && !matches!(cli.command, Command::Serve(_) | Command::Etcd(_)) {
         unknown.iter().for_each(|name| failure::note(&format!("ignoring the unknown environment variable {name}")));
     }
     if !matches!(cli.command, Command::Serve(_)) {
@@ -188,6 +196,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
         Command::Watch(watch) => client_command(async { watch.run(global).await }),
         Command::Lease(command) => client_command(async { command.run(global).await }),
         Command::Serve(serve) => serve.run(unknown, warnings),
+        Command::Etcd(etcd) => etcd.run(variables, unknown),
         Command::Dev(dev) => dev.run(global),
         Command::Config(command) => command.run(global, unknown),
         Command::Tls(command) => command.run(global),
@@ -230,7 +239,7 @@ fn dispatch(cli: Cli, unknown: &[String], warnings: Vec<String>) -> Result<ExitC
 /// Sets the umask and SIGHUP handling for the commands that need them. `lock` and `elect` leave both unchanged, because
 /// their child inherits them.
 fn prepare_process(command: &Command) -> Result<(), Failure> {
-    let serves = matches!(command, Command::Serve(_) | Command::Dev(_));
+    let serves = matches!(command, Command::Serve(_) | Command::Dev(_) | Command::Etcd(_));
     let creates_node = matches!(command, Command::Recover(_) | Command::Restore(_) | Command::Migrate(_));
     if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
         permissions::restrict_new_files();

@@ -5,7 +5,6 @@
 
 use std::future::Future;
 use std::io;
-use std::path::PathBuf;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use crate::node::{Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
 use crate::raft::{Engines, LogConfig, RaftConfig, Timers};
 use crate::server::{MemberConfig, Server, ServerError};
 use crate::state::StateConfig;
-use crate::tls::{NodeTls, TlsFiles};
+use crate::tls::NodeTls;
 use crate::types::{Member, build};
 use crate::{clock, telemetry};
 
@@ -49,13 +48,26 @@ const RUNTIME_END_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MIN: usize = 8;
 
 /// Runs one node until SIGTERM or Ctrl-C; logs unknown variables and the warnings about its settings.
-pub(super) fn run(config: ResolvedConfig, unknown: &[String], warnings: &[String]) -> Result<(), Failure> {
+pub(super) fn run(
+    config: ResolvedConfig,
+    unknown: &[String],
+    warnings: &[String],
+    ignored_flags: &[String],
+) -> Result<(), Failure> {
     init_logs(config.log_format, LOG_DEFAULT)?;
+    if !ignored_flags.is_empty() {
+        tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
+    }
     for variable in unknown {
         tracing::warn!(variable, "ignoring an unknown environment variable; see 'quorate serve --help'");
     }
     for warning in warnings {
         tracing::warn!(warning, "a setting may not mean what was intended");
+    }
+    let clients = config.listen.clients.iter().filter(|_| config.tls.secures_clients());
+    let peers = config.listen.peers.iter().filter(|_| config.tls.secures_peers());
+    for url in clients.chain(peers).filter(|url| !url.uses_tls()) {
+        tracing::warn!(%url, "this listen URL is plaintext, and checks no certificates");
     }
     let notifier = Notifier::from_environment()?;
     let result = raise_file_limit(std::slice::from_ref(&config))
@@ -89,7 +101,7 @@ async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), F
         probes = probes.as_ref().map(|probes| probes.address().to_string()),
         "starting"
     );
-    let result = run_server(&server, config.data_dir, notifier, signals, || {}, &CancellationToken::new()).await;
+    let result = run_server(&server, &config, notifier, signals, || {}, &CancellationToken::new()).await;
     if let Some(probes) = probes {
         probes.stop().await;
     }
@@ -153,12 +165,9 @@ pub(super) fn member_config_with_secrets(config: &ResolvedConfig) -> Result<Memb
     let jwt = config.jwt.clone().map(JwtKeys::open).transpose().map_err(|error| Failure::usage(error.to_string()))?;
     let setup_secret = config.setup_secret_file.as_deref().map(SetupSecret::read).transpose();
     let setup_secret = setup_secret.map_err(|error| Failure::usage(error.to_string()))?;
-    Ok(MemberConfig { tls: open_tls(config)?, jwt, setup_secret, ..member_config(config.clone()) })
-}
-
-fn open_tls(config: &ResolvedConfig) -> Result<Option<NodeTls>, Failure> {
-    let open = |files: &TlsFiles| NodeTls::open(files.clone(), config.name.as_str(), config.tls_is_optional);
-    config.tls.as_ref().map(open).transpose().map_err(|error| Failure::usage(error.to_string()))
+    let tls =
+        NodeTls::from_settings(&config.tls, config.name.as_str()).map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(MemberConfig { tls, jwt, setup_secret, ..member_config(config.clone()) })
 }
 
 /// Raises the open file limit as far as allowed. Fails if it is still too low for these nodes.
@@ -208,23 +217,23 @@ fn dev_node(config: ResolvedConfig, stop: &CancellationToken, ready: impl FnOnce
             )),
             error => failure(&error),
         })?;
-        run_server(&server, config.data_dir, &Notifier::default(), stop.cancelled(), ready, stop).await
+        run_server(&server, &config, &Notifier::default(), stop.cancelled(), ready, stop).await
     })
 }
 
 /// Starts a node, calls `ready` once it serves, and runs it until `signals` completes.
 async fn run_server(
     server: &Server,
-    data_dir: PathBuf,
+    config: &ResolvedConfig,
     notifier: &Notifier,
     signals: impl Future<Output = ()>,
     ready: impl FnOnce(),
     stop: &CancellationToken,
 ) -> Result<(), Failure> {
-    permissions::restrict_existing_data(&data_dir);
+    permissions::restrict_existing_data(&config.data_dir);
     let work = async {
         server.start().await.map_err(|error| failure(&error))?;
-        server.node().serve_admin_recovery(data_dir);
+        server.node().serve_admin_recovery(config.data_dir.clone());
         // Report readiness without a quorum: the other members may be started only after this one is ready.
         notifier.send(Event::Ready);
         while let Err(reason) = server.node().ready(clock::now() + READY_PROBE).await {
@@ -246,6 +255,11 @@ async fn run_server(
             if !stop.is_cancelled() {
                 server.step_down().await;
             }
+            Ok(())
+        }
+        () = server.node().removal().cancelled(), if config.etcd.exit_when_removed => {
+            tracing::warn!("stopping: this member was removed from its cluster");
+            notifier.send(Event::Stopping);
             Ok(())
         }
         () = stop.cancelled() => Ok(()),
@@ -376,6 +390,10 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
             write_time_target: tuning.write_time_target,
             ..ApiConfig::default()
         },
+        client_listen: config.listen.clients,
+        peer_listen: config.listen.peers,
+        metrics_listen: config.listen.metrics,
+        etcd: config.etcd,
         encryption_key: config.encryption_key,
         audit: Some(config.audit),
         client_rate_max: config.client_rate_max,

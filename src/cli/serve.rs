@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Failure, run_server, secret_file};
+use super::{Failure, etcd_data, run_server, secret_file};
 use crate::config::{NodeSettings, ResolvedConfig};
 
 /// Run one node of a cluster
@@ -34,7 +34,8 @@ impl Serve {
         let (config, of_file) = resolve(self.config.as_deref(), self.settings, unknown)?;
         warnings.extend(of_file);
         require_secret_files(&config)?;
-        run_server::run(config, unknown, &warnings)
+        etcd_data::refuse_etcd_directory(&config.data_dir)?;
+        run_server::run(config, unknown, &warnings, &[])
     }
 }
 
@@ -57,7 +58,9 @@ pub(super) fn resolve(
 /// Fails if a file with a secret does not exist, without showing its name.
 pub(super) fn require_secret_files(config: &ResolvedConfig) -> Result<(), Failure> {
     secret_file::require("--setup-secret-file", config.setup_secret_file.as_deref())?;
-    secret_file::require("--tls-key", config.tls.as_ref().map(|tls| tls.key.as_path()))?;
+    secret_file::require("--tls-key", config.tls.key.as_deref())?;
+    secret_file::require("--tls-peer-key", config.tls.peer_key.as_deref())?;
+    secret_file::require("--tls-peer-client-key", config.tls.peer_client_key.as_deref())?;
     secret_file::require_key(config.encryption_key.as_ref())
 }
 

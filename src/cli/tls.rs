@@ -60,6 +60,12 @@ pub(super) struct Init {
     /// How long the certificates are valid
     #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     days: u32,
+    /// Sign with this existing CA, such as kubeadm's; its files are only read, and no ca.crt or ca.key is written
+    #[arg(long, value_name = "FILE", requires = "issuer_key")]
+    issuer_cert: Option<PathBuf>,
+    /// The private key of --issuer-cert
+    #[arg(long, value_name = "FILE", requires = "issuer_cert")]
+    issuer_key: Option<PathBuf>,
 }
 
 /// A node and its hosts.
@@ -100,7 +106,7 @@ impl Init {
         // Issue all certificates before writing any, so that an error changes nothing.
         for (name, issued) in nodes.chain(clients) {
             let issued = issued.map_err(|error| Failure::usage(format!("{name}: {error}")))?;
-            if name.as_str() == CA_NAME || files.insert(name.to_string(), issued).is_some() {
+            if self.is_reserved(name.as_str()) || files.insert(name.to_string(), issued).is_some() {
                 return Err(Failure::usage(format!(
                     "{name} is given twice, or is reserved for the CA's files; choose another name"
                 )));
@@ -117,16 +123,20 @@ impl Init {
 
     /// Reads the existing CA or creates one. Also returns whether it is new.
     fn authority(&self) -> Result<(CertificateAuthority, bool), Failure> {
-        let [certificate, key] = self.paths(CA_NAME);
+        let issuer = self.issuer_cert.clone().zip(self.issuer_key.clone());
+        let has_issuer = issuer.is_some();
+        let [certificate, key] = issuer.map_or_else(|| self.paths(CA_NAME), Into::into);
         let usage = |error: InvalidValue| Failure::usage(error.to_string());
-        if !certificate.exists() && !key.exists() {
-            if self.nodes.is_empty() && self.clients.is_empty() {
-                return Err(Failure::usage("no node was given; give each one, like --node n1=10.0.0.1"));
-            }
-            let cluster = self.cluster.clone().map_or_else(|| "quorate".parse(), Ok).map_err(usage)?;
+        let is_new = !has_issuer && !certificate.exists() && !key.exists();
+        if (is_new || has_issuer) && self.nodes.is_empty() && self.clients.is_empty() {
+            return Err(Failure::usage("no node was given; give each one, like --node n1=10.0.0.1"));
+        }
+        let cluster = self.cluster.clone().map_or_else(|| "quorate".parse(), Ok).map_err(usage)?;
+        if is_new {
             return Ok((CertificateAuthority::new(cluster, CA_DAYS).map_err(usage)?, true));
         }
-        let authority = CertificateAuthority::read(&certificate, &key).map_err(usage)?;
+        let authority =
+            CertificateAuthority::read_any(&certificate, &key, has_issuer.then_some(cluster)).map_err(usage)?;
         match &self.cluster {
             Some(cluster) if cluster != authority.cluster() => Err(Failure::usage(format!(
                 "{} is the CA of the cluster {}, not of {cluster}; omit --cluster, or give another --dir",
@@ -135,6 +145,12 @@ impl Init {
             ))),
             _ => Ok((authority, false)),
         }
+    }
+
+    /// Whether the files of this name would replace those of a CA.
+    fn is_reserved(&self, name: &str) -> bool {
+        let issuer: Vec<_> = self.issuer_cert.iter().chain(&self.issuer_key).flat_map(fs::canonicalize).collect();
+        name == CA_NAME || self.paths(name).iter().flat_map(fs::canonicalize).any(|path| issuer.contains(&path))
     }
 
     fn paths(&self, name: &str) -> [PathBuf; 2] {

@@ -179,13 +179,56 @@ macro_rules! convert {
             }
         }
     };
-    ($current:ident => $old:ident: $($field:ident)+; $($converted:ident = $source:ident),*) => {
+    ($current:ident => $old:ident: $($field:ident)+; $($converted:ident = $source:ident),* $(; $tls:ident)?) => {
         impl From<$current> for $old {
             fn from(current: $current) -> Self {
-                Self { $($field: current.$field,)+ $($converted: current.$source.into(),)* }
+                Self {
+                    $($field: current.$field,)+
+                    $($converted: current.$source.into(),)*
+                    $(tls: tls_files(&current.$tls), tls_is_optional: current.$tls.optional,)?
+                }
             }
         }
     };
+}
+
+/// `--tls-cert`, `--tls-key` and `--tls-ca`, if all three are set.
+fn tls_files(tls: &crate::tls::TlsSettings) -> Option<TlsFiles> {
+    Some(TlsFiles {
+        certificate: tls.cert.clone()?,
+        key: tls.key.clone()?,
+        authority: tls.ca.clone()?,
+        clients: tls.client_ca.clone(),
+    })
+}
+
+/// Converts to the old type. Dropping a TLS setting that it lacks would silently turn off a check, so that fails.
+fn old_settings(settings: NodeSettings) -> Result<Settings, ConfigError> {
+    let newer = [
+        settings.tls_auto.is_some(),
+        settings.tls_client_crl.is_some(),
+        settings.tls_client_allowed_hostname.is_some(),
+        settings.tls_client_common_name.is_some(),
+        settings.tls_peer_cert.is_some(),
+        settings.tls_peer_key.is_some(),
+        settings.tls_peer_client_cert.is_some(),
+        settings.tls_peer_client_key.is_some(),
+        settings.tls_peer_identity.is_some(),
+        settings.tls_peer_allowed_cn.is_some(),
+        settings.tls_peer_allowed_hostname.is_some(),
+        settings.tls_peer_crl.is_some(),
+        settings.tls_peer_auto.is_some(),
+        settings.tls_peer_plaintext.is_some(),
+        settings.tls_min_version.is_some(),
+        settings.tls_max_version.is_some(),
+        settings.tls_cipher_suites.is_some(),
+    ];
+    if newer.contains(&true) {
+        return Err(ConfigError::Invalid(
+            "this program supports only the TLS settings of Quorate 0.2.0; remove the others".into(),
+        ));
+    }
+    Ok(settings.into())
 }
 
 fn convert_blocks<A, B: From<A>>(blocks: Option<Vec<A>>) -> Option<Vec<B>> {
@@ -219,10 +262,11 @@ convert! {
 convert! {
     ResolvedConfig => ServeConfig:
     name data_dir client_addr peer_addr probe_listen advertise_client_url advertise_peer_addr zone initial_cluster join
-    learner replaces rejoins remove_silent_after remove_silent_floor rtt read_leases tls tls_is_optional jwt
+    learner replaces rejoins remove_silent_after remove_silent_floor rtt read_leases jwt
     setup_secret_file encryption_key console_origins client_rate_max audit log_format slow_request_threshold archive
     verify history syncs sync_files;
-    said = advertised, tuning = tuning
+    said = advertised, tuning = tuning;
+    tls
 }
 
 convert! {
@@ -238,11 +282,11 @@ impl Settings {
     }
 
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        NodeSettings::from_file(path).map(Self::from)
+        NodeSettings::from_file(path).and_then(old_settings)
     }
 
     pub fn from_toml(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        NodeSettings::from_toml(text, path).map(Self::from)
+        NodeSettings::from_toml(text, path).and_then(old_settings)
     }
 }
 
@@ -262,7 +306,8 @@ impl clap::Args for Settings {
 
 impl clap::FromArgMatches for Settings {
     fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
-        NodeSettings::from_arg_matches(matches).map(Self::from)
+        old_settings(NodeSettings::from_arg_matches(matches)?)
+            .map_err(|error| clap::Error::raw(clap::error::ErrorKind::UnknownArgument, error))
     }
 
     fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
@@ -273,7 +318,7 @@ impl clap::FromArgMatches for Settings {
 
 impl ServeConfig {
     pub fn load(flags: Settings, file: Option<&Path>) -> Result<Self, ConfigError> {
-        ResolvedConfig::load(flags.into(), file).map(Self::from)
+        Self::resolve(flags.or(file.map(Settings::from_file).transpose()?.unwrap_or_default()))
     }
 
     pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
@@ -302,6 +347,13 @@ mod tests {
     struct Program {
         #[command(flatten)]
         settings: Settings,
+    }
+
+    #[test]
+    fn the_old_settings_refuse_a_tls_check_that_they_would_drop() {
+        let error = Settings::from_toml("tls_client_crl = '/crl'", Path::new("a.toml")).unwrap_err();
+        assert!(error.to_string().contains("only the TLS settings of Quorate 0.2.0"), "{error}");
+        assert!(Program::try_parse_from(["program", "--tls-auto"]).is_err());
     }
 
     #[test]

@@ -37,12 +37,17 @@ impl Advertised {
             (named || listens).then_some(AdvertisedAddress { address, named, listener: listener.to_string() })
         };
         let explicit = AdvertisedLocation {
-            peer_addr: configured(peer_addr.to_string(), peer_named, peer_listener, settings.peer_addr.is_some()),
+            peer_addr: configured(
+                peer_addr.to_string(),
+                peer_named,
+                peer_listener,
+                settings.peer_addr.is_some() || settings.peer_listen.is_some(),
+            ),
             client_url: configured(
                 client_url.to_string(),
                 client_named,
                 client_listener,
-                settings.client_addr.is_some(),
+                settings.client_addr.is_some() || settings.client_listen.is_some(),
             ),
             zone: settings.zone.as_ref().map(ToString::to_string),
         };

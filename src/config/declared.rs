@@ -5,8 +5,8 @@
 //! variable, or send credentials to another host, only if the node's `backup_declare_allow` has exactly that setting.
 
 use super::backup::{BackupBlock, Lookup, target_settings};
+use super::file::without_values;
 use super::paths;
-use super::settings::without_values;
 use crate::backup::credentials::Credentials;
 use crate::backup::settings::TargetSettings;
 use crate::node::DeclarationParser;

@@ -24,7 +24,7 @@ type Entries = Vec<(&'static str, Value)>;
 impl ResolvedConfig {
     /// Every setting, for `GET /v1/settings`. A setting that is not set and has no fixed default is `null`.
     pub(crate) fn effective_settings(&self) -> BTreeMap<String, Value> {
-        let all = [self.membership(), self.security(), self.tuning(), self.replication()];
+        let all = [self.membership(), self.tls(), self.security(), self.etcd(), self.tuning(), self.replication()];
         all.into_iter().flatten().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
@@ -34,6 +34,9 @@ impl ResolvedConfig {
             ("data_dir", path(&self.data_dir)),
             ("client_addr", text(&self.client_addr)),
             ("peer_addr", text(&self.peer_addr)),
+            ("client_listen", self.listen.clients.iter().map(text).collect()),
+            ("peer_listen", self.listen.peers.iter().map(text).collect()),
+            ("metrics_listen", self.listen.metrics.iter().map(text).collect()),
             ("probe_listen", self.probe_listen.as_ref().map(text).into()),
             ("advertise_client_url", text(&self.advertise_client_url)),
             ("advertise_peer_addr", text(&self.advertise_peer_addr)),
@@ -50,8 +53,53 @@ impl ResolvedConfig {
         ]
     }
 
+    fn tls(&self) -> Entries {
+        let tls = &self.tls;
+        vec![
+            ("tls_cert", tls.cert.as_deref().map(path).into()),
+            ("tls_key", tls.key.as_deref().map(path).into()),
+            ("tls_ca", tls.ca.as_deref().map(path).into()),
+            ("tls_client_ca", tls.client_ca.as_deref().map(path).into()),
+            ("tls_client_crl", tls.client_crl.as_deref().map(path).into()),
+            ("tls_peer_cert", tls.peer_cert.as_deref().map(path).into()),
+            ("tls_peer_key", tls.peer_key.as_deref().map(path).into()),
+            ("tls_peer_client_cert", tls.peer_client_cert.as_deref().map(path).into()),
+            ("tls_peer_client_key", tls.peer_client_key.as_deref().map(path).into()),
+            ("tls_peer_crl", tls.peer_crl.as_deref().map(path).into()),
+            ("tls_optional", tls.optional.into()),
+            ("tls_auto", tls.auto.into()),
+            ("tls_peer_auto", tls.peer_auto.into()),
+            ("tls_peer_plaintext", tls.peer_plaintext.into()),
+            ("tls_client_common_name", tls.client_common_name.into()),
+            ("tls_client_allowed_hostname", tls.client_allowed_hostname.clone().into()),
+            ("tls_peer_allowed_cn", tls.peer_allowed_cn.clone().into()),
+            ("tls_peer_allowed_hostname", tls.peer_allowed_hostname.clone().into()),
+            ("tls_cipher_suites", tls.cipher_suites.clone().into()),
+            ("tls_peer_identity", text(tls.peer_identity)),
+            ("tls_min_version", tls.min_version.map(text).into()),
+            ("tls_max_version", tls.max_version.map(text).into()),
+        ]
+    }
+
+    fn etcd(&self) -> Entries {
+        let etcd = &self.etcd;
+        vec![
+            ("txn_ops_max", etcd.txn_ops_limit().into()),
+            ("etcd_request_bytes_max", size(etcd.request_bytes_limit() as u64)),
+            ("etcd_progress_interval", etcd.progress_interval.map(span).into()),
+            ("etcd_quota_bytes", etcd.quota_bytes.map(size).into()),
+            ("etcd_token_ttl", etcd.token_ttl.map(span).into()),
+            ("etcd_short_passwords", etcd.short_passwords.into()),
+            ("etcd_shared_leases", etcd.shared_leases.into()),
+            ("etcd_watch_store_revision", etcd.watch_store_revision.into()),
+            ("etcd_health_checks", etcd.health_checks.into()),
+            ("etcd_metrics", etcd.metrics.into()),
+            ("exit_when_removed", etcd.exit_when_removed.into()),
+        ]
+    }
+
     fn security(&self) -> Entries {
-        let (tls, jwt) = (self.tls.as_ref(), self.jwt.as_ref());
+        let jwt = self.jwt.as_ref();
         let key = self.encryption_key.as_ref().map(|source| match source {
             KeySource::File(file) => path(file),
             KeySource::Variable(name) => format!("env:{name}").into(),
@@ -60,11 +108,6 @@ impl ResolvedConfig {
         });
         let rules = self.audit.rules.iter().map(|rule| format!("{}:{}", rule.right, rule.prefix.escape_ascii()));
         vec![
-            ("tls_cert", tls.map(|tls| path(&tls.certificate)).into()),
-            ("tls_key", tls.map(|tls| path(&tls.key)).into()),
-            ("tls_ca", tls.map(|tls| path(&tls.authority)).into()),
-            ("tls_client_ca", tls.and_then(|tls| tls.clients.as_deref()).map(path).into()),
-            ("tls_optional", self.tls_is_optional.into()),
             ("jwt_keys", jwt.map(|jwt| path(&jwt.keys)).into()),
             ("jwt_issuer", jwt.map(|jwt| redact_urls(&jwt.issuer)).into()),
             ("jwt_audience", jwt.map(|jwt| redact_urls(&jwt.audience)).into()),

@@ -9,10 +9,14 @@ mod backup;
 mod declared;
 mod effective;
 mod error;
+pub(crate) mod etcd;
 mod example;
+mod file;
+mod listeners;
 pub mod paths;
 mod settings;
 mod sync;
+mod tls;
 mod values;
 mod verify;
 
@@ -28,7 +32,8 @@ pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;
 pub(crate) use example::example;
-pub(crate) use settings::{NodeSettings, syntax_hint, without_values};
+pub(crate) use file::{syntax_hint, without_values};
+pub(crate) use settings::NodeSettings;
 pub use sync::SyncSettings;
 pub use values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
@@ -38,13 +43,17 @@ pub use verify::Interval;
 
 use self::advertised::Advertised;
 use self::error::invalid;
+use self::listeners::{Listen, loopback};
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::AuditConfig;
-use crate::service::{SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
-use crate::tls::TlsFiles;
-use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::service::{EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
+use crate::tls::TlsSettings;
+use crate::types::limits::{
+    ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX,
+    TXN_OPERATIONS_CEILING, VALUE_BYTES_MAX,
+};
 
 /// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 7480;
@@ -163,6 +172,8 @@ pub(crate) struct ResolvedConfig {
     pub client_addr: HostPort,
     /// The listen address for other members.
     pub peer_addr: HostPort,
+    /// The listen URLs, which replace those two addresses.
+    pub listen: Listen,
     /// The address of the probe listener, if there is one.
     pub probe_listen: Option<HostPort>,
     /// The URL under which clients reach this node.
@@ -191,10 +202,10 @@ pub(crate) struct ResolvedConfig {
     pub rtt: Duration,
     /// Whether the leader serves linearizable reads under a lease.
     pub read_leases: bool,
-    /// The certificate files, if TLS is enabled.
-    pub tls: Option<TlsFiles>,
-    /// Whether the node also accepts plaintext connections while TLS is enabled.
-    pub tls_is_optional: bool,
+    /// TLS on both ports.
+    pub tls: TlsSettings,
+    /// Where the node behaves as etcd does.
+    pub etcd: EtcdConfig,
     /// JWT authentication, if it is enabled.
     pub jwt: Option<JwtSettings>,
     /// The file with the secret that admin requests need while authentication is disabled.
@@ -226,15 +237,6 @@ pub(crate) struct ResolvedConfig {
 }
 
 impl ResolvedConfig {
-    /// Merges flags (with the environment already in them) over the file, fills in defaults and checks the whole.
-    ///
-    /// # Errors
-    /// [`ConfigError`], the first that is found.
-    pub(crate) fn load(flags: NodeSettings, file: Option<&Path>) -> Result<Self, ConfigError> {
-        let file = file.map(NodeSettings::from_file).transpose()?.unwrap_or_default();
-        Self::resolve(flags.or(file))
-    }
-
     /// Fills in defaults and checks the whole.
     ///
     /// # Errors
@@ -246,12 +248,11 @@ impl ResolvedConfig {
         if data_dir.as_os_str().is_empty() {
             return invalid("--data-dir is empty; name a directory");
         }
-        let client_addr = settings.client_addr.clone().unwrap_or_else(|| loopback(CLIENT_PORT_DEFAULT));
-        let peer_addr = settings.peer_addr.clone().unwrap_or_else(|| loopback(PEER_PORT_DEFAULT));
-        check_listeners(&client_addr, &peer_addr, settings.probe_listen.as_ref())?;
+        let tls = tls::resolve(&settings)?;
+        let listen = Listen::of(&settings, &tls)?;
+        let (client_addr, peer_addr) = listen.addresses(&settings)?;
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
-        let (tls, tls_is_optional) = (tls_files(&settings)?, settings.tls_optional.unwrap_or(false));
-        let scheme = if tls.is_some() && !tls_is_optional { "https" } else { "http" };
+        let scheme = listen.client_scheme(&tls);
         let advertised = Advertised::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
         Ok(Self {
             advertise_client_url: advertised.client_url,
@@ -267,7 +268,8 @@ impl ResolvedConfig {
             rtt,
             read_leases: settings.read_leases.unwrap_or(false),
             tls,
-            tls_is_optional,
+            listen,
+            etcd: etcd_behaviour(&settings)?,
             jwt: jwt(&settings)?,
             setup_secret_file: settings.setup_secret_file.clone(),
             encryption_key: settings.encryption_key_from.clone().map(|from| from.0),
@@ -338,38 +340,6 @@ impl ResolvedConfig {
     }
 }
 
-fn loopback(port: u16) -> HostPort {
-    format!("127.0.0.1:{port}").parse().expect("a loopback address with a port other than 0 is valid")
-}
-
-/// Two listeners can't share a port on one interface.
-fn check_listeners(client: &HostPort, peer: &HostPort, probes: Option<&HostPort>) -> Result<(), ConfigError> {
-    let (client, peer) = (("--client-addr", client), ("--peer-addr", peer));
-    let probes = probes.map(|probes| ("--probe-listen", probes));
-    let pairs = [(client, peer)].into_iter().chain(probes.into_iter().flat_map(|to| [(client, to), (peer, to)]));
-    for ((one_flag, one), (other_flag, other)) in pairs {
-        let overlap = one.host() == other.host() || one.is_unspecified() || other.is_unspecified();
-        if one.port() == other.port() && overlap {
-            return invalid(format!(
-                "{one_flag} {one} and {other_flag} {other} share a port; give the two listeners different ones"
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// The TLS files. The certificate, key and CA must be given together.
-fn tls_files(settings: &NodeSettings) -> Result<Option<TlsFiles>, ConfigError> {
-    let NodeSettings { tls_cert, tls_key, tls_ca, tls_client_ca, tls_optional, .. } = settings.clone();
-    match (tls_cert, tls_key, tls_ca) {
-        (Some(certificate), Some(key), Some(authority)) => {
-            Ok(Some(TlsFiles { certificate, key, authority, clients: tls_client_ca }))
-        }
-        (None, None, None) if tls_client_ca.is_none() && tls_optional != Some(true) => Ok(None),
-        _ => invalid("TLS needs --tls-cert, --tls-key and --tls-ca; give all three, or no TLS settings"),
-    }
-}
-
 /// Issuer and audience are required; otherwise a JWT for another service would be accepted.
 fn jwt(settings: &NodeSettings) -> Result<Option<JwtSettings>, ConfigError> {
     let NodeSettings { jwt_keys, jwt_issuer, jwt_audience, jwt_claim, .. } = settings.clone();
@@ -421,6 +391,35 @@ fn tuning(settings: &NodeSettings, rtt: Duration) -> Result<ResourceLimits, Conf
         value_cache_bytes: checked!(settings.value_cache_bytes, Size::mib(512), cache, any, size)?.0,
         write_buffer_bytes: checked!(settings.write_buffer_bytes, Size::mib(256), WRITE_BUFFER_BYTES_MIN, any, size)?.0,
         runtime_threads: checked!(settings.runtime_threads, default_threads(), 1, RUNTIME_THREADS_MAX, between)?,
+    })
+}
+
+/// The shortest time between progress notifications, as in etcd.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The upper bound of `etcd_progress_interval` and `etcd_token_ttl`: ten years.
+const ETCD_DURATION_MAX: Duration = Duration::from_secs(10 * 31_557_600);
+
+fn etcd_behaviour(settings: &NodeSettings) -> Result<EtcdConfig, ConfigError> {
+    let duration = |key: &str, value: Option<Span>, least: Duration| {
+        value.map(|value| between(key, value, Span(least), Span(ETCD_DURATION_MAX)).map(|span| span.0)).transpose()
+    };
+    let operations = checked!(settings.txn_ops_max, ETCD_TXN_OPERATIONS_DEFAULT, 1, TXN_OPERATIONS_CEILING, between)?;
+    let (default, most) = (Size(ETCD_REQUEST_BYTES_DEFAULT as u64), Size(REQUEST_BYTES_CEILING as u64));
+    let request = checked!(settings.etcd_request_bytes_max, default, Size(1), most, size)?;
+    let quota = settings.etcd_quota_bytes.map(|quota| size("etcd_quota_bytes", quota, Size(1), Size(u64::MAX)));
+    Ok(EtcdConfig {
+        txn_ops_max: (operations != ETCD_TXN_OPERATIONS_DEFAULT).then_some(operations),
+        request_bytes_max: (request != default).then_some(request.0 as usize),
+        progress_interval: duration("etcd_progress_interval", settings.etcd_progress_interval, PROGRESS_INTERVAL_MIN)?,
+        quota_bytes: quota.transpose()?.map(|quota| quota.0),
+        token_ttl: duration("etcd_token_ttl", settings.etcd_token_ttl, Duration::from_secs(1))?,
+        short_passwords: settings.etcd_short_passwords.unwrap_or(false),
+        shared_leases: settings.etcd_shared_leases.unwrap_or(false),
+        watch_store_revision: settings.etcd_watch_store_revision.unwrap_or(false),
+        health_checks: settings.etcd_health_checks.unwrap_or(false),
+        metrics: settings.etcd_metrics.unwrap_or(false),
+        exit_when_removed: settings.exit_when_removed.unwrap_or(false),
     })
 }
 

@@ -4,26 +4,19 @@
 //! their first paragraphs. Flags override the environment, which overrides the file. An unknown key is an error that
 //! names the file and line. [`super::ResolvedConfig::resolve`] adds the defaults.
 
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
 use super::backup::BackupBlock;
-use super::error::ConfigError;
 use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, LogFormat,
-    Name, Rate, Size, Span,
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, ListenUrls,
+    LogFormat, Name, Names, Rate, Size, Span,
 };
 use super::verify::Interval;
-use crate::codec::text;
-use crate::types::redact_urls;
-use crate::types::units::Quantity;
-
-/// The largest configuration file that is read, in bytes.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+use crate::tls::{PeerIdentity, TlsVersion};
 
 /// Declares the settings struct, and derives the descriptions and the merging from its fields.
 macro_rules! settings {
@@ -77,6 +70,19 @@ pub(crate) struct NodeSettings {
     /// name no key prefixes. The client port still serves these paths
     #[arg(long, env = "QUORATE_PROBE_LISTEN", hide_env_values = true, value_name = "HOST:PORT")]
     pub probe_listen: Option<HostPort>,
+    /// Listen URLs for clients, instead of --client-addr
+    ///
+    /// The schemes are http, https, unix and unixs. An http or unix URL is plaintext even if TLS is set
+    #[arg(long, env = "QUORATE_CLIENT_LISTEN", hide_env_values = true, value_name = "URL,...")]
+    pub client_listen: Option<ListenUrls>,
+    /// Listen URLs for the other members, instead of --peer-addr
+    #[arg(long, env = "QUORATE_PEER_LISTEN", hide_env_values = true, value_name = "URL,...")]
+    pub peer_listen: Option<ListenUrls>,
+    /// Listen URLs for /metrics and for etcd's health checks, without authentication
+    ///
+    /// An https URL has the TLS settings of the client port
+    #[arg(long, env = "QUORATE_METRICS_LISTEN", hide_env_values = true, value_name = "URL,...")]
+    pub metrics_listen: Option<ListenUrls>,
     /// URL at which clients reach this node [default: http:// (https:// with TLS) and the client address]
     ///
     /// Required if --client-addr listens on all interfaces
@@ -117,6 +123,10 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_REJOIN", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub rejoin: Option<bool>,
+    /// Exit with code 0 once this member has been removed from its cluster [default: false]
+    #[arg(long, env = "QUORATE_EXIT_WHEN_REMOVED", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Bootstrap and membership")]
+    pub exit_when_removed: Option<bool>,
     /// Automatically remove a member that the leader has not heard from for this long [default: never]
     ///
     /// Members are removed one at a time, and never below --remove-silent-floor voters. The minimum is one minute, or
@@ -147,8 +157,8 @@ pub(crate) struct NodeSettings {
     pub history: Option<HistoryRetention>,
     /// Certificate of this node, in PEM; enables TLS for clients and mTLS between members
     ///
-    /// It must name the cluster and node as quorate://CLUSTER/NODE, as those from 'quorate tls init' do. Needs
-    /// --tls-key and --tls-ca. The files are reloaded without a restart
+    /// It must name the cluster and node as quorate://CLUSTER/NODE, as those from 'quorate tls init' do, unless
+    /// --tls-peer-identity is set. Needs --tls-key and --tls-ca. The files are reloaded without a restart
     #[arg(long, env = "QUORATE_TLS_CERT", hide_env_values = true, value_name = "FILE")]
     #[arg(help_heading = "Security")]
     #[serde(default, deserialize_with = "paths::from_file")]
@@ -174,6 +184,83 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Security")]
     pub tls_optional: Option<bool>,
+    /// Serve clients with a generated certificate, which they can't verify [default: false]
+    #[arg(long, env = "QUORATE_TLS_AUTO", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub tls_auto: Option<bool>,
+    /// Revocation list for client certificates
+    #[arg(long, env = "QUORATE_TLS_CLIENT_CRL", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_client_crl: Option<PathBuf>,
+    /// Accept only client certificates that are valid for one of these hosts
+    #[arg(long, env = "QUORATE_TLS_CLIENT_ALLOWED_HOSTNAME", hide_env_values = true, value_name = "NAME,...")]
+    #[arg(help_heading = "Security")]
+    pub tls_client_allowed_hostname: Option<Names>,
+    /// Take a client certificate's Common Name as the user [default: false]
+    #[arg(long, env = "QUORATE_TLS_CLIENT_COMMON_NAME", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub tls_client_common_name: Option<bool>,
+    /// Certificate between members, instead of --tls-cert
+    #[arg(long, env = "QUORATE_TLS_PEER_CERT", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_peer_cert: Option<PathBuf>,
+    /// Private key of --tls-peer-cert
+    #[arg(long, env = "QUORATE_TLS_PEER_KEY", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_peer_key: Option<PathBuf>,
+    /// Certificate for calls to other members, instead of --tls-peer-cert
+    #[arg(long, env = "QUORATE_TLS_PEER_CLIENT_CERT", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_peer_client_cert: Option<PathBuf>,
+    /// Private key of --tls-peer-client-cert
+    #[arg(long, env = "QUORATE_TLS_PEER_CLIENT_KEY", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_peer_client_key: Option<PathBuf>,
+    /// How members are authenticated: name, address, ca or none [default: name]
+    ///
+    /// 'name' needs quorate://CLUSTER/NODE in each certificate. 'address' checks the CA and the address, as etcd does.
+    /// With 'ca' a caller may have any address, and with 'none' it needs no certificate
+    #[arg(long, env = "QUORATE_TLS_PEER_IDENTITY", hide_env_values = true, value_name = "KIND")]
+    #[arg(help_heading = "Security")]
+    pub tls_peer_identity: Option<PeerIdentity>,
+    /// Accept only members whose certificate has one of these Common Names
+    #[arg(long, env = "QUORATE_TLS_PEER_ALLOWED_CN", hide_env_values = true, value_name = "NAME,...")]
+    #[arg(help_heading = "Security")]
+    pub tls_peer_allowed_cn: Option<Names>,
+    /// Accept only members whose certificate is valid for one of these hosts
+    #[arg(long, env = "QUORATE_TLS_PEER_ALLOWED_HOSTNAME", hide_env_values = true, value_name = "NAME,...")]
+    #[arg(help_heading = "Security")]
+    pub tls_peer_allowed_hostname: Option<Names>,
+    /// Revocation list for members' certificates
+    #[arg(long, env = "QUORATE_TLS_PEER_CRL", hide_env_values = true, value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    #[serde(default, deserialize_with = "paths::from_file")]
+    pub tls_peer_crl: Option<PathBuf>,
+    /// Encrypt traffic between members with generated certificates, and authenticate no member [default: false]
+    #[arg(long, env = "QUORATE_TLS_PEER_AUTO", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub tls_peer_auto: Option<bool>,
+    /// Use --tls-cert for clients only, and plaintext between members [default: false]
+    #[arg(long, env = "QUORATE_TLS_PEER_PLAINTEXT", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Security")]
+    pub tls_peer_plaintext: Option<bool>,
+    /// Lowest TLS version: 1.2 or 1.3
+    #[arg(long, env = "QUORATE_TLS_MIN_VERSION", hide_env_values = true, value_name = "VERSION")]
+    #[arg(help_heading = "Security")]
+    pub tls_min_version: Option<TlsVersion>,
+    /// Highest TLS version: 1.2 or 1.3
+    #[arg(long, env = "QUORATE_TLS_MAX_VERSION", hide_env_values = true, value_name = "VERSION")]
+    #[arg(help_heading = "Security")]
+    pub tls_max_version: Option<TlsVersion>,
+    /// Allow only these cipher suites in TLS 1.2, by their IANA names
+    #[arg(long, env = "QUORATE_TLS_CIPHER_SUITES", hide_env_values = true, value_name = "NAME,...")]
+    #[arg(help_heading = "Security")]
+    pub tls_cipher_suites: Option<Names>,
     /// JWKS file with public keys; enables authentication by JWT
     ///
     /// Needs --jwt-issuer and --jwt-audience. A JWT must have an expiry. The file is reloaded without a restart
@@ -389,6 +476,52 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub runtime_threads: Option<usize>,
+    /// Maximum number of comparisons, and of operations in a branch, in a transaction of etcd's API [default: 128]
+    #[arg(long, env = "QUORATE_TXN_OPS_MAX", hide_env_values = true, value_name = "COUNT")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub txn_ops_max: Option<usize>,
+    /// Maximum size of a write request of etcd's API [default: 1536KiB]
+    #[arg(long, env = "QUORATE_ETCD_REQUEST_BYTES_MAX", hide_env_values = true, value_name = "SIZE")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_request_bytes_max: Option<Size>,
+    /// Time between the progress notifications of an idle watch of etcd's API [default: five seconds]
+    #[arg(long, env = "QUORATE_ETCD_PROGRESS_INTERVAL", hide_env_values = true, value_name = "DURATION")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_progress_interval: Option<Span>,
+    /// Quota of the whole store, in bytes of live keys and values
+    ///
+    /// It applies to the cluster, so use the same value on every node
+    #[arg(long, env = "QUORATE_ETCD_QUOTA_BYTES", hide_env_values = true, value_name = "SIZE")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_quota_bytes: Option<Size>,
+    /// Keep a token from etcd's Authenticate valid for this long after its last use
+    ///
+    /// Without this setting, a token expires a day after it was issued
+    #[arg(long, env = "QUORATE_ETCD_TOKEN_TTL", hide_env_values = true, value_name = "DURATION")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_token_ttl: Option<Span>,
+    /// Accept passwords of any length in etcd's API, and a root user without one [default: false]
+    #[arg(long, env = "QUORATE_ETCD_SHORT_PASSWORDS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_short_passwords: Option<bool>,
+    /// Let users of etcd's API use each other's leases [default: false]
+    #[arg(long, env = "QUORATE_ETCD_SHARED_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_shared_leases: Option<bool>,
+    /// Send the store's revision in the header of watch responses during catch-up [default: false]
+    ///
+    /// A client that resumes from the header's revision can then miss events, as with etcd
+    #[arg(long, env = "QUORATE_ETCD_WATCH_STORE_REVISION", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_watch_store_revision: Option<bool>,
+    /// Fail /health during an alarm, and respond to /readyz as etcd does [default: false]
+    #[arg(long, env = "QUORATE_ETCD_HEALTH_CHECKS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_health_checks: Option<bool>,
+    /// Add etcd's metric names to /metrics, and serve it without a token [default: false]
+    #[arg(long, env = "QUORATE_ETCD_METRICS", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(help_heading = "Compatibility with etcd")]
+    pub etcd_metrics: Option<bool>,
     /// Directory for the tokens, secrets and certificates that syncs refer to [default: sync-files in the data
     /// directory]
     ///
@@ -414,91 +547,4 @@ pub(crate) struct NodeSettings {
     #[arg(skip)]
     pub offsite_prefixes: Option<Vec<String>>,
 }
-}
-
-impl NodeSettings {
-    /// Reads the settings of a TOML file, whose keys are the flags with `_` for `-`.
-    ///
-    /// # Errors
-    /// [`ConfigError::File`] if it can't be read, [`ConfigError::Syntax`] with the line if it can't be understood.
-    pub(crate) fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        Self::from_file_with_warnings(path).map(|(settings, _)| settings)
-    }
-
-    /// As [`Self::from_file`], with a warning for each ambiguous duration or size.
-    pub(crate) fn from_file_with_warnings(path: &Path) -> Result<(Self, Vec<String>), ConfigError> {
-        let unreadable = |why: String| ConfigError::File { path: path.to_owned(), why };
-        let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
-        if size > FILE_BYTES_MAX {
-            return Err(unreadable(format!("it has {size} bytes; the maximum is {FILE_BYTES_MAX}")));
-        }
-        // Limit the read itself, because a pipe or a device reports no size.
-        let mut bytes = Vec::new();
-        let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-        if read.map_err(|error| unreadable(error.to_string()))? as u64 > FILE_BYTES_MAX {
-            return Err(unreadable(format!("it has more than the maximum of {FILE_BYTES_MAX} bytes")));
-        }
-        let text = text::read(&bytes).map_err(|error| unreadable(error.to_string()))?;
-        // TOML does not accept CR alone as a line end.
-        let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
-        let settings = Self::from_toml(&text, path)?;
-        let warnings = text.parse().map(|table| ambiguities(&table)).unwrap_or_default();
-        Ok((settings, warnings.iter().map(|warning| format!("{}: {warning}", path.display())).collect()))
-    }
-
-    /// Parses settings from TOML text. `path` is used only in errors.
-    ///
-    /// # Errors
-    /// [`ConfigError::Syntax`] with the line.
-    pub(crate) fn from_toml(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| {
-            let offset = error.span().map_or(0, |span| span.start).min(text.len());
-            let line = text.as_bytes()[..offset].iter().filter(|byte| **byte == b'\n').count() + 1;
-            let why = without_values(error.message()).replace('\n', ", ");
-            let hint = text.lines().nth(line - 1).and_then(|line| syntax_hint(line, &why));
-            let why = hint.map_or_else(|| why.clone(), |hint| format!("{why}; {hint}"));
-            ConfigError::Syntax { path: path.to_owned(), line, why }
-        })
-    }
-}
-
-/// The likely cause of an error in a line, where the parser's message does not name it.
-pub(crate) fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
-    let setting = line.split('#').next().unwrap_or_default();
-    if setting.starts_with("```") {
-        Some("remove the Markdown fence")
-    } else if setting.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
-        Some("the line has a no-break space or another special space; replace it with a plain one")
-    } else if setting.contains(['“', '”', '‘', '’']) {
-        Some("the line has typographic quotes; replace them with plain ones")
-    } else if error.starts_with("invalid type: string, expected u") {
-        Some("write a whole number, without quotes")
-    } else {
-        None
-    }
-}
-
-/// Describes the ambiguous durations and sizes in a table and in its backup blocks.
-fn ambiguities(table: &toml::Table) -> Vec<String> {
-    let of_entry = |(key, value): (&String, &toml::Value)| match (key.as_str(), value) {
-        ("backup" | "keep", toml::Value::Table(block)) => ambiguities(block),
-        ("backup", toml::Value::Array(blocks)) => {
-            blocks.iter().filter_map(toml::Value::as_table).flat_map(ambiguities).collect()
-        }
-        (_, toml::Value::String(text)) => {
-            let ambiguity = Quantity::of_setting(key).and_then(|quantity| quantity.ambiguity(text));
-            Vec::from_iter(ambiguity.map(|ambiguity| format!("{key}: {ambiguity}")))
-        }
-        _ => Vec::new(),
-    };
-    table.iter().flat_map(of_entry).collect()
-}
-
-/// A parser's message without the string that it quotes from the input, and without credentials in URLs.
-pub(crate) fn without_values(message: &str) -> String {
-    // serde writes: invalid type: string "…", expected …
-    let without_string = message.split_once(": string \"").and_then(|(before, rest)| {
-        rest.rsplit_once("\", expected ").map(|(_, expected)| format!("{before}: string, expected {expected}"))
-    });
-    redact_urls(without_string.as_deref().unwrap_or(message))
 }

@@ -13,8 +13,9 @@ use super::paths;
 use crate::encryption::KeySource;
 use crate::node::History;
 use crate::state::Grant;
-use crate::types::units;
+use crate::tls::{PeerIdentity, TlsVersion};
 pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
+use crate::types::{ListenUrl, units};
 
 /// The most members a cluster can be bootstrapped with. A group of more than seven voters only gets slower.
 pub const INITIAL_MEMBERS_MAX: usize = 15;
@@ -325,6 +326,34 @@ impl FromStr for ConsoleOrigins {
     }
 }
 
+/// The URLs of one listener.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ListenUrls(pub(crate) Vec<ListenUrl>);
+
+impl FromStr for ListenUrls {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        text.split(',').map(|url| url.trim().parse()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+/// Names separated by commas.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Names(pub(crate) Vec<String>);
+
+impl FromStr for Names {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        let names: Vec<_> = text.split(',').map(|name| name.trim().to_owned()).collect();
+        if names.iter().any(String::is_empty) {
+            return Err(InvalidValue::new(format!("'{text}' has an empty name; separate names by one comma")));
+        }
+        Ok(Self(names))
+    }
+}
+
 /// The key accesses that the audit log records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuditRules(pub Vec<Grant>);
@@ -365,6 +394,10 @@ impl FromStr for KeyFrom {
     }
 }
 
+from_file_as_string!(ListenUrls, "URLs like \"https://10.0.0.1:7480\"", joined by ",");
+from_file_as_string!(Names, "a list of names", joined by ",");
+from_file_as_string!(PeerIdentity, "\"name\", \"address\", \"ca\" or \"none\"");
+from_file_as_string!(TlsVersion, "\"1.2\" or \"1.3\", in quotes");
 from_file_as_string!(KeyFrom, "a file, \"env:NAME\" or \"command:LINE\"");
 from_file_as_string!(AuditRules, "rules like \"read:secrets/,write:\"", joined by ",");
 from_file_as_string!(ConsoleOrigins, "URLs like \"https://db.example\"", joined by ",");

@@ -143,7 +143,7 @@ async fn authenticate(call: Arc<Call>, request: pb::AuthenticateRequest) -> Resu
 /// The hash to store for a password, which is given in plaintext or as a bcrypt hash in base64.
 async fn stored_password(call: &Call, plain: String, hashed: &str) -> Result<String, Error> {
     let password = if hashed.is_empty() {
-        NewPassword::Plain(plain)
+        NewPassword::Etcd(plain)
     } else {
         let decoded = STANDARD.decode(hashed).ok().and_then(|hash| String::from_utf8(hash).ok());
         NewPassword::Bcrypt(decoded.unwrap_or_default())
@@ -192,7 +192,12 @@ async fn change_password(
     call: Arc<Call>,
     request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
-    let password = stored_password(&call, request.password, &request.hashed_password).await?;
+    // On etcd, a change to the empty password stores an empty hash, which no password matches.
+    let is_empty = request.password.is_empty() && request.hashed_password.is_empty();
+    let password = match is_empty && call.service.etcd_config().short_passwords {
+        true => String::new(),
+        false => stored_password(&call, request.password, &request.hashed_password).await?,
+    };
     let header = edit(&call, UserEdit::SetPassword { user: request.name, password }, None).await?;
     Ok(pb::AuthUserChangePasswordResponse { header })
 }

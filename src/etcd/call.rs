@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::error::Error;
+use super::outage::LeaderWait;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
 use crate::service::{Access, Caller, Request, RequestKind, ResponseBudget, Service, Write};
@@ -15,6 +16,10 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     /// When the caller of a unary method stops waiting.
     pub(super) deadline: Instant,
+    /// Whether the client set the deadline.
+    pub(super) has_client_deadline: bool,
+    /// For the handler of a stream. The dispatcher runs a unary handler again by itself.
+    pub(super) leader_wait: LeaderWait,
     /// The gRPC path of the method, such as `/etcdserverpb.KV/Range`.
     pub(super) path: &'static str,
     pub(super) kind: RequestKind,

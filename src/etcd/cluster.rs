@@ -33,10 +33,8 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-fn encode_members(members: Vec<ListedMember>) -> Vec<pb::Member> {
-    // A node uses TLS on both listeners or on neither, so the client URLs give the scheme of the peer URLs.
-    let has_tls = members.iter().any(|listed| listed.member.client_url.starts_with("https:"));
-    let scheme = if has_tls { "https" } else { "http" };
+fn encode_members(call: &Call, members: Vec<ListedMember>) -> Vec<pb::Member> {
+    let scheme = call.service.members.peer_scheme();
     let encode = |ListedMember { id, member, is_learner }| pb::Member {
         id: id.get(),
         // etcdctl shows a member without a name as unstarted.
@@ -74,7 +72,7 @@ async fn change(call: &Call, change: Change) -> Result<(Option<NodeId>, Vec<pb::
         return Err(URL_EXISTS);
     }
     let (id, members) = call.service.members.change_member(call.request(change)).await.map_err(member_error)?;
-    Ok((id, encode_members(members)))
+    Ok((id, encode_members(call, members)))
 }
 
 fn member_error(error: ServiceError) -> Error {
@@ -86,7 +84,7 @@ fn member_error(error: ServiceError) -> Error {
 
 async fn list(call: Arc<Call>, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Error> {
     let members = call.service.members.list(call.request(request.linearizable)).await?;
-    Ok(pb::MemberListResponse { header: call.header(Revision::ZERO), members: encode_members(members) })
+    Ok(pb::MemberListResponse { header: call.header(Revision::ZERO), members: encode_members(&call, members) })
 }
 
 async fn add(call: Arc<Call>, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Error> {
@@ -115,9 +113,10 @@ async fn update(call: Arc<Call>, request: pb::MemberUpdateRequest) -> Result<pb:
 
 async fn promote(call: Arc<Call>, request: pb::MemberPromoteRequest) -> Result<pb::MemberPromoteResponse, Error> {
     match call.service.members.promote_member(call.request(NodeId::new(request.id))).await.map_err(member_error)? {
-        Ok(members) => {
-            Ok(pb::MemberPromoteResponse { header: call.header(Revision::ZERO), members: encode_members(members) })
-        }
+        Ok(members) => Ok(pb::MemberPromoteResponse {
+            header: call.header(Revision::ZERO),
+            members: encode_members(&call, members),
+        }),
         Err(PromoteError::UnknownMember) => Err(Error::MEMBER_NOT_FOUND),
         Err(PromoteError::AlreadyVoter) => Err(NOT_LEARNER),
         Err(PromoteError::Behind) => Err(LEARNER_NOT_READY),

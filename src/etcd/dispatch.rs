@@ -1,8 +1,8 @@
 //! The path of a call through the front end, for gRPC and the gateway alike: admission, its messages and its handler.
 //!
 //! Every call gets a status and is counted, even if its handler panics. A call that can stay open does not count
-//! against the in-flight limit. It ends when the node stops, at the client's deadline, and, if the client requires a
-//! leader, when there is none.
+//! against the in-flight limit. It ends when the node stops or is removed, at the client's deadline, and, if the client
+//! requires a leader, when there is none.
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -13,24 +13,24 @@ use axum::extract::Request;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
+use http::request::Parts;
 use tonic::Code;
 
 use super::call::Call;
 use super::context::FrontEndState;
 use super::error::Error;
-use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE};
+use super::framing::message_bytes_max;
+use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE, UnaryHandler};
 use super::metrics::code_name;
+use super::outage::{self, LeaderWait};
 use super::outcome::{CallRecord, OpenStream};
 use super::reader::{MessageReader, Protocol};
 use super::{json, metadata};
 use crate::clock::{self, Instant};
 use crate::net::GaugeGuard;
 use crate::node;
-use crate::service::{Caller, Credentials, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest};
+use crate::service::{Caller, Credentials, Permit, RequestKind, RequestTimer, Service, TIMEOUT_MAX, TimedRequest};
 use crate::telemetry::stages::{self, Stage};
-
-/// etcd's default for `--max-request-bytes`.
-const REQUEST_BYTES_MAX: usize = 1536 * 1024;
 
 /// A response's records and their encoded form together take at most this multiple of the records' size.
 const ENCODING_FACTOR: usize = 2;
@@ -48,11 +48,13 @@ enum HandlerReply {
 }
 
 /// What the head of a request asks for.
+#[derive(Clone, Copy)]
 struct CallOptions {
-    credentials: Credentials,
+    protocol: Protocol,
     /// The client's own deadline.
     deadline: Option<Instant>,
     requires_leader: bool,
+    leader_wait: LeaderWait,
 }
 
 /// Runs the calls of both transports. Cloning it is cheap.
@@ -66,6 +68,7 @@ impl Dispatcher {
 
     /// Counts and logs a call that is rejected before admission.
     pub(super) fn reject(&self, method: Option<&Method>, error: Error) -> Error {
+        self.0.metrics.count_start(method);
         self.0.report(method, Some(&error), None);
         error
     }
@@ -124,53 +127,104 @@ impl Dispatcher {
         ip: IpAddr,
         started: Instant,
     ) -> Result<Reply, Error> {
-        let (options, reader) =
-            self.open(method.kind, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
-        let (mut record, caller) = CallRecord::begin(&self.0, method, ip, &options.credentials, started);
+        let (head, options, reader) =
+            self.open(method, protocol, request, started).map_err(|error| self.reject(Some(method), error))?;
+        let credentials = self.credentials(&head, protocol);
+        let (mut record, caller) = CallRecord::begin(&self.0, method, ip, &credentials, started);
         let deadline = options.deadline;
-        let handling = AssertUnwindSafe(self.handle(&mut record, caller, options, (protocol, reader)));
+        let handling = AssertUnwindSafe(self.handle(&mut record, caller, (head, credentials), options, reader));
         match handling.catch_unwind().await.unwrap_or(Err(Error::PANICKED)) {
             Ok(HandlerReply::Stream(messages, interruption)) => {
                 Ok(Reply::Stream(Box::pin(OpenStream::new(record, messages, interruption)).await.boxed()))
             }
             Ok(HandlerReply::Unary(message)) => {
+                self.0.metrics.count_sent(message.len());
                 record.finish(None).await;
                 Ok(Reply::Unary(message))
             }
             Err(error) => {
                 let is_overdue = error == Error::TIMEOUT && deadline.is_some_and(|deadline| deadline <= clock::now());
                 let error = if is_overdue { Error { cause: error.cause, ..Error::DEADLINE_EXCEEDED } } else { error };
-                let error = record.adjust(error);
+                // A call that waits for a lock may have queued already.
+                let is_removed =
+                    !method.is_waiting && outage::is_unserved(&error) && self.service().monitoring.is_removed();
+                let error =
+                    if is_removed { Error { cause: error.cause, ..outage::REMOVED } } else { record.adjust(error) };
                 record.finish(Some(&error)).await;
                 Err(error)
             }
         }
     }
 
-    /// Splits a request into the call options from its headers and a reader for its messages.
+    /// Splits a request into its head, the call options from that, and a reader for its messages.
     fn open(
         &self,
-        kind: RequestKind,
+        method: &Method,
         protocol: Protocol,
         request: Request,
         now: Instant,
-    ) -> Result<(CallOptions, MessageReader), Error> {
+    ) -> Result<(Box<Parts>, CallOptions, MessageReader), Error> {
         let (head, body) = request.into_parts();
         let FrontEndState { service, settings, .. } = &*self.0;
-        let options = CallOptions {
-            credentials: metadata::token(&head, protocol).unwrap_or_else(|| (settings.http_credentials)(&head)),
-            deadline: metadata::timeout(&head)?.map(|timeout| now + timeout),
-            requires_leader: metadata::requires_leader(&head, protocol),
+        if method.kind == RequestKind::Data && service.monitoring.is_removed() {
+            return Err(outage::REMOVED);
+        }
+        let is_gzip = protocol == Protocol::Grpc && metadata::is_gzip(&head)?;
+        let deadline = metadata::timeout(&head)?.map(|timeout| now + timeout);
+        let requires_leader = metadata::requires_leader(&head, protocol);
+        let leader_wait = match method.waits_for_leader() && !requires_leader {
+            true => LeaderWait::new(now, deadline, method.kind == RequestKind::Data && !method.is_read()),
+            false => LeaderWait::none(now),
         };
-        Ok((options, MessageReader::new(Arc::clone(service), kind, protocol, body, settings.body_timeout)))
+        let reader = MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, settings.body_timeout);
+        Ok((Box::new(head), CallOptions { protocol, deadline, requires_leader, leader_wait }, reader))
+    }
+
+    fn credentials(&self, head: &Parts, protocol: Protocol) -> Credentials {
+        metadata::token(head, protocol).unwrap_or_else(|| (self.0.settings.http_credentials)(head))
+    }
+
+    /// The deadline of a step that starts now. The default timeout does not include the time that the request took to
+    /// arrive, or waited for memory or a leader.
+    fn deadline(&self, options: &CallOptions) -> Instant {
+        options.deadline.map_or_else(|| self.service().deadline(None), |own| own.min(clock::now() + TIMEOUT_MAX))
+    }
+
+    /// See [`LeaderWait::wait_to_retry`]. A node that stops does not wait.
+    async fn wait_out_outage(&self, options: &CallOptions, error: &Error) -> bool {
+        let waiting = options.leader_wait.wait_to_retry(self.service(), error);
+        Box::pin(self.0.settings.shutdown.run_until_cancelled(waiting)).await == Some(true)
+    }
+
+    /// Admits a call. That can need the leader, for example to check a token that is not known here yet.
+    async fn admit(
+        &self,
+        kind: RequestKind,
+        caller: &mut Caller,
+        (head, mut credentials): (Box<Parts>, Credentials),
+        options: &CallOptions,
+    ) -> Result<Option<Permit>, Error> {
+        let service = self.service();
+        loop {
+            let error = match service.admitter.admit_etcd(kind, caller, credentials, self.deadline(options)).await {
+                Ok(_) if options.requires_leader && !service.monitoring.has_leader() => return Err(Error::NO_LEADER),
+                Ok(permit) => return Ok(permit),
+                Err(error) => Error::from(error),
+            };
+            if !self.wait_out_outage(options, &error).await {
+                return Err(error);
+            }
+            credentials = self.credentials(&head, options.protocol);
+        }
     }
 
     async fn handle(
         &self,
         record: &mut CallRecord,
         mut caller: Caller,
-        CallOptions { credentials, deadline: client_deadline, requires_leader }: CallOptions,
-        (protocol, mut reader): (Protocol, MessageReader),
+        head: (Box<Parts>, Credentials),
+        options: CallOptions,
+        mut reader: MessageReader,
     ) -> Result<HandlerReply, Error> {
         let (FrontEndState { service, settings, .. }, method) = (&*self.0, record.method);
         if method.kind == RequestKind::SignIn {
@@ -179,64 +233,88 @@ impl Dispatcher {
             Box::pin(reader.read_ahead()).await?;
         }
         let in_flight = GaugeGuard::new(settings.in_flight.clone());
-        let deadline = service
-            .deadline(client_deadline.map(|client_deadline| client_deadline.saturating_duration_since(record.started)));
-        let permit = service.admitter.admit_etcd(method.kind, &mut caller, credentials, deadline).await?;
-        if requires_leader && !service.monitoring.has_leader() {
-            return Err(Error::NO_LEADER);
-        }
-        let (value_bytes_max, budget) =
-            (settings.value_bytes_max, service.admission().response_budget(ENCODING_FACTOR));
-        let call = |deadline| {
-            let (service, caller, budget) = (Arc::clone(service), caller.clone(), budget.clone());
-            Arc::new(Call { service, caller, deadline, path: method.path, kind: method.kind, value_bytes_max, budget })
+        let permit = self.admit(method.kind, &mut caller, head, &options).await?;
+        let budget = service.admission().response_budget(ENCODING_FACTOR);
+        let call = || {
+            Arc::new(Call {
+                service: Arc::clone(service),
+                caller: caller.clone(),
+                deadline: self.deadline(&options),
+                has_client_deadline: options.deadline.is_some(),
+                leader_wait: options.leader_wait,
+                path: method.path,
+                kind: method.kind,
+                value_bytes_max: service.etcd_config().value_bytes_limit(settings.value_bytes_max),
+                budget: budget.clone(),
+            })
         };
         let handler = match &method.handler {
             Handler::Unary(handler) => handler,
             Handler::Stream(handler) => {
                 drop((permit, in_flight));
-                let mut interruption = self.interruption(method, client_deadline, requires_leader);
+                let mut interruption = self.interruption(method, options.deadline, options.requires_leader);
                 let messages = tokio::select! {
                     biased;
-                    messages = handler(call(deadline), requests(method, protocol, reader)) => messages?,
+                    messages = handler(call(), requests(self.clone(), method, options.protocol, reader)) => messages?,
                     error = &mut interruption => return Err(error),
                 };
                 return Ok(HandlerReply::Stream(messages, interruption));
             }
         };
-        let request = decode(method, protocol, reader.only().await?)?;
+        let request = decode(service, method, options.protocol, reader.only().await?)?;
         // etcd does not apply its request size limit to Range.
-        if request.len() > REQUEST_BYTES_MAX && method.path != RANGE {
+        if request.len() > service.etcd_config().request_bytes_limit() && method.path != RANGE {
             return Err(Error::REQUEST_TOO_LARGE);
         }
         record.note_request(&request);
-        // The default timeout does not include the time that the request took to arrive, or waited for memory.
-        let deadline = || if client_deadline.is_some() { deadline } else { service.deadline(None) };
-        if client_deadline.is_some_and(|client_deadline| client_deadline <= clock::now()) {
+        if options.deadline.is_some_and(|deadline| deadline <= clock::now()) {
             return Err(Error::DEADLINE_EXCEEDED);
         }
-        if method.is_waiting {
-            drop((permit, in_flight));
-            reader.release();
-            return tokio::select! {
-                biased;
-                response = handler(call(deadline()), request) => response.map(HandlerReply::Unary),
-                // Losing the leader does not interrupt the call: that error would claim that nothing was written.
-                error = self.interruption(method, client_deadline, false) => Err(error),
-            };
+        if !method.is_waiting {
+            return self.unary(method, &**handler, &call, request, &options).await.map(HandlerReply::Unary);
         }
+        // It cannot run again once it has queued, so it waits out an outage first.
+        if !service.monitoring.has_leader() {
+            Box::pin(settings.shutdown.run_until_cancelled(options.leader_wait.wait(service))).await;
+        }
+        drop((permit, in_flight));
+        reader.release();
+        tokio::select! {
+            biased;
+            response = handler(call(), request) => response.map(HandlerReply::Unary),
+            // Losing the leader does not interrupt the call: that error would claim that nothing was written.
+            error = self.interruption(method, options.deadline, false) => Err(error),
+        }
+    }
+
+    /// Runs a unary handler. Runs it again if it has changed nothing, and lacked only memory or a leader.
+    async fn unary(
+        &self,
+        method: &Method,
+        handler: &UnaryHandler,
+        call: &(impl Fn() -> Arc<Call> + Sync),
+        request: Bytes,
+        options: &CallOptions,
+    ) -> Result<Bytes, Error> {
         // etcd never rejects a call for lack of response memory, so a call without a deadline waits for that memory up
         // to the longest allowed timeout.
-        let wait_until = if client_deadline.is_some() { deadline() } else { record.started + TIMEOUT_MAX };
+        let wait_until = if options.deadline.is_some() { self.deadline(options) } else { clock::now() + TIMEOUT_MAX };
         loop {
             let listing = match method.path {
-                LEASE_LIST => Some(Box::pin(service.admission().listing(deadline())).await?),
+                LEASE_LIST => Some(Box::pin(self.service().admission().listing(self.deadline(options))).await?),
                 _ => None,
             };
-            let response = handler(call(deadline()), request.clone()).await;
+            let call = call();
+            let response = tokio::select! {
+                biased;
+                response = handler(Arc::clone(&call), request.clone()) => response,
+                // A removed member never receives the entries that a read waits for.
+                () = self.service().monitoring.removal().cancelled(), if method.is_read() => Err(outage::REMOVED),
+            };
             drop(listing);
-            if response.is_ok() || !budget.wait_to_retry(wait_until).await {
-                return response.map(HandlerReply::Unary);
+            let Err(error) = &response else { return response };
+            if !call.budget.wait_to_retry(wait_until).await && !self.wait_out_outage(options, error).await {
+                return response;
             }
         }
     }
@@ -251,6 +329,7 @@ impl Dispatcher {
         let shared = Arc::clone(&self.0);
         // A snapshot download is finite, so it gets the drain timeout as other requests do.
         let ends_at_shutdown = method.kind != RequestKind::Snapshot;
+        let is_data = method.kind == RequestKind::Data;
         Box::pin(async move {
             let overdue = async {
                 match deadline {
@@ -261,6 +340,7 @@ impl Dispatcher {
             tokio::select! {
                 biased;
                 () = shared.settings.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
+                () = shared.service.monitoring.removal().cancelled(), if is_data => Error::STOPPED,
                 () = overdue => Error::DEADLINE_EXCEEDED,
                 () = shared.service.monitoring.cut_off(), if needs_leader => Error::NO_LEADER,
             }
@@ -269,23 +349,33 @@ impl Dispatcher {
 }
 
 /// A request message as protocol buffers.
-fn decode(method: &Method, protocol: Protocol, message: Bytes) -> Result<Bytes, Error> {
+fn decode(service: &Service, method: &Method, protocol: Protocol, message: Bytes) -> Result<Bytes, Error> {
     match protocol {
         Protocol::Grpc => Ok(message),
-        Protocol::Gateway => json::to_protobuf(&json::descriptor(method.path)?.input(), &message),
+        Protocol::Gateway => json::to_protobuf(
+            &json::descriptor(method.path)?.input(),
+            &message,
+            message_bytes_max(service, method.path),
+        ),
     }
 }
 
 /// The request messages of a method with a stream of responses. They end after an error.
-fn requests(method: &'static Method, protocol: Protocol, reader: MessageReader) -> Messages<Bytes> {
-    let next = move |reader: Option<MessageReader>| async move {
-        let mut reader = reader?;
+fn requests(
+    dispatcher: Dispatcher,
+    method: &'static Method,
+    protocol: Protocol,
+    reader: MessageReader,
+) -> Messages<Bytes> {
+    let next = move |state: Option<(Dispatcher, MessageReader)>| async move {
+        let (dispatcher, mut reader) = state?;
         let is_single = protocol == Protocol::Gateway
             && json::descriptor(method.path).is_ok_and(|descriptor| !descriptor.is_client_streaming());
         let message = if is_single { reader.only().await } else { reader.next().await.transpose()? };
-        let message = message.and_then(|message| decode(method, protocol, message));
-        let reader = (message.is_ok() && !is_single).then_some(reader);
-        Some((message, reader))
+        let message = message.and_then(|message| decode(dispatcher.service(), method, protocol, message));
+        dispatcher.0.metrics.count_received(message.as_ref().map_or(0, Bytes::len));
+        let state = (message.is_ok() && !is_single).then_some((dispatcher, reader));
+        Some((message, state))
     };
-    stream::unfold(Some(reader), next).fuse().boxed()
+    stream::unfold(Some((dispatcher, reader)), next).fuse().boxed()
 }

@@ -1,4 +1,4 @@
-//! etcd's JSON gateway under `/v3/`, with `/version` and `/health`.
+//! etcd's JSON gateway under `/v3/`, with `/version`.
 //!
 //! It calls the same handlers as gRPC. A stream is sent as one line of JSON for each message. Each line is one HTTP
 //! chunk, because some clients parse chunks and not lines. Its memory is reserved first. A unary response is converted
@@ -26,7 +26,6 @@ use super::reader::Protocol;
 use super::{VERSION, json, table};
 
 const VERSION_PATH: &str = "/version";
-const HEALTH_PATH: &str = "/health";
 
 /// JSON is written in parts of this size. Other tasks run between two parts.
 const PART_BYTES: usize = 32 * 1024;
@@ -47,7 +46,7 @@ pub(super) fn accepts(path: &str) -> bool {
 }
 
 pub(super) fn is_probe(path: &str) -> bool {
-    matches!(path, VERSION_PATH | HEALTH_PATH)
+    path == VERSION_PATH
 }
 
 pub(super) fn find_method(path: &str) -> Option<&'static Method> {
@@ -58,12 +57,7 @@ pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr)
     let path = request.uri().path();
     if is_probe(path) {
         return match *request.method() {
-            http::Method::GET | http::Method::HEAD if path == VERSION_PATH => version(),
-            http::Method::GET | http::Method::HEAD => {
-                let mut parameters = request.uri().query().unwrap_or_default().split('&');
-                let is_local = parameters.any(|parameter| parameter == "serializable=true");
-                health(dispatcher, is_local).await
-            }
+            http::Method::GET | http::Method::HEAD => version(),
             _ => method_not_allowed(dispatcher, "GET, HEAD"),
         };
     }
@@ -176,19 +170,5 @@ fn method_not_allowed(dispatcher: &Dispatcher, allowed: &'static str) -> Respons
 }
 
 fn version() -> Response {
-    let (minor, _) = VERSION.rsplit_once('.').unwrap_or_default();
-    response(StatusCode::OK, format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{minor}.0"}}"#))
-}
-
-/// Healthy means that linearizable reads are served; with `is_local`, that the process responds.
-async fn health(dispatcher: &Dispatcher, is_local: bool) -> Response {
-    let service = dispatcher.service();
-    let reason = match () {
-        () if is_local => None,
-        () if service.monitoring.leader().is_none() => Some("RAFT NO LEADER".to_owned()),
-        () => service.monitoring.ready(service.deadline(None)).await.err().map(|error| format!("RANGE ERROR:{error}")),
-    };
-    let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let body = json!({"health": reason.is_none().to_string(), "reason": reason.unwrap_or_default()});
-    response(status, body.to_string())
+    response(StatusCode::OK, format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}","storage":"{VERSION}"}}"#))
 }

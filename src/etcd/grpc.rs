@@ -34,7 +34,7 @@ const BATCH_BYTES_MAX: usize = 16 * 1024;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// The ASCII characters that `grpc-message` escapes. All non-ASCII bytes are escaped too.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -43,11 +43,6 @@ pub(super) async fn serve(dispatcher: &Dispatcher, request: Request, ip: IpAddr)
     let Some(method) = table::find(request.uri().path()) else {
         return error_response(&dispatcher.reject(None, unknown_method(request.uri().path())));
     };
-    if let Some(encoding) = request.headers().get(ENCODING).filter(|encoding| *encoding != "identity") {
-        let encoding = String::from_utf8_lossy(encoding.as_bytes());
-        let message = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding:.64}\"");
-        return error_response(&dispatcher.reject(Some(method), Error::new(Code::Unimplemented, message)));
-    }
     let body = match dispatcher.call(method, Protocol::Grpc, request, ip).await {
         Ok(Reply::Unary(message)) => ResponseBody { next: Some(message), ..ResponseBody::default() },
         Ok(Reply::Stream(messages)) => ResponseBody { messages: Some(messages), ..ResponseBody::default() },
@@ -73,6 +68,9 @@ fn response(body: Body) -> Response {
 pub(super) fn error_response(error: &Error) -> Response {
     let mut response = response(Body::empty());
     set_status(response.headers_mut(), Some(error));
+    if error.code == Code::Unimplemented {
+        response.headers_mut().insert(ACCEPT_ENCODING, const { HeaderValue::from_static("identity,gzip") });
+    }
     response
 }
 

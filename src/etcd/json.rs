@@ -12,7 +12,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::error::Error;
-use super::framing::{MESSAGE_BYTES_MAX, too_large};
+use super::framing::too_large;
 use crate::etcd_proto::DESCRIPTORS;
 
 pub(super) const OUTPUT: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
@@ -47,14 +47,14 @@ pub(super) fn descriptor(path: &str) -> Result<MethodDescriptor, Error> {
 }
 
 /// Encodes a request that was sent as JSON.
-pub(super) fn to_protobuf(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Error> {
+pub(super) fn to_protobuf(descriptor: &MessageDescriptor, json: &[u8], bytes_max: usize) -> Result<Bytes, Error> {
     let invalid = |error: serde_json::Error| Error::new(Code::InvalidArgument, format!("{:.256}", error.to_string()));
     let mut value = serde_json::from_slice(json).map_err(invalid)?;
     // The lenient mode of the library would also ignore an unknown enum value, and so change a comparison.
     normalize(descriptor, &mut value);
     let encoded = DynamicMessage::deserialize(descriptor.clone(), value).map_err(invalid)?.encode_to_vec();
-    if encoded.len() > MESSAGE_BYTES_MAX {
-        return Err(too_large(encoded.len(), MESSAGE_BYTES_MAX));
+    if encoded.len() > bytes_max {
+        return Err(too_large(encoded.len(), bytes_max));
     }
     Ok(encoded.into())
 }
@@ -139,7 +139,7 @@ mod tests {
         let input = descriptor("/etcdserverpb.KV/Txn").unwrap().input();
         let txn = r#"{"compare":[{"target":"MOD","key":"YQ==","mod_revision":"5"}],"success":[{"requestPut":{}}]}"#;
         crate::test_support::fuzz::run([txn], |bytes| {
-            JsonScanner::default().find_end(bytes).is_ok() && to_protobuf(&input, bytes).is_ok()
+            JsonScanner::default().find_end(bytes).is_ok() && to_protobuf(&input, bytes, 2 * 1024 * 1024).is_ok()
         });
     }
 }

@@ -1,19 +1,21 @@
 //! etcd's KV service: translates its messages to operations of the service.
 //!
-//! Requests that only read run on a pinned view. All others become one transaction in the log.
+//! Requests that only read run on a pinned view. All others become one transaction in the log, except the delete
+//! of a very large range.
 
 mod check;
+mod encoded;
 mod request;
 mod response;
+mod stream;
 
 use std::sync::Arc;
 
-use futures::future;
-use tonic::Code;
+use futures::{FutureExt, future};
 
 use super::call::Call;
 use super::error::Error;
-use super::methods::{Messages, Method};
+use super::methods::{Handler, Method};
 use crate::etcd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
@@ -21,17 +23,28 @@ use crate::etcd_proto::etcdserverpb::{
 use crate::node::Consistency;
 use crate::service::{Access, RequestKind};
 use crate::state::{OpReply, Permission, Txn, TxnOp};
-use crate::types::Revision;
+use crate::types::{Revision, Selector};
 
 pub(super) fn methods() -> Vec<Method> {
     vec![
         Method::unary("/etcdserverpb.KV/Range", &["/v3/kv/range"], RequestKind::Data, range),
-        Method::stream("/etcdserverpb.KV/RangeStream", &[], RequestKind::Data, range_stream),
+        Method::stream("/etcdserverpb.KV/RangeStream", &[], RequestKind::Data, stream::range_stream),
         Method::unary("/etcdserverpb.KV/Put", &["/v3/kv/put"], RequestKind::Data, put),
         Method::unary("/etcdserverpb.KV/DeleteRange", &["/v3/kv/deleterange"], RequestKind::Data, delete_range),
-        Method::unary("/etcdserverpb.KV/Txn", &["/v3/kv/txn"], RequestKind::Data, txn),
+        counting_parts(Method::unary("/etcdserverpb.KV/Txn", &["/v3/kv/txn"], RequestKind::Data, txn)),
         Method::unary("/etcdserverpb.KV/Compact", &["/v3/kv/compaction"], RequestKind::AdminChange, compact),
     ]
+}
+
+/// Refuses a transaction with too many parts before it is decoded.
+fn counting_parts(mut method: Method) -> Method {
+    if let Handler::Unary(handler) = method.handler {
+        method.handler = Handler::Unary(Box::new(move |call, request| match encoded::has_too_many_parts(&request) {
+            true => future::err(check::TOO_MANY_OPERATIONS).boxed(),
+            false => handler(call, request),
+        }));
+    }
+    method
 }
 
 async fn write_one(call: &Call, operation: TxnOp) -> Result<(OpReply, Revision), Error> {
@@ -52,11 +65,6 @@ async fn range(call: Arc<Call>, range: RangeRequest) -> Result<RangeResponse, Er
     Ok(response::range(call.header(newest), result))
 }
 
-/// Not implemented. Kubernetes falls back to Range when it gets `UNIMPLEMENTED`.
-fn range_stream(_: Arc<Call>, _: Messages<RangeRequest>) -> future::Ready<Result<Messages<bytes::Bytes>, Error>> {
-    future::err(Error::fixed(Code::Unimplemented, "quorate: RangeStream is not supported; use Range with a limit"))
-}
-
 async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
     check::put(&put, call.value_bytes_max)?;
     let (reply, revision) = write_one(&call, request::put(put)?).await?;
@@ -67,12 +75,18 @@ async fn put(call: Arc<Call>, put: PutRequest) -> Result<PutResponse, Error> {
 
 async fn delete_range(call: Arc<Call>, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
     check::key(&delete.key)?;
-    let (reply, revision) = write_one(&call, request::delete(delete)?).await?;
+    let operation = request::delete(delete)?;
+    if let TxnOp::Delete { selector: Selector::Range(range) } = operation {
+        call.ensure_ready(Some((&[Permission::Write], (&range).into()))).await?;
+        let deletion = call.service.keys.delete_range(call.request(range), call.has_client_deadline).await?;
+        return response::delete(call.header(deletion.revision), OpReply::Delete { deleted: deletion.deleted });
+    }
+    let (reply, revision) = write_one(&call, operation).await?;
     response::delete(call.header(revision), reply)
 }
 
 async fn txn(call: Arc<Call>, txn: TxnRequest) -> Result<TxnResponse, Error> {
-    let empty_ranges = check::txn(&txn, call.value_bytes_max)?;
+    let empty_ranges = check::txn(&txn, call.service.etcd_config().txn_ops_limit(), call.value_bytes_max)?;
     let reserve = || call.service.admission().bytes.enter(empty_ranges * request::EMPTY_RANGE_BYTES);
     let _memory = (empty_ranges > 0).then(reserve).transpose()?;
     let consistency = consistency(is_serializable(&txn));

@@ -39,9 +39,6 @@ const REST_KEEP_ALIVES_MAX: usize = 16;
 /// The most batches of one stream that wait for the leader.
 const BATCHES_MAX: usize = 4;
 
-/// Leases are listed in pages of this many.
-const PAGE: usize = 10_000;
-
 pub(super) fn methods() -> Vec<Method> {
     let kind = RequestKind::Data;
     vec![
@@ -153,14 +150,7 @@ async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Resul
 
 async fn leases(call: Arc<Call>, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
     call.ensure_ready(None).await?;
-    let (mut after, mut leases) = (LeaseId::ZERO, Vec::new());
-    loop {
-        let page = call.service.leases.list(call.request((after, PAGE))).await?;
-        let alive = page.leases.iter().filter(|(_, lease)| !lease.is_ending());
-        leases.extend(alive.map(|(id, _)| LeaseStatus { id: id.signed() }));
-        match page.leases.last().filter(|_| page.more) {
-            Some((last, _)) => after = *last,
-            None => return Ok(LeaseLeasesResponse { header: call.header(page.revision), leases }),
-        }
-    }
+    let (ids, revision) = call.service.leases.list_by_expiry(call.request(())).await?;
+    let leases = ids.into_iter().map(|id| LeaseStatus { id: id.signed() }).collect();
+    Ok(LeaseLeasesResponse { header: call.header(revision), leases })
 }

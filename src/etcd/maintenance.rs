@@ -16,7 +16,7 @@ use crate::codec::sha256::Sha256;
 use crate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
-use crate::node::{Alarm, Role, SnapshotFile};
+use crate::node::{Role, SnapshotFile};
 use crate::service::{Permit, Request, RequestKind, ServiceError, TIMEOUT_MAX};
 use crate::state::snapshot::etcd_padding;
 use crate::types::{NodeId, Revision};
@@ -43,11 +43,6 @@ pub(super) fn methods() -> Vec<Method> {
     ]
 }
 
-/// Whether writes are, or are about to be, refused for lack of space.
-fn is_no_space(alarm: &Alarm) -> bool {
-    matches!(alarm.name.as_str(), "quota_full" | "disk_nearly_full")
-}
-
 async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Error> {
     let header = call.current_header().await;
     let status = call.service.monitoring.status(&call.caller)?;
@@ -55,11 +50,14 @@ async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusRespo
     if status.leader.is_none() {
         errors.push(Error::NO_LEADER.message.into_owned());
     }
-    if status.alarms.iter().any(is_no_space) {
+    if call.service.quotas.has_no_space() {
         errors.push(format!("memberID:{} alarm:NOSPACE ", status.id));
     }
     // The size must not be 0, because etcdctl divides by it.
     let db_size = (status.sizes.state_bytes + status.sizes.overlay_bytes).max(1).cast_signed();
+    // Without a quota, the disk is the limit.
+    let capacity = || Some(call.service.monitoring.disk_free_bytes()?.saturating_add(db_size.cast_unsigned()));
+    let quota = call.service.quotas.store_limit().or_else(capacity);
     Ok(pb::StatusResponse {
         header,
         version: VERSION.to_owned(),
@@ -71,25 +69,31 @@ async fn status(call: Arc<Call>, _: pb::StatusRequest) -> Result<pb::StatusRespo
         raft_term: status.term.get(),
         errors,
         is_learner: status.role == Role::Learner,
-        ..pb::StatusResponse::default()
+        storage_version: VERSION.to_owned(),
+        db_size_quota: quota.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX),
+        downgrade_info: Some(pb::DowngradeInfo::default()),
     })
 }
 
 async fn alarm(call: Arc<Call>, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
-    let mut members = BTreeSet::new();
-    if request.action == AlarmAction::Get as i32 {
-        let (alarms, _silent) = call.service.monitoring.alarms(&call.caller).await?;
-        if request.alarm == AlarmType::None as i32 || request.alarm == AlarmType::Nospace as i32 {
-            members.extend(alarms.iter().filter(|raised| is_no_space(&raised.alarm)).map(|raised| raised.member.get()));
+    let is_no_space = request.alarm == AlarmType::None as i32 || request.alarm == AlarmType::Nospace as i32;
+    let members = match AlarmAction::try_from(request.action) {
+        Ok(AlarmAction::Get) if is_no_space => call.service.quotas.members_without_space(&call.caller).await?,
+        Ok(AlarmAction::Get) => BTreeSet::new(),
+        Ok(AlarmAction::Deactivate) if is_no_space => {
+            let member = (request.member_id != 0).then_some(NodeId::new(request.member_id));
+            call.service.quotas.disarm(call.request(member)).await?
         }
-    } else {
-        call.service.maintenance.authorize_maintenance(call.request(())).await?;
-        // An alarm clears by itself once its cause is gone, so deactivating it is a no-op.
-        if request.action != AlarmAction::Deactivate as i32 {
-            return Err(Error::fixed(Code::Unimplemented, "quorate: alarms can't be raised on request"));
+        action => {
+            call.service.maintenance.authorize_maintenance(call.request(())).await?;
+            if action != Ok(AlarmAction::Deactivate) {
+                return Err(Error::fixed(Code::Unimplemented, "quorate: alarms can't be raised on request"));
+            }
+            BTreeSet::new()
         }
-    }
-    let alarms = members.into_iter().map(|member_id| pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
+    };
+    let alarms =
+        members.into_iter().map(|id| pb::AlarmMember { member_id: id.get(), alarm: AlarmType::Nospace as i32 });
     Ok(pb::AlarmResponse { header: call.current_header().await, alarms: alarms.collect() })
 }
 

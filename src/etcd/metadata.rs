@@ -1,4 +1,4 @@
-//! The metadata of a call: its credentials, its timeout, and whether it requires a leader.
+//! The metadata of a call: its credentials, its timeout, its compression, and whether it requires a leader.
 //!
 //! Through the gateway, metadata comes in headers that begin with `Grpc-Metadata-`.
 
@@ -14,6 +14,7 @@ use super::reader::Protocol;
 use crate::service::{Credentials, TraceParent};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Longer timeouts are capped to this, so that computing a deadline cannot overflow. gRPC allows 11,000 years.
@@ -44,6 +45,19 @@ pub(super) fn traceparent(headers: &HeaderMap) -> Option<TraceParent> {
 /// Whether the client wants an error from a member without a leader (`WithRequireLeader`).
 pub(super) fn requires_leader(head: &Parts, protocol: Protocol) -> bool {
     item!(head, protocol, "hasleader").is_some_and(|value| value == "true")
+}
+
+/// Whether the client may compress its messages with gzip. Fails if it names another compression.
+pub(super) fn is_gzip(head: &Parts) -> Result<bool, Error> {
+    match head.headers.get(ENCODING).map(HeaderValue::as_bytes) {
+        None | Some(b"identity") => Ok(false),
+        Some(b"gzip") => Ok(true),
+        Some(other) => {
+            let encoding = String::from_utf8_lossy(other);
+            let message = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding:.64}\"");
+            Err(Error::new(Code::Unimplemented, message))
+        }
+    }
 }
 
 /// The timeout in `grpc-timeout`, if any.

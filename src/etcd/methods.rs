@@ -17,6 +17,7 @@ use crate::host;
 use crate::service::{RequestKind, ServiceError};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 pub(super) const LEASE_LIST: &str = "/etcdserverpb.Lease/LeaseLeases";
 
 /// A larger response is encoded on a blocking thread. Hundreds of megabytes would delay Raft's heartbeats.
@@ -26,7 +27,7 @@ const INLINE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) type Messages<M> = BoxStream<'static, Result<M, Error>>;
 
 type HandlerFuture<T> = BoxFuture<'static, Result<T, Error>>;
-type UnaryHandler = dyn Fn(Arc<Call>, Bytes) -> HandlerFuture<Bytes> + Send + Sync;
+pub(super) type UnaryHandler = dyn Fn(Arc<Call>, Bytes) -> HandlerFuture<Bytes> + Send + Sync;
 type StreamHandler = dyn Fn(Arc<Call>, Messages<Bytes>) -> HandlerFuture<Messages<Bytes>> + Send + Sync;
 
 pub(super) enum Handler {
@@ -97,6 +98,16 @@ impl Method {
     /// Whether a call can be idle indefinitely.
     pub(super) const fn can_stay_open(&self) -> bool {
         self.is_waiting || matches!(self.handler, Handler::Stream(_))
+    }
+
+    /// Whether it reads data, and changes nothing.
+    pub(super) fn is_read(&self) -> bool {
+        READS.contains(&self.path) || self.path == RANGE_STREAM
+    }
+
+    /// Whether a call waits out a short outage. Clients open a failed watch or keepalive stream again by themselves.
+    pub(super) fn waits_for_leader(&self) -> bool {
+        matches!(self.handler, Handler::Unary(_)) || self.is_read()
     }
 
     /// Such as `etcdserverpb.KV/Range`.

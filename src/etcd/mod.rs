@@ -1,4 +1,4 @@
-//! etcd's v3 API as a front end of the service. `docs/start/etcd.md` lists where it differs from etcd.
+//! etcd's v3 API as a front end of the service. `docs/reference/etcd-compatibility.md` lists the differences.
 //!
 //! Each of etcd's services has a file with its handlers. Handlers translate messages, and know nothing of the
 //! transport.
@@ -14,6 +14,7 @@ mod framing;
 mod front_end;
 mod gateway;
 mod grpc;
+mod gzip;
 mod health;
 mod json;
 mod json_writer;
@@ -23,8 +24,11 @@ mod lock;
 mod maintenance;
 mod metadata;
 mod methods;
+mod metric_names;
 mod metrics;
+mod outage;
 mod outcome;
+mod probes;
 mod reader;
 mod reflection;
 mod table;
@@ -33,7 +37,10 @@ mod when_woken;
 
 pub(crate) use context::Settings;
 pub(crate) use front_end::FrontEnd;
+pub(crate) use metric_names::with_etcd_names;
 pub(crate) use metrics::Metrics;
+pub(crate) use probes::HealthChecks;
 
-/// The etcd version reported to clients. From this one on, Kubernetes serves consistent reads from its watch cache.
-const VERSION: &str = "3.5.13";
+/// The version of the server, the cluster and the storage that clients see. With `RejectOldCluster`, etcd 3.7's client
+/// needs at least 3.6. Kubernetes needs 3.5.13 to serve consistent reads from its watch cache.
+pub(crate) const VERSION: &str = "3.6.0";

@@ -56,6 +56,7 @@ impl CallRecord {
         credentials: &Credentials,
         started: Instant,
     ) -> (Self, Caller) {
+        front_end.metrics.count_start(Some(method));
         let record = || audit_record(method, client, credentials);
         let (caller, audit_event) = front_end.service.audit.begin(Some(method.kind), Some(client), record);
         let claimed = match credentials {
@@ -69,6 +70,7 @@ impl CallRecord {
     }
 
     pub(super) fn note_request(&mut self, request: &Bytes) {
+        self.front_end.metrics.count_received(request.len());
         if self.audit_event.is_some() && self.method.kind != RequestKind::Data && request.len() <= AUDITED_BYTES_MAX {
             self.request = Some(request.clone());
         }
@@ -176,7 +178,10 @@ impl Stream for OpenStream {
             audit_event.record_new_accesses();
         }
         let error = match ready!(polled.unwrap_or(Poll::Ready(Some(Err(Error::PANICKED))))) {
-            Some(Ok(message)) => return Poll::Ready(Some(Ok(message))),
+            Some(Ok(message)) => {
+                record.front_end.metrics.count_sent(message.len());
+                return Poll::Ready(Some(Ok(message)));
+            }
             Some(Err(error)) => Some(record.adjust(error)),
             None => None,
         };

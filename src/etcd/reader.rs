@@ -11,13 +11,15 @@ use http_body_util::BodyExt;
 use tonic::Code;
 
 use super::error::Error;
-use super::framing::{MESSAGE_BYTES_MAX, PREFIX_BYTES, too_large};
+use super::framing::{PREFIX_BYTES, message_bytes_max, too_large};
+use super::gzip;
 use super::json::JsonScanner;
+use super::methods::Method;
 use crate::clock::{self, Instant};
 use crate::service::{OverloadReason, Permit, RequestKind, Service};
 
-/// The limit for a message in JSON, which base64 and field names make larger.
-const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+/// A message in JSON may be this many times larger, because of base64 and field names.
+const JSON_FACTOR: usize = 2;
 
 /// The limit for a message that needs no credentials, as over HTTP. Such messages are bounded by the connection slots,
 /// and do not use the memory for requests, so that an unauthenticated client cannot take it from the users.
@@ -40,6 +42,9 @@ pub(super) enum Protocol {
 pub(super) struct MessageReader {
     service: Arc<Service>,
     protocol: Protocol,
+    /// Whether messages may be compressed with gzip.
+    is_gzip: bool,
+    bytes_max: usize,
     body: Body,
     /// The rest of the last frame of the body.
     unread: Bytes,
@@ -64,15 +69,28 @@ struct PartialMessage {
 
 impl MessageReader {
     /// `timeout` is how long a message may take to arrive.
-    pub(super) const fn new(
+    pub(super) fn new(
         service: Arc<Service>,
-        kind: RequestKind,
+        method: &Method,
         protocol: Protocol,
+        is_gzip: bool,
         body: Body,
         timeout: Duration,
     ) -> Self {
-        let is_open_to_all = matches!(kind, RequestKind::Probe | RequestKind::SignIn);
-        Self { service, protocol, body, unread: Bytes::new(), timeout, permit: None, is_open_to_all, ahead: None }
+        let bytes_max = message_bytes_max(&service, method.path);
+        let is_open_to_all = matches!(method.kind, RequestKind::Probe | RequestKind::SignIn);
+        Self {
+            service,
+            protocol,
+            is_gzip,
+            bytes_max,
+            body,
+            unread: Bytes::new(),
+            timeout,
+            permit: None,
+            is_open_to_all,
+            ahead: None,
+        }
     }
 
     /// Reads the message that [`Self::only`] will return.
@@ -114,7 +132,11 @@ impl MessageReader {
         let mut partial = PartialMessage::default();
         loop {
             if !self.unread.is_empty() && self.consume(&mut partial)? {
-                return Ok(Some(partial.bytes.into()));
+                if partial.prefix[0] == 0 {
+                    return Ok(Some(partial.bytes.into()));
+                }
+                let limit = if self.is_open_to_all { UNAUTHENTICATED_BYTES_MAX } else { self.bytes_max };
+                return Box::pin(gzip::decompress(partial.bytes, limit, self.permit.as_mut())).await.map(Some);
             }
             let has_begun = partial.prefix_len > 0 || !partial.bytes.is_empty();
             if has_begun {
@@ -145,7 +167,7 @@ impl MessageReader {
                 if partial.prefix_len < PREFIX_BYTES {
                     return Ok(false);
                 }
-                let size = declared_size(partial.prefix)?;
+                let size = self.declared_size(partial.prefix)?;
                 let missing = size - partial.bytes.len();
                 (missing.min(self.unread.len()), size, missing <= self.unread.len())
             }
@@ -154,7 +176,7 @@ impl MessageReader {
                     self.unread.advance(self.unread.len() - self.unread.trim_ascii_start().len());
                 }
                 let end = partial.scanner.find_end(&self.unread)?;
-                (end.unwrap_or(self.unread.len()), JSON_BYTES_MAX, end.is_some())
+                (end.unwrap_or(self.unread.len()), self.bytes_max.saturating_mul(JSON_FACTOR), end.is_some())
             }
         };
         let size = partial.bytes.len() + count;
@@ -181,6 +203,15 @@ impl MessageReader {
         Ok(is_complete)
     }
 
+    fn declared_size(&self, [compression, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {
+        let limit = self.bytes_max;
+        match u32::from_be_bytes(size) as usize {
+            size if size > limit => Err(too_large(size, limit)),
+            _ if compression > u8::from(self.is_gzip) => Err(COMPRESSED),
+            size => Ok(size),
+        }
+    }
+
     const fn malformed(&self, message: &'static str) -> Error {
         match self.protocol {
             Protocol::Grpc => Error::fixed(Code::Internal, message),
@@ -191,12 +222,4 @@ impl MessageReader {
 
 fn body_error(error: axum::Error) -> Error {
     error.into_inner().downcast::<OverloadReason>().map_or(INTERRUPTED, |reason| (*reason).into())
-}
-
-fn declared_size([is_compressed, size @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {
-    match u32::from_be_bytes(size) as usize {
-        size if size > MESSAGE_BYTES_MAX => Err(too_large(size, MESSAGE_BYTES_MAX)),
-        _ if is_compressed != 0 => Err(COMPRESSED),
-        size => Ok(size),
-    }
 }

@@ -44,6 +44,9 @@ const REQUEST_BUDGET: usize = 16;
 /// Changes up to this size are sent without any wait.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 
+/// The most compacted watches that a stream remembers. Some clients never cancel them.
+const COMPACTED_MAX: usize = 1_024;
+
 pub(super) fn methods() -> Vec<Method> {
     vec![Method::stream("/etcdserverpb.Watch/Watch", &["/v3/watch"], RequestKind::Data, watch)]
 }
@@ -51,8 +54,8 @@ pub(super) fn methods() -> Vec<Method> {
 async fn watch(call: Arc<Call>, requests: Messages<WatchRequest>) -> Result<Messages<Bytes>, Error> {
     let watches = call.service.watches.open_stream(call.caller.clone())?;
     let (requests, queue) = (Some(requests), RequestQueue::new(watches.catch_up()));
-    let (fragmented, unsent) = (HashSet::new(), VecDeque::new());
-    let session = Session { call, requests, queue, lacks_memory: false, watches, fragmented, unsent };
+    let (fragmented, compacted, unsent) = (HashSet::new(), VecDeque::new(), VecDeque::new());
+    let session = Session { call, requests, queue, lacks_memory: false, watches, fragmented, compacted, unsent };
     let responses = stream::try_unfold(Box::new(session), async |mut session| {
         let response = session.next().await.map_err(resumable)?;
         Ok(Some((response, session)))
@@ -136,6 +139,8 @@ struct Session {
     watches: WatchStream,
     /// The watches that accept a revision in several responses.
     fragmented: HashSet<i64>,
+    /// The watches that a compaction has ended. As in etcd, the client's own cancel still gets a response.
+    compacted: VecDeque<i64>,
     unsent: VecDeque<Bytes>,
 }
 
@@ -198,7 +203,7 @@ impl Session {
         let outcome = match request {
             Request::Create { watch, may_fragment } => self.create(watch, may_fragment).await,
             Request::Cancel(id) => {
-                if self.watches.cancel(id) {
+                if self.watches.cancel(id) || self.forget_compacted(id) {
                     self.fragmented.remove(&id);
                     self.send_canceled(id, false, String::new());
                 }
@@ -222,16 +227,19 @@ impl Session {
         Ok(())
     }
 
+    /// Returns whether a compaction had ended this watch.
+    fn forget_compacted(&mut self, id: i64) -> bool {
+        self.compacted.iter().position(|other| *other == id).and_then(|at| self.compacted.remove(at)).is_some()
+    }
+
     async fn create(&mut self, watch: NewWatch, may_fragment: bool) -> Result<(), Refusal> {
         self.call.ensure_ready(Some((&[Permission::Watch], (&watch.selector).into()))).await?;
         let (id, revision) =
             self.call.service.watches.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
                 CreateError::DuplicateId => Refusal::Reason(DUPLICATE_ID.to_owned()),
-                CreateError::TooMany { limit } => {
-                    Refusal::Reason(format!("quorate: a stream has at most {limit} watches; open another stream"))
-                }
                 CreateError::Service(error) => Error::from(error).into(),
             })?;
+        self.forget_compacted(id);
         if may_fragment {
             self.fragmented.insert(id);
         }
@@ -262,7 +270,10 @@ impl Session {
                 tokio::task::yield_now().await;
             } else {
                 let (header, may_fragment) = (self.call.header(revision), self.fragmented.contains(&id));
-                let events = Events { header: header.unwrap_or_default(), id, batches, may_fragment };
+                let created_at =
+                    self.watches.created_at(id).filter(|_| self.call.service.etcd_config().watch_store_revision);
+                let revision_min = created_at.map_or(0, |revision| revision.get().cast_signed());
+                let events = Events { header: header.unwrap_or_default(), revision_min, id, batches, may_fragment };
                 let (admission, bytes) = (self.call.service.admission(), events.size().await?);
                 if let Some(memory) = memory.or_else(|| admission.reserve_stream_part(bytes).now_or_never()) {
                     let (written, ends) = events.encode().await?;
@@ -284,6 +295,8 @@ impl Session {
         self.fragmented.remove(&id);
         let reason = match reason {
             EndReason::Compacted { oldest } => {
+                self.compacted.truncate(COMPACTED_MAX - 1);
+                self.compacted.push_front(id);
                 let compact_revision = oldest.get().cast_signed();
                 let response = WatchResponse { canceled: true, compact_revision, ..WatchResponse::default() };
                 return self.send(id, Revision::ZERO, response);

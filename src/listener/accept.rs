@@ -20,7 +20,6 @@ use axum::response::Response;
 use http::header::{self, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{MonitoredStream, TrackedBody};
@@ -33,7 +32,9 @@ use crate::api::{
     too_many_connections,
 };
 use crate::etcd;
-use crate::net::{self, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Sweeper, TrackedConnection};
+use crate::net::{
+    self, Accepted, ActiveRequest, Activity, ExceededLimit, GaugeGuard, Limiter, Listeners, Sweeper, TrackedConnection,
+};
 use crate::tls::{NodeTls, Stream};
 
 /// The time limit for receiving and answering the one request on a spare slot.
@@ -43,13 +44,30 @@ const SPARE_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Closing at once would leave the client without the outcome of a write.
 pub(super) const LAST_REQUEST_TIME: Duration = Duration::from_millis(250);
 
-/// Accepts and serves connections until `shutdown`, then drains them.
+/// What the accept loop needs for gRPC. The default suits a listener that does not serve it.
+#[derive(Default)]
+pub(super) struct GrpcSettings {
+    /// Cancelled once this member was removed from its cluster.
+    pub(super) removal: CancellationToken,
+    pub(super) message_bytes_max: usize,
+}
+
+fn count_rejection(metrics: &ApiMetrics, full: ExceededLimit) {
+    match full {
+        ExceededLimit::Total => metrics.rejected_total.inc(),
+        ExceededLimit::Address => metrics.rejected_per_ip.inc(),
+        ExceededLimit::Files => metrics.rejected_files.inc(),
+    };
+}
+
+/// Accepts and serves connections until `shutdown`, then drains them. After `removal`, gRPC clients are turned away.
 pub(super) async fn run<H, F>(
-    (listener, tls): (TcpListener, Option<NodeTls>),
+    (mut listeners, tls): (Listeners, Option<NodeTls>),
     handler: H,
     config: &ApiConfig,
     metrics: &ApiMetrics,
     is_memory_short: impl Fn() -> bool + Send + 'static,
+    GrpcSettings { removal, message_bytes_max }: GrpcSettings,
     shutdown: CancellationToken,
 ) where
     H: Fn(Request, SlotKind, IpAddr) -> F + Clone + Send + Sync + 'static,
@@ -60,7 +78,7 @@ pub(super) async fn run<H, F>(
     let refusal = too_many_connections();
     let sweeper = Sweeper::new(config.header_timeout, config.idle_timeout);
     let discard_limiter = Limiter::new(config.in_flight_max, ());
-    let body_memory = SharedMemory::new(config.in_flight_bytes_max / 2);
+    let body_memory = SharedMemory::new(config.in_flight_bytes_max / 2, message_bytes_max);
     let service = Arc::new(ListenerState {
         handler,
         tls,
@@ -68,6 +86,7 @@ pub(super) async fn run<H, F>(
         discard_limiter,
         body_memory,
         config: config.clone(),
+        removal,
         shutdown: shutdown.clone(),
     });
     // Outlives `shutdown`, so that timeouts still apply to draining connections.
@@ -77,30 +96,27 @@ pub(super) async fn run<H, F>(
         let (sweeper, ended, dropped) = (Arc::clone(&sweeper), ended.clone(), metrics.stalled.clone());
         async move { sweeper.run(ended, is_memory_short, dropped).await }
     });
-    while let Some((stream, peer)) = net::accept(&listener, &shutdown).await {
+    while let Some(accepted) = listeners.accept(&shutdown).await {
+        let (stream, peer) = (&accepted.stream, accepted.from);
         let (taken, slot, full) = service.slots.take(peer.ip());
         if let Some(full) = full {
-            match full {
-                ExceededLimit::Total => metrics.rejected_total.inc(),
-                ExceededLimit::Address => metrics.rejected_per_ip.inc(),
-                ExceededLimit::Files => metrics.rejected_files.inc(),
-            };
+            count_rejection(metrics, full);
             tracing::debug!(%peer, ?full, "a client connection is over the limit");
         }
         let Some(taken) = taken else {
             // One non-blocking write is enough: the response is small and the socket's buffer is empty. A TLS client
             // could not read it, so it is sent only if plaintext is allowed.
-            if service.tls.as_ref().is_none_or(NodeTls::allows_plaintext) {
+            if accepted.allows_plaintext || service.tls.as_ref().is_none_or(NodeTls::allows_plaintext) {
                 let _ = stream.try_write(&refusal);
             }
             continue;
         };
         // Nagle's algorithm would delay small responses. A failure here costs only latency.
         let _ = stream.set_nodelay(true);
-        net::limit_unsent(&stream);
+        net::limit_unsent(stream);
         let guards = (taken, GaugeGuard::new(metrics.connections.clone()));
         let overdue = metrics.timed_out.clone();
-        let connection = connection(stream, peer.ip(), slot, sweeper.track(), Arc::clone(&service), ended.clone());
+        let connection = connection(accepted, slot, sweeper.track(), Arc::clone(&service), ended.clone());
         connections.spawn(async move {
             let _guards = guards;
             if let CloseReason::Overdue = connection.await {
@@ -108,7 +124,7 @@ pub(super) async fn run<H, F>(
             }
         });
     }
-    drop(listener);
+    drop(listeners);
     connections.close();
     if tokio::time::timeout(config.drain_timeout, connections.wait()).await.is_err() {
         tracing::warn!(connections = connections.len(), "drain timeout passed; closing client connections");
@@ -137,6 +153,8 @@ struct ListenerState<H> {
     discard_limiter: Limiter,
     body_memory: Arc<SharedMemory>,
     config: ApiConfig,
+    /// Cancelled once this member was removed from its cluster.
+    removal: CancellationToken,
     shutdown: CancellationToken,
 }
 
@@ -145,12 +163,13 @@ impl<H> ListenerState<H> {
     /// the user in the client certificate.
     async fn handshake(
         &self,
-        stream: TcpStream,
+        accepted: Accepted,
         slot: SlotKind,
     ) -> io::Result<(Stream, SlotKind, Option<CertificateUser>)> {
-        let Some(tls) = &self.tls else { return Ok((stream.into(), slot, None)) };
+        let Accepted { stream, uses_tls, allows_plaintext, .. } = accepted;
+        let Some(tls) = self.tls.as_ref().filter(|_| uses_tls) else { return Ok((stream.into(), slot, None)) };
         let (stream, user) = tls.accept_client(stream).await?;
-        let is_allowed = stream.is_encrypted() || tls.allows_plaintext();
+        let is_allowed = stream.is_encrypted() || allows_plaintext || tls.allows_plaintext();
         Ok((stream, if is_allowed { slot } else { SlotKind::Plaintext }, user.map(CertificateUser)))
     }
 
@@ -173,10 +192,17 @@ fn with_tls_facts(mut request: Request, user: Option<&CertificateUser>, is_tls: 
     request
 }
 
+/// Returns once a connection without a regular slot has used up its time.
+async fn slot_expired(slot: SlotKind) {
+    match slot {
+        SlotKind::Regular => std::future::pending().await,
+        SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_SLOT_TIMEOUT).await,
+    }
+}
+
 /// Serves one connection.
 async fn connection<H, F>(
-    stream: TcpStream,
-    ip: IpAddr,
+    accepted: Accepted,
     slot: SlotKind,
     tracked: TrackedConnection,
     service: Arc<ListenerState<H>>,
@@ -186,12 +212,17 @@ where
     H: Fn(Request, SlotKind, IpAddr) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let activity = &tracked.activity;
+    let (activity, from, ip) = (&tracked.activity, accepted.from, accepted.from.ip());
+    let (removal, was_removed) = (&service.removal, service.removal.is_cancelled());
     let uses_http2 = AtomicBool::new(false);
     let serving = async {
         let opening = async {
-            let (mut stream, slot, user) = service.handshake(stream, slot).await?;
+            let (mut stream, slot, user) = service.handshake(accepted, slot).await?;
             let (first, is_http2) = http2::detect_http2(&mut stream, activity).await?;
+            if let Some(tls) = service.tls.as_ref().filter(|_| slot == SlotKind::Plaintext && !first.is_empty()) {
+                tls.log_plaintext_client(from);
+            }
+            let first = if is_http2 && was_removed { http2::await_request(&mut stream).await? } else { first };
             io::Result::Ok((stream, (slot, user), first, is_http2))
         };
         let (stream, (slot, user), first, is_http2) = tokio::select! {
@@ -208,18 +239,13 @@ where
             true => {
                 uses_http2.store(true, Ordering::Relaxed);
                 let ListenerState { slots, body_memory, shutdown, config, .. } = &*service;
-                let settings = http2::Settings { slots, body_memory, idle_timeout: config.idle_timeout, shutdown };
+                let (idle_timeout, removal) = (config.idle_timeout, (!was_removed).then_some(removal));
+                let settings = http2::Settings { slots, body_memory, idle_timeout, removal, shutdown };
                 Box::pin(http2::serve(io, (ip, slot), activity, settings, &handler)).await?;
             }
             false => http1(io, slot, activity, &service, &handler).await?,
         }
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())
-    };
-    let out_of_time = async {
-        match slot {
-            SlotKind::Regular => std::future::pending().await,
-            SlotKind::Spare | SlotKind::None | SlotKind::Plaintext => tokio::time::sleep(SPARE_SLOT_TIMEOUT).await,
-        }
     };
     let overdue = async {
         activity.overdue.cancelled().await;
@@ -239,7 +265,7 @@ where
         }
         () = overdue => CloseReason::Overdue,
         () = activity.stalled.cancelled() => CloseReason::Closed,
-        () = out_of_time => CloseReason::Overdue,
+        () = slot_expired(slot) => CloseReason::Overdue,
         () = ended.cancelled() => CloseReason::DrainTimeout,
     }
 }

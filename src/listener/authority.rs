@@ -1,7 +1,8 @@
 //! Accepts the invalid `:authority` that older versions of etcd's Go client send.
 //!
 //! Version 3.4 sends `http://host:port` in Maintenance calls such as `etcdctl endpoint status`. Version 3.5.0 sends
-//! `#initially=[…]` in every call. `h2` resets such a stream before a handler sees it, and has no option to allow it.
+//! `#initially=[…]` in every call. Some versions send the path of a Unix socket.
+//! `h2` resets such a stream before a handler sees it, and has no option to allow it.
 //!
 //! This filter changes one byte of the header block, which renames the field to `user-agent`. Both names have ten
 //! bytes, so the HPACK tables of client and server evict the same entries. A valid authority is never changed. If the
@@ -29,8 +30,10 @@ const AUTHORITY_FIELD: u8 = 0x40 | 1;
 const USER_AGENT_FIELD: u8 = 0x40 | 58;
 
 /// How the invalid values begin, as text and in HPACK's Huffman code.
-const PLAIN_PREFIXES: [&[u8]; 3] = [b"http:/", b"https:/", b"#i"];
+const PLAIN_PREFIXES: [&[u8]; 5] = [b"http:/", b"https:/", b"#i", b"/", b"%"];
 const HUFFMAN_PREFIXES: [&[u8]; 3] = [b"\x9d\x29\xae\xe3\x0c", b"\x9d\x29\xad\x17\x18", b"\xff\xa3"];
+/// `/` and `%`, with which the path of a socket begins, have Huffman codes of six bits.
+const HUFFMAN_PATH_STARTS: [u8; 2] = [0x18, 0x15];
 
 /// The server's side of an HTTP/2 connection, from its preface on.
 pub(super) struct AuthorityFilter<S> {
@@ -95,8 +98,9 @@ fn find_invalid_authority(block: &[u8]) -> Option<usize> {
             }
             let (value, is_huffman) = read_string(&mut rest)?;
             if first == AUTHORITY_FIELD {
-                let prefixes = if is_huffman { HUFFMAN_PREFIXES } else { PLAIN_PREFIXES };
-                return prefixes.iter().any(|prefix| value.starts_with(prefix)).then_some(offset);
+                let prefixes: &[&[u8]] = if is_huffman { &HUFFMAN_PREFIXES } else { &PLAIN_PREFIXES };
+                let is_path = is_huffman && HUFFMAN_PATH_STARTS.contains(&(value.first()? >> 2));
+                return (is_path || prefixes.iter().any(|prefix| value.starts_with(prefix))).then_some(offset);
             }
         }
     }

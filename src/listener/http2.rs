@@ -16,6 +16,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioTimer;
@@ -50,6 +51,13 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// A response is not polled for more while this many of its bytes are unsent.
 const SEND_BUFFER_BYTES: usize = 32 * 1024;
 
+/// How long [`await_request`] waits, and the most bytes that it reads.
+const FIRST_REQUEST_TIME: Duration = Duration::from_secs(1);
+const OPENING_BYTES_MAX: usize = 4 * 1024;
+
+/// The type of the frame that begins a request.
+const HEADERS_FRAME: u8 = 1;
+
 tokio::task_local! {
     /// Ends the task of the stream that is being served, which resets the stream.
     static RESET: CancellationToken;
@@ -69,11 +77,35 @@ pub(super) async fn detect_http2(stream: &mut Stream, activity: &Activity) -> st
     Ok((Bytes::copy_from_slice(&first[..received]), first == PREFACE))
 }
 
+/// Reads from the preface to the start of the first request, and returns all bytes of the connection so far.
+///
+/// This makes a removed member look stopped to gRPC's load balancers: they wait for the server's SETTINGS before they
+/// use a connection. Clients of the HTTP API send their request at once, and still get the reason.
+pub(super) async fn await_request(stream: &mut Stream) -> std::io::Result<Bytes> {
+    let reading = async {
+        let mut received = PREFACE.to_vec();
+        loop {
+            let mut head = [0_u8; 9];
+            stream.read_exact(&mut head).await?;
+            received.extend_from_slice(&head);
+            let (start, size) = (received.len(), u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize);
+            if head[3] == HEADERS_FRAME || start + size > OPENING_BYTES_MAX {
+                return std::io::Result::Ok(Bytes::from(received));
+            }
+            received.resize(start + size, 0);
+            stream.read_exact(&mut received[start..]).await?;
+        }
+    };
+    Box::pin(tokio::time::timeout(FIRST_REQUEST_TIME, reading)).await?
+}
+
 /// The limits and settings that the HTTP/2 connections of a listener share.
 pub(super) struct Settings<'a> {
     pub(super) slots: &'a SlotPool,
     pub(super) body_memory: &'a Arc<SharedMemory>,
     pub(super) idle_timeout: Duration,
+    /// Cancelled once this member is removed; `None` for a connection that began after that.
+    pub(super) removal: Option<&'a CancellationToken>,
     pub(super) shutdown: &'a CancellationToken,
 }
 
@@ -84,12 +116,13 @@ pub(super) struct OpenRequest {
     _counted: Arc<()>,
 }
 
-/// Serves a connection to its end. On shutdown, or once it is overdue, the client is asked to send no more requests.
+/// Serves a connection to its end. On shutdown, on removal, or once it is overdue, the client is asked to send no more
+/// requests.
 pub(super) async fn serve<H, F>(
     io: MonitoredStream,
     (ip, connection_slot): (IpAddr, SlotKind),
     activity: &Arc<Activity>,
-    Settings { slots, body_memory, idle_timeout, shutdown }: Settings<'_>,
+    Settings { slots, body_memory, idle_timeout, removal, shutdown }: Settings<'_>,
     handler: &H,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
 where
@@ -137,6 +170,7 @@ where
         biased;
         result = bodies.drive(io.drive(http.as_mut())) => return Ok(result??),
         () = shutdown.cancelled() => {}
+        Some(()) = OptionFuture::from(removal.map(CancellationToken::cancelled)) => {}
         () = activity.overdue.cancelled() => {}
     }
     http.as_mut().graceful_shutdown();

@@ -22,8 +22,10 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 pub use self::probes::ProbeListener;
+pub(crate) use self::probes::ProbeThread;
 use self::slots::SlotKind;
 use crate::api::{Api, FrontEnd};
+use crate::net::Listeners;
 use crate::tls::NodeTls;
 use crate::{console, etcd};
 
@@ -34,13 +36,13 @@ pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken)
 
 /// Like [`serve`], with optional TLS.
 pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    serve_front_ends(tls, listener, api, etcd::Metrics::register(&mut Registry::default()), shutdown).await;
+    serve_front_ends(tls, listener.into(), api, etcd::Metrics::register(&mut Registry::default()), shutdown).await;
 }
 
 /// Like [`serve_with`], and counts the calls of etcd's API in `metrics`.
 pub(crate) async fn serve_front_ends(
     tls: Option<NodeTls>,
-    listener: TcpListener,
+    listeners: Listeners,
     api: Api,
     metrics: etcd::Metrics,
     shutdown: CancellationToken,
@@ -58,25 +60,32 @@ pub(crate) async fn serve_front_ends(
         shutdown: shutdown.clone(),
     };
     let (http, etcd) = (FrontEnd::new(api.clone()), etcd::FrontEnd::new(api.shared_service(), settings, metrics));
-    let handler = move |request: Request, slot: SlotKind, ip: IpAddr| dispatch(&http, &etcd, request, slot, ip);
+    let service = api.shared_service();
+    let removal = service.monitoring.removal().clone();
+    let grpc = accept::GrpcSettings { removal, message_bytes_max: service.etcd_config().message_bytes_limit() };
+    let health = etcd::HealthChecks { prefers_etcd: service.etcd_config().health_checks, service: Ok(service) };
+    let handler =
+        move |request: Request, slot: SlotKind, ip: IpAddr| dispatch(&http, &etcd, &health, request, slot, ip);
     let is_memory_short = {
         let api = api.clone();
         move || api.admission().is_memory_short()
     };
-    accept::run((listener, tls), handler, api.config(), api.metrics(), is_memory_short, shutdown).await;
+    accept::run((listeners, tls), handler, api.config(), api.metrics(), is_memory_short, grpc, shutdown).await;
 }
 
 /// Passes a request to its front end. The future is boxed, so that it is not as large as the largest front end's.
 fn dispatch(
     http: &FrontEnd,
     etcd: &etcd::FrontEnd,
+    health: &etcd::HealthChecks,
     request: Request,
     slot: SlotKind,
     ip: IpAddr,
 ) -> BoxFuture<'static, Response> {
+    let is_check = health.accepts(&request);
     // The HTTP front end answers the console's errors, such as an unknown file or a foreign host name.
     let (request, is_console) = match slot {
-        SlotKind::Regular if console::is_console(&request) => http.check_head(request),
+        SlotKind::Regular if !is_check && console::is_console(&request) => http.check_head(request),
         _ => (request, false),
     };
     if is_console && let Some(response) = console::serve(&request) {
@@ -86,17 +95,18 @@ fn dispatch(
     let (request, is_etcd) = match is_grpc {
         // The HTTP front end rejects and audits a request to the gateway that fails its checks, such as that of
         // `Origin`.
-        false if etcd::FrontEnd::is_gateway(&request) => http.check_head(request),
+        false if is_check || etcd::FrontEnd::is_gateway(&request) => http.check_head(request),
         _ => (request, is_grpc),
     };
     let is_served = match slot {
         SlotKind::Regular => true,
-        SlotKind::Spare if is_etcd => etcd::FrontEnd::is_served_on_spare_slot(&request),
+        SlotKind::Spare if is_etcd => is_check || etcd::FrontEnd::is_served_on_spare_slot(&request),
         SlotKind::Spare => FrontEnd::is_served_on_spare_slot(&request),
         SlotKind::None | SlotKind::Plaintext => false,
     };
     let rejection = match (is_etcd, slot) {
         (true, _) if is_served && is_grpc => return etcd.clone().serve_grpc(request, ip).boxed(),
+        (true, _) if is_served && is_check => return health.clone().serve(request.into_parts().0).boxed(),
         (true, _) if is_served => return etcd.clone().serve_gateway(request, ip).boxed(),
         (false, _) if is_served => return http.clone().serve(request, ip).boxed(),
         (true, SlotKind::Plaintext) => etcd.reject_plaintext(&request),

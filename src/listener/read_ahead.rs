@@ -45,14 +45,24 @@ const FIRST_BYTES: usize = 4 * 1024;
 /// counted apart.
 pub(super) struct SharedMemory {
     bytes: Limiter,
+    /// [`REQUEST_BYTES_MAX`], or more if a message of etcd's API can be larger.
+    request_bytes_max: usize,
     /// The request buffers that use the shared memory, least recently read first.
     users: Mutex<BTreeMap<u64, Weak<Mutex<Buffer>>>>,
     next_position: AtomicU64,
 }
 
 impl SharedMemory {
-    pub(super) fn new(bytes: usize) -> Arc<Self> {
-        Arc::new(Self { bytes: Limiter::new(bytes, ()), users: Mutex::default(), next_position: AtomicU64::new(0) })
+    /// The largest message of etcd's API always fits.
+    pub(super) fn new(bytes: usize, message_bytes_max: usize) -> Arc<Self> {
+        // Chunks have spare capacity.
+        let one_message = message_bytes_max + CONNECTION_BYTES;
+        Arc::new(Self {
+            bytes: Limiter::new(bytes.max(one_message), ()),
+            request_bytes_max: REQUEST_BYTES_MAX.max(one_message),
+            users: Mutex::default(),
+            next_position: AtomicU64::new(0),
+        })
     }
 
     /// Fails the request that has been unread for longest, if there is one. The caller must not hold the lock of a
@@ -174,8 +184,9 @@ impl Buffer {
         }
         // Chunks double, so that many requests with a few unread bytes take little.
         let capacity = data.len().max(self.bytes.min(CHUNK_BYTES));
+        let bytes_max = self.shared.as_ref().map_or(REQUEST_BYTES_MAX, |shared| shared.request_bytes_max);
         let permit = match self.own.enter(capacity) {
-            _ if self.bytes + capacity > REQUEST_BYTES_MAX => return Err(None),
+            _ if self.bytes + capacity > bytes_max => return Err(None),
             Ok(permit) => permit,
             Err(()) if self.bytes + capacity <= FIRST_BYTES => self.own.enter_over_limit(capacity),
             Err(()) => {

@@ -107,6 +107,7 @@ pub(super) struct Database<'a> {
     has_hash: bool,
     page_bytes: usize,
     root: u64,
+    transaction: u64,
     /// How many pages may still be read in this visit. A valid file refers to each page once.
     pages_left: Cell<usize>,
 }
@@ -144,8 +145,13 @@ impl<'a> Database<'a> {
                 return Err(Error::Corrupt(message.to_owned()));
             }
         }
-        let (page_bytes, root) = meta(&part(0)?).ok_or_else(corrupt)?;
-        Ok(Self { read_at, len, has_hash, page_bytes, root, pages_left: Cell::new(0) })
+        let (transaction, page_bytes, root) = meta(&part(0)?).ok_or_else(corrupt)?;
+        Ok(Self { read_at, len, has_hash, page_bytes, root, transaction, pages_left: Cell::new(0) })
+    }
+
+    /// The id of the last committed transaction.
+    pub(super) fn transaction(&self) -> u64 {
+        self.transaction
     }
 
     pub(super) fn has_hash(&self) -> bool {
@@ -217,8 +223,8 @@ fn leaf_element(page: &[u8], element: usize) -> Option<(u32, &[u8], &[u8])> {
     Some((flags?, page.get(key_begins..value_begins)?, page.get(value_begins..value_ends)?))
 }
 
-/// The page size and the root page, from the newer of the intact meta pages.
-fn meta(bytes: &[u8]) -> Option<(usize, u64)> {
+/// The transaction id, the page size and the root page, from the newer of the intact meta pages.
+fn meta(bytes: &[u8]) -> Option<(u64, usize, u64)> {
     let meta = |begin: usize| {
         let meta = bytes.get(begin + PAGE_HEADER..)?;
         let is_whole = u32_at(meta, 0)? == MAGIC && u64_at(meta, META_BYTES)? == fnv(meta.get(..META_BYTES)?);
@@ -227,7 +233,7 @@ fn meta(bytes: &[u8]) -> Option<(usize, u64)> {
     };
     // The second meta page follows the first, and the page size depends on the machine.
     let offsets = std::iter::once(0).chain((9..=16).map(|bits| 1_usize << bits));
-    offsets.filter_map(meta).max().map(|(_, size, root)| (size, root))
+    offsets.filter_map(meta).max()
 }
 
 /// Reads the newest value of each key.

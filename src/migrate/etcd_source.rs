@@ -92,6 +92,7 @@ impl Transport {
     async fn open(options: SourceOptions) -> Result<Self, Error> {
         let grpc = match Connection::open(options.clone()).await {
             Ok(connection) => return Ok(Self::Grpc(connection)),
+            Err(error @ SourceError::Certificate(_)) => return Err(error.into()),
             Err(error) if error.is_from_etcd() && !matches!(error, SourceError::Unavailable(_)) => {
                 return Err(error.into());
             }

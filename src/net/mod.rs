@@ -7,9 +7,12 @@ mod limiter;
 mod listener;
 mod slots;
 mod stalls;
+mod unix;
 
 pub(crate) use activity::{ActiveRequest, Activity, Sweeper, TrackedConnection};
 pub(crate) use limiter::{Limiter, Permit};
-pub(crate) use listener::{accept, limit_unsent, listen};
+pub(crate) use listener::{
+    Accepted, Listeners, Schemes, limit_unsent, listen, listen_on_all_addresses, listen_preferring_ipv4,
+};
 pub(crate) use slots::{ConnectionSlot, ConnectionSlots, ExceededLimit, GaugeGuard};
 pub(crate) use stalls::Unsent;

@@ -5,7 +5,9 @@
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
+use super::alarms::no_space::NoSpaceAlarm;
 use super::lifecycle::bootstrap::LocalIdentity;
 use super::peer_call::Peers;
 use super::request::QUARANTINED;
@@ -16,7 +18,27 @@ use crate::transport::Transport;
 use crate::types::{ClusterId, Member, NodeId};
 
 /// Holds the reason once this node knows that it was removed from the cluster.
-pub(super) type Removal = Arc<OnceLock<String>>;
+#[derive(Clone, Default)]
+pub(super) struct Removal {
+    reason: Arc<OnceLock<String>>,
+    token: CancellationToken,
+}
+
+impl Removal {
+    pub(super) fn get(&self) -> Option<&String> {
+        self.reason.get()
+    }
+
+    /// Fails if there is a reason already.
+    pub(super) fn set(&self, reason: String) -> Result<(), String> {
+        self.reason.set(reason).map(|()| self.token.cancel())
+    }
+
+    /// Cancelled once there is a reason.
+    pub(super) const fn token(&self) -> &CancellationToken {
+        &self.token
+    }
+}
 
 /// Holds the reason while the leader can't reach this node.
 pub(super) type Unreached = Arc<Mutex<Option<String>>>;
@@ -32,6 +54,7 @@ pub(super) struct Context {
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
+    pub(super) no_space: NoSpaceAlarm,
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.
     pub(super) waits_for_peers_since: Mutex<Option<Instant>>,
     raft: OnceLock<RaftNode>,
@@ -56,6 +79,7 @@ impl Context {
             tasks: Tasks::default(),
             removal: Removal::default(),
             unreached: Unreached::default(),
+            no_space: NoSpaceAlarm::default(),
             waits_for_peers_since: Mutex::default(),
             raft: OnceLock::new(),
             read_leases: Mutex::default(),

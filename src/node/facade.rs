@@ -1,6 +1,7 @@
 //! The methods of [`Node`]. Each forwards to the part that owns the state and the logic.
 
 mod backups;
+mod space;
 mod syncs;
 mod trends;
 mod verify;

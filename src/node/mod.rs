@@ -62,6 +62,7 @@ pub use kv::compaction::{History, MirrorRetention};
 pub use kv::leases::LeaseTime;
 pub use lifecycle::bootstrap::{BootstrapError, FirstMembers};
 pub use lifecycle::config::{NodeConfig, Origin};
+pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
 pub use lifecycle::recover::{
     NewCluster, RecoverError, RecoverError as RefoundingError, RecoverOptions, RecoverySource, Survivor,
     UnfinishedRecovery,
@@ -126,6 +127,7 @@ struct Inner {
     context: Arc<Context>,
     /// Where Raft runs, if it has a runtime of its own.
     raft_runtime: Option<Handle>,
+    peers_use_tls: bool,
     datadir: Arc<DataDir>,
     peer_router: Arc<PeerRouter>,
     prober: Arc<Prober>,
@@ -192,6 +194,7 @@ impl Node {
             verifier: OnceLock::new(),
             context,
             raft_runtime: options.raft_runtime,
+            peers_use_tls: options.tls.as_ref().is_some_and(crate::tls::NodeTls::secures_peers),
             datadir,
             prober,
             trends,
@@ -216,6 +219,16 @@ impl Node {
         let context = &self.0.context;
         let (id, term) = context.started().map_or((NodeId::ZERO, Term::ZERO), |raft| (raft.id(), raft.term()));
         (context.cluster_id(), id, term)
+    }
+
+    /// Spawns a background task that is dropped when the node stops.
+    pub(crate) fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.context.tasks.spawn_until_stopped(task);
+    }
+
+    /// Whether the members connect to each other with TLS.
+    pub(crate) fn peers_use_tls(&self) -> bool {
+        self.0.peers_use_tls
     }
 
     /// Whether the cluster was just bootstrapped, and is about to raise its format level.

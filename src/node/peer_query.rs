@@ -1,4 +1,5 @@
-//! Read-only queries for data that only another member has: lease timers, the lag of syncs, archives and audit logs.
+//! Queries for data that only another member has: lease timers, the lag of syncs, archives, audit logs, and writes
+//! that it refused for space. None changes stored data.
 //!
 //! ```text
 //! 0xFB | version (1) | postcard of Recipient and QueryRequest, or of Response
@@ -7,7 +8,7 @@
 //! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the
 //! client on the node that asks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ use crate::types::{LeaseId, NodeId, Revision, WallTime};
 
 /// The longest wait for one member.
 const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
+/// The wait for a member's `NOSPACE` alarm. `etcdctl endpoint health` lists alarms, also while a member is down.
+const ALARM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before a new leader is asked again whether its lease timers run.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -56,6 +60,7 @@ enum PeerQuery {
     Syncs,
     ArchiveWindows(String),
     AuditSearch { filter: AuditFilter, from: Option<SearchPosition>, limit: usize },
+    SpaceRefusal { disarms: bool },
 }
 
 /// `None` means that the member is not the leader, or has no readable audit log.
@@ -65,6 +70,7 @@ enum Response {
     Syncs(Option<BTreeMap<String, SyncReport>>),
     ArchiveWindows(Result<ArchiveWindows, String>),
     AuditSearch(Option<AuditMatches>),
+    SpaceRefusal(bool),
 }
 
 /// The leader's status of one sync.
@@ -160,6 +166,13 @@ impl PeerQueries {
             PeerQuery::LeaseTimes(leases) => Response::LeaseTimes(self.leases.remaining_times(&leases).await),
             PeerQuery::Syncs => Response::Syncs(self.peers.raft.leads().then(|| self.sync_reports())),
             PeerQuery::ArchiveWindows(name) => Response::ArchiveWindows(self.archiving.windows(&name, deadline).await),
+            PeerQuery::SpaceRefusal { disarms } => {
+                let is_active = self.context.no_space.is_active(&self.peers.raft.reader().applied().quotas);
+                if disarms {
+                    self.context.no_space.disarm();
+                }
+                Response::SpaceRefusal(is_active)
+            }
             PeerQuery::AuditSearch { filter, from, limit } => {
                 let Some(log) = &self.audit else { return Some(Response::AuditSearch(None)) };
                 let search = tokio::time::timeout_at(deadline, log.search(filter, from, limit));
@@ -245,6 +258,18 @@ impl PeerQueries {
         )))
     }
 
+    /// The members, of all or of `only` one, that report a write refused for space. With `disarms`, they forget it.
+    pub(crate) async fn space_refusals(&self, only: Option<NodeId>, disarms: bool) -> BTreeSet<NodeId> {
+        let deadline = clock::now() + if disarms { 3 * ALARM_TIMEOUT } else { ALARM_TIMEOUT };
+        let mut members: Vec<NodeId> = self.peers.raft.roster().members.into_keys().collect();
+        members.retain(|id| only.is_none_or(|only| only == *id));
+        let ask = |id: NodeId| async move {
+            let response = self.ask(id, PeerQuery::SpaceRefusal { disarms }, deadline).await;
+            (response == Some(Response::SpaceRefusal(true))).then_some(id)
+        };
+        join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
     /// One step of a search in the audit log of each of these members; `None` for a member that does not respond.
     pub(crate) async fn search_audit(
         &self,
@@ -278,7 +303,8 @@ mod tests {
     #[test]
     fn the_bytes_of_format_one_stay_readable() {
         let search = PeerQuery::AuditSearch { filter: AuditFilter::default(), from: None, limit: 9 };
-        let queries: [(_, &[u8]); 4] = [
+        let queries: [(_, &[u8]); 5] = [
+            (PeerQuery::SpaceRefusal { disarms: true }, b"\xFB\x01\x07\x02\x64\x04\x01"),
             (PeerQuery::LeaseTimes(vec![LeaseId::new(9)]), b"\xFB\x01\x07\x02\x64\x00\x01\x09"),
             (PeerQuery::Syncs, b"\xFB\x01\x07\x02\x64\x01"),
             (PeerQuery::ArchiveWindows("main".into()), b"\xFB\x01\x07\x02\x64\x02\x04main"),

@@ -6,10 +6,13 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio_util::sync::CancellationToken;
+
 use super::Node;
 use super::alarms::Alarm;
 use super::cluster::format_level::FormatLevels;
 use super::cluster::probes::PeerLatency;
+use super::datadir::free_space::fullest_disk;
 use super::kv::read::barrier_error;
 use super::request::ReadError;
 use crate::clock::{self, Instant};
@@ -209,6 +212,21 @@ impl Node {
             Some(raft) => raft.cut_off().await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Whether this node knows that it was removed from its cluster. Cheap.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.0.context.removal.get().is_some()
+    }
+
+    /// Cancelled once [`Self::is_removed`] holds, which is final. A node that rejoins with a new id is not removed.
+    pub(crate) fn removal(&self) -> &CancellationToken {
+        self.0.context.removal.token()
+    }
+
+    /// The free space of the fullest disk of the data directory.
+    pub(crate) fn disk_free_bytes(&self) -> Option<u64> {
+        fullest_disk(self.0.context.local.directory().path()).map(|space| space.free)
     }
 
     /// When startup began to wait, without a time limit, for other members to bootstrap or to admit this node.

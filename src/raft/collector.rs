@@ -113,6 +113,7 @@ impl Collector for RaftCollector {
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;
         }
-        Ok(())
+        let (changes, help) = (&self.leadership.leader_changes, "Elections whose winner this node has seen");
+        changes.encode(encoder.encode_descriptor("raft_leader_changes", help, None, changes.metric_type())?)
     }
 }

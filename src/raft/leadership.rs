@@ -19,6 +19,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
+use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Timers;
@@ -92,6 +93,8 @@ pub(super) struct Leadership {
     /// The latest result of [`Self::watch_quorum`].
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
+    /// The number of terms whose leader this node has seen.
+    pub(super) leader_changes: Counter,
 }
 
 impl Leadership {
@@ -111,6 +114,7 @@ impl Leadership {
             rejected_ms: Arc::new(AtomicU64::new(NEVER)),
             outage,
             detector: FailureDetector::default(),
+            leader_changes: Counter::default(),
         }
     }
 
@@ -274,12 +278,17 @@ impl Leadership {
         }
     }
 
-    /// Logs each change of leader, until `shutdown`.
+    /// Logs and counts each change of leader, until `shutdown`.
     pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
         let mut changes = self.subscribe();
-        let mut logged = None;
+        let (mut logged, mut counted_term) = (None, None);
         loop {
             let leader = self.leader_heard(silence);
+            // Regained contact with the same leader is no change.
+            let term = self.term();
+            if leader.is_known() && counted_term.replace(term) != Some(term) {
+                self.leader_changes.inc();
+            }
             if leader.is_known() != logged.is_some() || logged.as_ref().is_some_and(|logged| *logged != leader) {
                 match &leader {
                     Leader::Me => tracing::info!("this node is now the leader"),

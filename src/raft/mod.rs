@@ -45,13 +45,13 @@ pub use proposer::ProposeError;
 pub use proposer::clocks::{ClockError, ClockReading, Clocks};
 pub use raft_node::{CommittedError, OpenError, RaftIdentity, RaftNode, RaftRole, RaftStatus};
 pub use read::barrier::BarrierError;
-pub(crate) use recover::recover_with;
 #[cfg(test)]
 pub(crate) use recover::tests::fixture;
 pub use recover::{
     DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
     begin_snapshot, create_cluster, first_engine, recover, survey,
 };
+pub(crate) use recover::{create_cluster_of, recover_with};
 pub use replication::lost_entries::LostEntries;
 pub use replication::messages::vote_given;
 pub use store::generations::Engines;

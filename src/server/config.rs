@@ -8,10 +8,10 @@ use crate::encryption::KeySource;
 use crate::listener::ProbeListener;
 use crate::node::{AdvertisedLocation, History, NodeConfig, Origin, VerifyConfig};
 use crate::raft::RaftConfig;
-use crate::service::SettingValues;
+use crate::service::{EtcdConfig, SettingValues};
 use crate::state::Grant;
 use crate::tls::NodeTls;
-use crate::types::{BaseUrl, Member, Name};
+use crate::types::{BaseUrl, ListenUrl, Member, Name};
 use crate::wire::SyncDeclaration;
 
 /// The configuration of a member. Start with [`Self::new`], and then set fields.
@@ -24,6 +24,14 @@ pub struct MemberConfig {
     pub client_addr: String,
     /// The address of the peer listener, as `host:port`.
     pub peer_addr: String,
+    /// The listen URLs for clients. If there are any, they replace `client_addr`.
+    pub client_listen: Vec<ListenUrl>,
+    /// The listen URLs for members. If there are any, they replace `peer_addr`.
+    pub peer_listen: Vec<ListenUrl>,
+    /// The listen URLs for metrics and etcd's health checks.
+    pub metrics_listen: Vec<ListenUrl>,
+    /// Where this member behaves as etcd does.
+    pub etcd: EtcdConfig,
     /// The limits of the client APIs.
     pub api: ApiConfig,
     /// The certificates for TLS on both listeners.
@@ -91,6 +99,10 @@ impl MemberConfig {
             node,
             client_addr,
             peer_addr,
+            client_listen: Vec::new(),
+            peer_listen: Vec::new(),
+            metrics_listen: Vec::new(),
+            etcd: EtcdConfig::default(),
             api: ApiConfig::default(),
             tls: None,
             encryption_key: None,

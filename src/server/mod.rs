@@ -1,6 +1,6 @@
 //! One complete member: both listeners, the node, the service, the HTTP front end and the metrics.
 //!
-//! Nothing is written before both ports are bound. Health checks are served while the cluster bootstraps. Shutdown
+//! Nothing is written before all sockets are bound. Health checks are served while the cluster bootstraps. Shutdown
 //! drains clients, then stops Raft, then closes peer connections; a leader can transfer leadership first.
 //!
 //! Raft and the peer listener run on a thread that the member starts, so client work cannot delay a heartbeat.
@@ -36,6 +36,7 @@
 //! # }
 //! ```
 
+mod bind;
 mod config;
 
 use std::future::pending;
@@ -51,7 +52,8 @@ use crate::api::{Api, ApiMetrics};
 use crate::encryption::Rotation;
 use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
-use crate::net;
+use crate::listener::ProbeThread;
+use crate::net::{self, Listeners};
 use crate::node::{self, Node, NodeOptions};
 use crate::service::{Service, ServiceOptions};
 use crate::sync;
@@ -59,7 +61,7 @@ use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
-use crate::types::{BaseUrl, Name};
+use crate::types::{BaseUrl, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
 
 pub use config::{AuditConfig, MemberConfig};
@@ -75,6 +77,7 @@ pub use crate::{
         Origin, StartError, VerifyConfig,
     },
     raft::{RaftConfig, Timers},
+    service::EtcdConfig,
     state::{Grant, Permission},
     tls::{NodeTls, TlsFiles},
 };
@@ -86,7 +89,7 @@ pub use crate::compat::names::server::*;
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// A port can't be bound.
-    #[error("can't listen on {address} for {purpose}: {source}; free the port, or give another with {flag}")]
+    #[error("can't listen on {address} for {purpose}: {source}; {} with {flag}", listen_remedy(.address, .source))]
     Listen {
         /// The address.
         address: String,
@@ -109,6 +112,12 @@ pub enum ServerError {
     Node(#[from] StartError),
 }
 
+fn listen_remedy(address: &str, source: &io::Error) -> &'static str {
+    let is_url = address.contains("://");
+    let is_taken_port = address.starts_with("http") && source.kind() == io::ErrorKind::AddrInUse;
+    if is_url && !is_taken_port { "fix that, or give another URL" } else { "free the port, or give another" }
+}
+
 /// One member of a cluster, running in this process. Its listeners respond as soon as it is open.
 pub struct Server {
     node: Node,
@@ -129,24 +138,44 @@ pub struct Server {
     stop_raft_thread: CancellationToken,
     /// The task that owns Raft's thread.
     raft_thread: TaskTracker,
+    /// Serves the metrics URLs.
+    metrics_thread: Option<ProbeThread>,
 }
 
-async fn listen(address: &str, purpose: &'static str, flag: &'static str) -> Result<TcpListener, ServerError> {
-    net::listen(address).await.map_err(|source| ServerError::Listen {
-        address: address.to_owned(),
-        purpose,
-        flag,
-        source,
-    })
+async fn listen(address: &str, purpose: &'static str, flag: &'static str) -> Result<Listeners, ServerError> {
+    let failed = |source| ServerError::Listen { address: address.to_owned(), purpose, flag, source };
+    net::listen(address).await.map(Listeners::from).map_err(failed)
+}
+
+async fn listen_on_urls(
+    urls: &[ListenUrl],
+    has_tls: bool,
+    purpose: &'static str,
+    flag: &'static str,
+) -> Result<Listeners, ServerError> {
+    let failed = |url: &ListenUrl, source| ServerError::Listen { address: url.to_string(), purpose, flag, source };
+    if let Some(url) = urls.iter().find(|url| url.uses_tls() && !has_tls) {
+        return Err(failed(url, io::Error::other("the URL needs TLS, and no certificate is set for it")));
+    }
+    bind::bind_urls(urls).await.map_err(|(url, source)| failed(url, source))
+}
+
+/// Serves the metrics URLs, if there are any. They pass liveness probes at once.
+async fn start_metrics_thread(urls: &[ListenUrl], tls: Option<NodeTls>) -> Result<Option<ProbeThread>, ServerError> {
+    let Some(first) = urls.first() else { return Ok(None) };
+    let (purpose, flag) = ("metrics", "--metrics-listen");
+    let listeners = listen_on_urls(urls, tls.is_some(), purpose, flag).await?;
+    let failed = |source| ServerError::Listen { address: first.to_string(), purpose, flag, source };
+    ProbeThread::for_metrics_urls(listeners, tls).await.map(Some).map_err(failed)
 }
 
 /// Starts the thread for Raft, and moves the peer listener to it.
-fn start_raft_thread(peers: TcpListener) -> io::Result<(RuntimeThread, TcpListener)> {
+fn start_raft_thread(peers: Listeners) -> io::Result<(RuntimeThread, Listeners)> {
     let failed = |error: io::Error| io::Error::new(error.kind(), format!("can't start Raft's thread: {error}"));
     let thread = RuntimeThread::start("raft").map_err(failed)?;
     let peers = {
         let _on_raft_thread = thread.handle().enter();
-        peers.into_std().and_then(TcpListener::from_std).map_err(failed)?
+        peers.move_to_current_runtime().map_err(failed)?
     };
     Ok((thread, peers))
 }
@@ -167,30 +196,54 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
         client_rate_max: config.client_rate_max,
         slow_request_threshold: config.slow_request_threshold,
         settings: config.settings.clone(),
+        etcd: config.etcd,
     };
     let service = Arc::new(Service::new(node.clone(), config.api.service(), options));
     let mut origins: Vec<&str> = config.console_origins.iter().map(BaseUrl::as_str).collect();
     origins.push(&config.node.member.client_url);
     let (api_metrics, metrics) = (metrics.register(ApiMetrics::register), metrics.clone());
-    Api::with_service(service, config.api.clone(), &origins, api_metrics, move || metrics.encode())
+    let etcd_source = config.etcd.metrics.then(|| Arc::clone(&service));
+    let metrics_text = move || match &etcd_source {
+        Some(service) => crate::etcd::with_etcd_names(metrics.encode(), service),
+        None => metrics.encode(),
+    };
+    Api::with_service(service, config.api.clone(), &origins, api_metrics, metrics_text)
 }
 
 impl Server {
-    /// Binds both ports and opens the data directory. The member responds "not ready" until [`Self::start`] returns.
+    /// Binds all sockets and opens the data directory. The member responds "not ready" until [`Self::start`] returns.
     ///
     /// # Errors
     /// [`ServerError`]; nothing is left behind but an empty directory.
     pub async fn bind(config: MemberConfig) -> Result<Self, ServerError> {
-        let clients = listen(&config.client_addr, "clients", "--client-addr").await?;
-        let peers = listen(&config.peer_addr, "members", "--peer-addr").await?;
-        Self::with_listeners(config, clients, peers)
+        let client_tls = config.tls.clone().filter(NodeTls::secures_clients);
+        let has_peer_tls = config.tls.as_ref().is_some_and(NodeTls::secures_peers);
+        let clients = match config.client_listen.as_slice() {
+            [] => listen(&config.client_addr, "clients", "--client-addr").await?,
+            urls => listen_on_urls(urls, client_tls.is_some(), "clients", "--client-listen").await?,
+        };
+        let peers = match config.peer_listen.as_slice() {
+            [] => listen(&config.peer_addr, "members", "--peer-addr").await?,
+            urls => listen_on_urls(urls, has_peer_tls, "members", "--peer-listen").await?,
+        };
+        // Opening the data may take longer than a liveness probe waits.
+        let metrics_thread = start_metrics_thread(&config.metrics_listen, client_tls).await?;
+        let server = Self::on_sockets(config, clients, peers)?;
+        if let Some(thread) = &metrics_thread {
+            thread.front_end.attach(server.api.clone(), server.started.clone());
+        }
+        Ok(Self { metrics_thread, ..server })
     }
 
-    /// As [`Self::bind`], on listeners that are already bound.
+    /// As [`Self::bind`], on listeners that are already bound. The listen URLs of `config` are not used.
     ///
     /// # Errors
     /// As [`Self::bind`].
     pub fn with_listeners(config: MemberConfig, clients: TcpListener, peers: TcpListener) -> Result<Self, ServerError> {
+        Self::on_sockets(config, clients.into(), peers.into())
+    }
+
+    fn on_sockets(config: MemberConfig, clients: Listeners, peers: Listeners) -> Result<Self, ServerError> {
         config.api.validate()?;
         let (metrics, tls) = (Metrics::new(), config.tls.clone());
         let transport_metrics = metrics.register(TransportMetrics::register);
@@ -201,7 +254,7 @@ impl Server {
         let transport = Arc::new(transport.with_reserved_thread(raft_thread.id()));
         let options = NodeOptions {
             raft_runtime: Some(raft_thread.handle().clone()),
-            is_exposed: clients.local_addr().is_ok_and(|address| !address.ip().is_loopback()),
+            is_exposed: clients.tcp_addresses().any(|address| !address.ip().is_loopback()),
             tls: tls.clone(),
             audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
             verify: config.verify,
@@ -209,7 +262,8 @@ impl Server {
         };
         let node = Node::open_with(options, &config.node, transport)?;
         let api = front_end(&node, &config, &metrics);
-        let client_addr = clients.local_addr().map_or(config.client_addr, |address| address.to_string());
+        let configured = config.client_listen.first().map_or(config.client_addr, ToString::to_string);
+        let client_addr = clients.tcp_addresses().next().map_or(configured, |address| address.to_string());
         let sync_files = config.sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
         let server = Self {
             node,
@@ -227,6 +281,7 @@ impl Server {
             peers: TaskTracker::new(),
             stop_raft_thread: CancellationToken::new(),
             raft_thread: TaskTracker::new(),
+            metrics_thread: None,
         };
         let stop_clients = server.stop_clients.clone();
         if let Some(tls) = &tls {
@@ -244,17 +299,18 @@ impl Server {
             probes.attach(api.clone(), server.started.clone());
         }
         server.serve_peers(raft_thread, peers, tls.clone(), transport_metrics);
+        let tls = tls.filter(NodeTls::secures_clients);
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
         host::spawn(&server.clients, crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, stop_clients));
         Ok(server)
     }
 
     /// Serves the peer port on Raft's thread. That thread ends with [`Self::stop`], or with the current runtime.
-    fn serve_peers(&self, thread: RuntimeThread, peers: TcpListener, tls: Option<NodeTls>, metrics: TransportMetrics) {
+    fn serve_peers(&self, thread: RuntimeThread, peers: Listeners, tls: Option<NodeTls>, metrics: TransportMetrics) {
         let (handler, limits) = (self.node.peer_handler_for_raft_thread(), ListenerLimits::default());
         {
             let _on_raft_thread = thread.handle().enter();
-            listener::serve_with(tls, peers, handler, limits, metrics, self.stop_peers.clone(), &self.peers);
+            listener::serve_all(tls, peers, handler, limits, metrics, self.stop_peers.clone(), &self.peers);
         }
         let stopped = self.stop_raft_thread.clone().cancelled_owned();
         host::spawn(&self.raft_thread, async move {
@@ -284,6 +340,9 @@ impl Server {
     pub async fn start(&self) -> Result<(), ServerError> {
         self.node.start(&self.config, &self.metrics).await?;
         self.started.cancel();
+        if let Some(bytes) = self.api.shared_service().etcd_config().quota_bytes {
+            self.node.declare_store_quota(bytes);
+        }
         let (files, declared) = self.syncs.clone();
         host::spawn(&self.clients, sync::run(self.node.clone(), files, self.stop_clients.clone()));
         host::spawn(&self.clients, sync::declare(self.node.clone(), declared, self.stop_clients.clone()));
@@ -303,7 +362,7 @@ impl Server {
         &self.node
     }
 
-    /// The address of the client listener, with the port that was bound.
+    /// The first TCP address for clients, with the port that was bound. Without one, the URL of the first Unix socket.
     #[must_use]
     pub fn client_addr(&self) -> &str {
         &self.client_addr
@@ -336,5 +395,8 @@ impl Server {
         self.stop_raft_thread.cancel();
         self.raft_thread.close();
         self.raft_thread.wait().await;
+        if let Some(thread) = &self.metrics_thread {
+            thread.stop().await;
+        }
     }
 }

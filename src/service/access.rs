@@ -7,6 +7,8 @@
 //! are hashed at a time. Failed sign-ins delay the next one for that user or address. A token just created on another
 //! node is valid here. A rejected JWT is logged with the reason; no secret is logged.
 
+pub(super) mod extension;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -23,6 +25,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
+use self::extension::SessionExtender;
 use super::context::Context;
 use super::jwt::{JwtCheck, JwtRejection};
 use super::{Caller, Credentials, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
@@ -39,8 +42,11 @@ pub(super) const TOKEN_PREFIX: &str = "quorate_";
 /// Every JWT begins with this: `{"` and a letter, in base64.
 const JWT_PREFIX: &str = "eyJ";
 
-/// How long a JWT of an unknown user waits for this node to catch up.
+/// How long a JWT or a certificate of an unknown user waits for this node to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+
+/// How long a request waits for the extension of a token that is about to expire.
+const EXTENSION_TIME: Duration = Duration::from_secs(1);
 
 /// How many passwords are hashed at a time: each takes 19 MiB and some tens of milliseconds.
 const CONCURRENT_HASHES_MAX: usize = 2;
@@ -127,13 +133,17 @@ impl NewToken {
     }
 }
 
-/// The user of a token, if the token is valid.
-pub(super) fn by_token(users: &Users, text: &str) -> Option<Principal> {
+/// The id and the record of a token whose secret is correct. The token may have expired.
+pub(super) fn find_token<'a>(users: &'a Users, text: &'a str) -> Option<(&'a str, &'a Token)> {
     let (id, secret) = text.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
     let token = users.token(id)?;
-    let is_correct = bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest));
+    bool::from(Sha256::digest(secret).as_slice().ct_eq(&token.digest)).then_some((id, token))
+}
+
+/// The user of a token that [`find_token`] returned, unless the token has expired.
+fn principal_of((id, token): (&str, &Token)) -> Option<Principal> {
     let principal = || Principal::authenticated(token.user.clone(), Credential::Token { id: id.to_owned() });
-    (is_correct && token.is_valid_at(clock::wall())).then(principal)
+    token.is_valid_at(clock::wall()).then(principal)
 }
 
 /// The hash of a password, in its stored form.
@@ -189,10 +199,10 @@ impl Passwords {
         user: &str,
         password: String,
     ) -> Result<bool, ServiceError> {
-        if UserName::of_caller(user).is_err() {
+        if UserName::of_etcd(user).is_err() {
             return Ok(false);
         }
-        let stored = users.user(user).and_then(|user| user.password.clone());
+        let stored = users.user(user).and_then(|user| user.password.clone()).filter(|hash| !hash.is_empty());
         let digest = cache_key(user, &password, stored.as_deref());
         let now = clock::now();
         if self.verified.lock().get(&digest).is_some_and(|until| now < *until) {
@@ -241,6 +251,8 @@ pub(super) fn insert_bounded<K: std::hash::Hash + Eq + Clone, V>(
 pub(crate) struct Authenticator {
     context: Arc<Context>,
     pub(super) passwords: Passwords,
+    /// `None` unless use extends session tokens.
+    pub(super) extender: Option<Arc<SessionExtender>>,
     jwts: OnceLock<JwtKeys>,
     /// Limits the log lines about rejected JWTs.
     jwt_log_throttle: EventThrottle,
@@ -249,6 +261,7 @@ pub(crate) struct Authenticator {
 impl Authenticator {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
+            extender: context.etcd.token_ttl.map(|ttl| Arc::new(SessionExtender::new(context.node.clone(), ttl))),
             context,
             passwords: Passwords::default(),
             jwts: OnceLock::new(),
@@ -264,7 +277,7 @@ impl Authenticator {
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         caller.note_claimed_user(&self.context.node, &credentials);
-        caller.principal = self.look_up(credentials, caller.client(), deadline).await?;
+        caller.principal = self.look_up(credentials, caller, deadline).await?;
         caller.note_user();
         Ok(())
     }
@@ -272,10 +285,10 @@ impl Authenticator {
     async fn look_up(
         &self,
         credentials: Credentials,
-        client: Option<IpAddr>,
+        caller: &mut Caller,
         deadline: Instant,
     ) -> Result<Principal, ServiceError> {
-        let users = self.context.node.applied_users()?;
+        let (users, client) = (self.context.node.applied_users()?, caller.client());
         match credentials {
             Credentials::Nothing => Ok(Principal::Anonymous),
             Credentials::Malformed(why) => Err(Denial::Invalid(why).into()),
@@ -284,15 +297,19 @@ impl Authenticator {
                 Ok(principal.inspect_err(|rejection| self.log_jwt_rejection(rejection, client))?)
             }
             Credentials::Token(text) => {
-                if let Some(principal) = by_token(&users, &text) {
-                    return Ok(principal);
+                let (principal, needs_extension) = self.use_token(caller, &users, &text);
+                match principal {
+                    Some(principal) if !needs_extension => Ok(principal),
+                    _ => Box::pin(self.await_token(caller, &text, principal.is_some(), deadline)).await,
                 }
-                // The token may have just been created through another node, so catch up and look again.
-                Box::pin(self.context.node.read(Freshness::default().options(deadline))).await?;
-                Ok(by_token(&self.context.node.applied_users()?, &text).ok_or(Denial::NotSignedIn)?)
             }
-            // An unknown user name is rejected later, during authorization.
-            Credentials::Certificate(user) => Ok(Principal::authenticated(user, Credential::Certificate)),
+            Credentials::Certificate(user) => {
+                if users.user(&user).is_none() && self.context.node.has_leader() {
+                    // The user may have just been created through another node. Authorization rejects an unknown one.
+                    Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
+                }
+                Ok(Principal::authenticated(user, Credential::Certificate))
+            }
             Credentials::Password { user, password } => {
                 let is_correct = Box::pin(self.passwords.check(client, &users, &user, password)).await?;
                 let stored = users.user(&user).and_then(|user| user.password.as_deref()).filter(|_| is_correct);
@@ -300,6 +317,41 @@ impl Authenticator {
                 Ok(Principal::authenticated(user, credential))
             }
         }
+    }
+
+    /// Notes the use of a token. Returns its user if it is valid, and whether it must be extended at once.
+    fn use_token(&self, caller: &mut Caller, users: &Users, text: &str) -> (Option<Principal>, bool) {
+        let Some((id, token)) = find_token(users, text) else { return (None, false) };
+        let needs_extension = self.extender.as_ref().is_some_and(|extender| {
+            caller.session = extender.note_use(id, token);
+            caller.session.is_some() && extender.is_urgent(token)
+        });
+        (principal_of((id, token)), needs_extension)
+    }
+
+    /// Authenticates a token that is not valid on this node, or is about to expire.
+    async fn await_token(
+        &self,
+        caller: &mut Caller,
+        text: &str,
+        is_valid: bool,
+        deadline: Instant,
+    ) -> Result<Principal, ServiceError> {
+        let node = &self.context.node;
+        if !is_valid {
+            // The token may have just been created or extended through another node, so catch up and look again.
+            node.read(Freshness::default().options(deadline)).await?;
+        }
+        let (principal, needs_extension) = self.use_token(caller, &node.applied_users()?, text);
+        let Some(extender) = self.extender.as_ref().filter(|_| needs_extension) else {
+            return Ok(principal.ok_or(Denial::NotSignedIn)?);
+        };
+        // A valid token must also work without a quorum.
+        let until = if principal.is_some() { deadline.min(clock::now() + EXTENSION_TIME) } else { deadline };
+        let _ = extender.extend(until).await;
+        let users = node.applied_users()?;
+        // If the token still exists, the client must retry with it. Some clients never sign in again.
+        principal_of(find_token(&users, text).ok_or(Denial::NotSignedIn)?).ok_or(ServiceError::DeadlinePassed)
     }
 
     fn is_jwt(&self, token: &str) -> bool {
@@ -405,7 +457,7 @@ mod tests {
     fn fuzzed_tokens_are_read_or_refused() {
         crate::test_support::fuzz::run([NewToken::new("ada", None, None, String::new()).unwrap().text], |bytes| {
             let text = String::from_utf8_lossy(bytes).into_owned();
-            assert!(by_token(&Users::default(), &text).is_none());
+            assert!(find_token(&Users::default(), &text).is_none());
             NewToken::given("ada", text, String::new()).is_some()
         });
     }

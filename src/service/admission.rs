@@ -49,6 +49,8 @@ pub(crate) struct Admission {
     pub(crate) watches: Limiter,
     /// Bytes of the requests that watch streams have read ahead.
     pub(crate) watch_requests: Limiter,
+    /// Calls that wait out an outage. They leave half of the requests in flight to reads that need no leader.
+    pub(crate) leader_waits: Limiter,
     /// Writes in flight.
     pub(crate) writes: WriteLimiter,
     scans: Arc<Semaphore>,
@@ -70,6 +72,7 @@ impl Admission {
             streams: Limiter::new(limits.streams_max, OverloadReason::Streams),
             watches: Limiter::new(WATCHES_MAX, OverloadReason::Watches),
             watch_requests: Limiter::new(limits.in_flight_bytes_max / 8, OverloadReason::BodyBytes),
+            leader_waits: Limiter::new(limits.in_flight_max.div_ceil(2), OverloadReason::Requests),
             writes: WriteLimiter::new(writes_max, limits.write_time_target),
             scans: Arc::new(Semaphore::new(limits.scans_max)),
             history_scans: Arc::new(Semaphore::new(limits.scans_max.div_ceil(2))),

@@ -128,6 +128,9 @@ impl Admitter {
         if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {
             Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
         }
+        if self.context.etcd.shared_leases && self.context.node.require_level(Level::ETCD_AUTH).is_ok() {
+            caller.principal = std::mem::take(&mut caller.principal).sharing_leases(Level::ETCD_AUTH);
+        }
         Ok(permit)
     }
 

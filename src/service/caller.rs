@@ -3,12 +3,24 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::Credentials;
 use super::audit_trail::{AuditTrail, Identity};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::node::Node;
 use crate::state::{Credential, Denial, Principal, Users};
 use crate::types::WallTime;
+
+/// Marks a session token as in use while it exists, and records when the use ended.
+#[derive(Debug, Clone)]
+pub(super) struct SessionUse(pub(super) Arc<Mutex<Instant>>);
+
+impl Drop for SessionUse {
+    fn drop(&mut self) {
+        *self.0.lock() = clock::now();
+    }
+}
 
 /// The sender of a request.
 #[derive(Debug, Clone, Default)]
@@ -21,16 +33,18 @@ pub(crate) struct Caller {
     pub(super) trail: Option<Arc<AuditTrail>>,
     /// Whether its writes wait under overload, because its client does not retry them.
     pub(super) queues_writes: bool,
+    /// Keeps the caller's session token from expiring while the request or its stream is open.
+    pub(super) session: Option<SessionUse>,
 }
 
 impl Caller {
     /// The node itself, acting for a caller that was authorized.
     pub(super) const SYSTEM: Self =
-        Self { principal: Principal::System, client: None, trail: None, queues_writes: false };
+        Self { principal: Principal::System, client: None, trail: None, queues_writes: false, session: None };
 
     /// A caller that is not authenticated yet.
     pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self { principal: Principal::Anonymous, client, trail, queues_writes: false }
+        Self { principal: Principal::Anonymous, client, trail, queues_writes: false, session: None }
     }
 
     /// When the caller's credential expires, if it does.

@@ -8,7 +8,9 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::{Admission, Caller, Credentials, Freshness, Limits, Request, ServiceError, SetupSecret, TIMEOUT_MAX};
+use super::{
+    Admission, Caller, Credentials, EtcdConfig, Freshness, Limits, Request, ServiceError, SetupSecret, TIMEOUT_MAX,
+};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{Consistency, Node, ReadView};
@@ -19,15 +21,17 @@ use crate::telemetry::stages::{self, Stage};
 pub(super) struct Context {
     pub(super) node: Node,
     pub(super) admission: Admission,
+    pub(super) etcd: EtcdConfig,
     default_timeout: Duration,
     setup: OnceLock<SetupSecret>,
 }
 
 impl Context {
-    pub(super) fn new(node: Node, limits: &Limits) -> Self {
+    pub(super) fn new(node: Node, limits: &Limits, etcd: EtcdConfig) -> Self {
         Self {
             node,
             admission: Admission::new(limits),
+            etcd,
             default_timeout: limits.default_timeout,
             setup: OnceLock::new(),
         }

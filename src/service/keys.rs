@@ -12,6 +12,7 @@ use crate::state::{Level, Permission, RequestId, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 use crate::types::{KeyRange, Revision};
 
+mod delete;
 pub(super) mod queries;
 mod read_only;
 

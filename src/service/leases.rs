@@ -2,6 +2,7 @@
 //!
 //! A caller sees only leases that it may use, and only keys that it may read.
 
+mod by_expiry;
 pub(super) mod details;
 mod revoke;
 
@@ -13,15 +14,18 @@ use bytes::Bytes;
 use super::context::Context;
 use super::keys::KeyService;
 use super::{Caller, Freshness, Request, ServiceError};
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{ReadError, WriteError};
-use crate::state::{KeySpan, Lease, OpReply, Permission, Principal, Rejection, StateView, TxnReply, Users};
+use crate::state::{Denial, KeySpan, Lease, OpReply, Permission, Principal, Rejection, StateView, TxnReply, Users};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
 /// How many keys of a lease are searched for those that the caller may read.
 pub(crate) const LEASE_KEYS_EXAMINED_MAX: usize = 100_000;
+
+/// Other tasks run after keepalives have been authorized for this long. One lease can take over a hundred reads.
+const WORK_TIME: Duration = Duration::from_millis(1);
 
 /// Leases in the order of their ids.
 pub(crate) struct LeasePage {
@@ -76,6 +80,8 @@ struct ReadableKeys {
     keys: Vec<Bytes>,
     /// Whether all keys of the lease were examined.
     is_all: bool,
+    /// Whether the caller may not read one of the examined keys.
+    has_hidden: bool,
     /// How many keys were read, and their bytes.
     examined: (usize, usize),
 }
@@ -92,12 +98,12 @@ fn readable_keys(
     let (mut examine, mut examined) = (limit + 1, (0, 0));
     loop {
         let keys = view.lease_keys(id, lease, examine).map_err(ReadError::from)?;
-        let is_all = keys.len() < examine;
+        let (is_all, found) = (keys.len() < examine, keys.len());
         let mut keys: Vec<Bytes> = keys.into_iter().map(Key::into_bytes).collect();
         examined = (examined.0 + keys.len(), examined.1 + keys.iter().map(Bytes::len).sum::<usize>());
         keys.retain(|key| users.check(principal, Permission::Read, KeySpan::one(key)).is_ok());
         if is_all || keys.len() > limit || examine > LEASE_KEYS_EXAMINED_MAX {
-            return Ok(ReadableKeys { keys, is_all, examined });
+            return Ok(ReadableKeys { has_hidden: keys.len() < found, keys, is_all, examined });
         }
         examine = (examine * 4).min(LEASE_KEYS_EXAMINED_MAX + 1);
     }
@@ -151,7 +157,12 @@ impl LeaseService {
         let (revision, listed) = (view.revision(), lease.clone());
         let (users, principal) = (self.context.node.users(), caller.principal.clone());
         let read = move || readable_keys(&view, (id, &listed), limit, &users, &principal);
-        let ReadableKeys { mut keys, is_all, .. } = self.context.scan(Some(deadline), read).await?;
+        let ReadableKeys { mut keys, is_all, has_hidden, .. } = self.context.scan(Some(deadline), read).await?;
+        // etcd's clients take the list for complete.
+        if has_hidden && limit > 0 && caller.principal.shares_leases() {
+            let (user, what) = (caller.user().unwrap_or_default().to_owned(), format!("the keys of the lease {id}"));
+            return Err(Denial::NotAllowed { user, right: Permission::Read, what }.into());
+        }
         let more = !is_all || keys.len() > limit;
         keys.truncate(limit);
         // Also records these reads in the audit log.
@@ -197,6 +208,7 @@ impl LeaseService {
         if self.context.node.auth_enabled(deadline).await? {
             let view = self.newest_view(&caller, deadline).await?;
             let users = self.context.node.applied_users()?;
+            let mut resumed_at = clock::now();
             for index in 0..leases.len() {
                 let authorized = view.authorize_keep_alive(&users, &caller.principal, leases[index]);
                 if let Err(rejection) = authorized.map_err(ReadError::from)? {
@@ -204,7 +216,10 @@ impl LeaseService {
                     leases.truncate(index);
                     break;
                 }
-                tokio::task::consume_budget().await;
+                if resumed_at.elapsed() >= WORK_TIME {
+                    tokio::task::yield_now().await;
+                    resumed_at = clock::now();
+                }
             }
         }
         let times = self.context.node.keep_leases_alive(&leases, deadline).await?;

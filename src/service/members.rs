@@ -55,6 +55,11 @@ impl MemberService {
         self.local_members(&caller)
     }
 
+    /// The scheme of the members' peer URLs.
+    pub(crate) fn peer_scheme(&self) -> &'static str {
+        if self.context.node.peers_use_tls() { "https" } else { "http" }
+    }
+
     fn local_members(&self, caller: &Caller) -> Result<Vec<ListedMember>, ServiceError> {
         let roster = self.context.node.roster()?;
         self.context.check_known(caller)?;

@@ -21,7 +21,7 @@ mod caller;
 mod context;
 mod credentials;
 mod error;
-mod event_throttle;
+mod etcd_config;
 mod jwt;
 mod keys;
 mod leases;
@@ -45,6 +45,7 @@ mod write_limit;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use crate::rate_limit::EventThrottle;
 pub(crate) use access::{NewToken, is_supported_bcrypt};
 pub(crate) use admission::{Admission, polling_ahead};
 pub(crate) use admit::RequestKind;
@@ -53,7 +54,7 @@ pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use caller::Caller;
 pub(crate) use credentials::Credentials;
 pub(crate) use error::ServiceError;
-pub(crate) use event_throttle::EventThrottle;
+pub use etcd_config::EtcdConfig;
 pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
 pub(crate) use keys::queries::Access;
@@ -108,6 +109,7 @@ pub(crate) struct ServiceOptions {
     pub(crate) client_rate_max: Option<u32>,
     pub(crate) slow_request_threshold: Option<Duration>,
     pub(crate) settings: SettingValues,
+    pub(crate) etcd: EtcdConfig,
 }
 
 /// The service of one node, shared by all its front ends. Each part owns its state, and holds only the parts that it
@@ -133,8 +135,12 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn new(node: Node, limits: Limits, options: ServiceOptions) -> Self {
-        let context = Arc::new(Context::new(node, &limits));
+    pub(crate) fn new(node: Node, mut limits: Limits, options: ServiceOptions) -> Self {
+        if options.etcd.request_bytes_max.is_some() {
+            // Otherwise the largest request would always be refused as overload.
+            limits.in_flight_bytes_max = limits.in_flight_bytes_max.max(2 * options.etcd.message_bytes_limit());
+        }
+        let context = Arc::new(Context::new(node, &limits, options.etcd));
         let authenticator = Arc::new(Authenticator::new(context.clone()));
         let keys = Arc::new(KeyService::new(context.clone(), limits.scans_max));
         let watches = Arc::new(WatchService::new(context.clone()));
@@ -169,6 +175,10 @@ impl Service {
     /// See [`Context::set_setup_secret`].
     pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
         self.context.set_setup_secret(secret);
+    }
+
+    pub(crate) fn etcd_config(&self) -> EtcdConfig {
+        self.context.etcd
     }
 
     pub(crate) fn admission(&self) -> &Admission {

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::{Caller, ServiceError};
 use crate::clock::Instant;
-use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError};
+use crate::node::{Alarm, ClusterSeries, ClusterStatus, NodeStatus, ReadError, Role};
 use crate::state::{KeySpan, Permission, Users};
 use crate::types::{KeyRange, Member, NodeId};
 
@@ -151,6 +152,42 @@ impl MonitoringService {
     /// Proves by a read barrier that linearizable reads are served.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), ServiceError> {
         Ok(self.context.node.ready(deadline).await.map_err(ReadError::NotReady)?)
+    }
+
+    /// Why this member serves no reads, not even from its own replica.
+    pub(crate) fn unavailable_reason(&self) -> Option<String> {
+        self.context.node.unavailable_reason()
+    }
+
+    pub(crate) fn is_starting_or_removed(&self) -> bool {
+        self.context.node.is_starting_or_removed()
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.context.node.is_removed()
+    }
+
+    /// Cancelled once this member knows that it was removed from its cluster.
+    pub(crate) fn removal(&self) -> &CancellationToken {
+        self.context.node.removal()
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.context.node.check_not_quarantined().is_err()
+    }
+
+    pub(crate) fn disk_free_bytes(&self) -> Option<u64> {
+        self.context.node.disk_free_bytes()
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        self.context.node.status_without_sizes().role
+    }
+
+    /// The member ids by peer address; empty while this member does not serve.
+    pub(crate) fn member_ids(&self) -> BTreeMap<String, u64> {
+        let members = self.context.node.roster().map(|roster| roster.members).unwrap_or_default();
+        members.into_iter().map(|(id, member)| (member.peer_addr, id.get())).collect()
     }
 
     /// This node's status.

@@ -1,13 +1,16 @@
-//! Admin operations on quotas, which limit the bytes stored under a prefix or in the whole store.
+//! Admin operations on quotas, which limit the bytes stored under a prefix or in the whole store, and etcd's alarm
+//! `NOSPACE`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::context::Context;
-use super::{Request, ServiceError};
+use super::{Caller, Request, ServiceError};
 use crate::node::WriteError;
 use crate::state::{Denial, Quota, Quotas, Rejection};
+use crate::types::NodeId;
 
 /// Declares a quota, or changes its limit.
 pub(crate) struct SetQuota {
@@ -26,6 +29,29 @@ pub(crate) struct QuotaService {
 impl QuotaService {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self { context }
+    }
+
+    /// The limit of the whole store's quota, if it has one.
+    pub(crate) fn store_limit(&self) -> Option<u64> {
+        self.context.node.local_quotas().get(b"").map(|quota| quota.limit_bytes)
+    }
+
+    /// Whether `NOSPACE` is active on this member. Health checks report it without authentication.
+    pub(crate) fn has_no_space(&self) -> bool {
+        self.context.node.has_no_space()
+    }
+
+    /// The reachable members on which `NOSPACE` is active.
+    pub(crate) async fn members_without_space(&self, caller: &Caller) -> Result<BTreeSet<NodeId>, ServiceError> {
+        let members = self.context.node.members_without_space().await?;
+        self.context.check_known(caller)?;
+        Ok(members)
+    }
+
+    /// Disarms the `NOSPACE` that a refused write raised on one member, or on all. Returns the members that had it.
+    pub(crate) async fn disarm(&self, request: Request<Option<NodeId>>) -> Result<BTreeSet<NodeId>, ServiceError> {
+        self.context.authorize_admin_read(&request.caller, request.deadline).await?;
+        Ok(self.context.node.peer_queries()?.space_refusals(request.operation, true).await)
     }
 
     /// All quotas. Also returns the total bytes stored, unless a quota on the whole store already reports them.

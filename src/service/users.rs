@@ -73,6 +73,8 @@ pub(crate) struct SetUser<'a> {
 /// A password to set.
 pub(crate) enum NewPassword {
     Plain(String),
+    /// In plaintext through etcd's API, where `--etcd-short-passwords` applies.
+    Etcd(String),
     /// Hashed by the client, as etcd stores it.
     Bcrypt(String),
 }
@@ -244,7 +246,11 @@ impl UserService {
     /// Checks a new password, and returns the hash to store.
     pub(crate) async fn stored_password(&self, password: NewPassword) -> Result<String, ServiceError> {
         match password {
-            NewPassword::Plain(text)
+            NewPassword::Etcd(text) if self.context.etcd.short_passwords => match text.len() {
+                0..=PASSWORD_BYTES_MAX => self.authenticator.hash_password(text).await,
+                _ => Err(invalid(format!("a password must have at most {PASSWORD_BYTES_MAX} bytes"))),
+            },
+            NewPassword::Plain(text) | NewPassword::Etcd(text)
                 if text.chars().count() < PASSWORD_CHARS_MIN || text.len() > PASSWORD_BYTES_MAX =>
             {
                 Err(invalid(format!(
@@ -252,7 +258,7 @@ impl UserService {
                         bytes"
                 )))
             }
-            NewPassword::Plain(text) => self.authenticator.hash_password(text).await,
+            NewPassword::Plain(text) | NewPassword::Etcd(text) => self.authenticator.hash_password(text).await,
             NewPassword::Bcrypt(hash) if is_supported_bcrypt(&hash) => Ok(hash),
             NewPassword::Bcrypt(_) => Err(invalid("a hashed password must be a bcrypt hash with a cost of 4 to 14")),
         }
@@ -393,6 +399,9 @@ impl UserService {
         let node = self.context.authorize_change(caller, deadline).await?;
         self.check_level(&change)?;
         let before = node.users();
+        if change.enables_auth() && !self.context.etcd.short_passwords {
+            before.check_enabling_without_certificates(&change)?;
+        }
         node.change_users(change, deadline).await?;
         Ok(before)
     }

@@ -29,6 +29,9 @@ pub(super) const CLAIM_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// How many keys of a lease are examined to decide who may use it. Bounds the cost of a put and of a keep-alive.
 const LEASE_SAMPLE_KEYS: usize = 16;
 
+/// The same for a caller who shares leases and does not own this one, so that only its keys protect it.
+const SHARED_LEASE_SAMPLE_KEYS: usize = 128;
+
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
     pub(crate) fn authorized_at(&self) -> Level {
@@ -177,7 +180,8 @@ impl Users {
         if self.restricted_user(principal).map_err(denied)?.is_none() {
             return Ok(());
         }
-        let use_lease = |lease| self.check_lease(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
+        let use_lease =
+            |lease| self.check_lease_owner(principal, lease, state.owner(lease)?.as_deref()).map_err(denied);
         txn.try_for_each_access(
             &mut |right, keys, claim_lease| match (self.check(principal, right, keys), claim_lease) {
                 (Ok(()), _) => Ok(()),
@@ -192,6 +196,10 @@ impl Users {
                 (Err(denial), _) => Err(denied(denial)),
             },
         )?;
+        if principal.shares_leases() {
+            // `check_lease_keys` decides.
+            return Ok(());
+        }
         let mut leases = Vec::new();
         txn.leases_used(&mut leases);
         leases.sort_unstable();
@@ -275,34 +283,70 @@ impl Users {
         leases.dedup();
         let mut examined = 0;
         for (lease, is_revoked) in leases {
-            if is_revoked {
+            if principal.shares_leases() {
+                examined += self.check_shared_lease(principal, level, lease, is_revoked, state)?;
+            } else if is_revoked {
                 let keys = state.first_keys(lease, KEYS_AT_ONCE)?;
                 examined += keys.len();
-                if examined > TXN_KEYS_MAX {
-                    return Err(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }.into());
-                }
-                if !keys.iter().all(|key| self.may_write_leased(principal, level, lease, key)) {
+                if examined <= TXN_KEYS_MAX
+                    && !keys.iter().all(|key| self.may_write_leased(principal, level, lease, key))
+                {
                     return Err(foreign_keys(principal, lease).into());
                 }
             } else if state.owner(lease)?.is_none() {
                 // Otherwise any user could attach a key to the lease, then keep it alive and block its revocation.
-                self.check_shares_lease(principal, level, lease, state)?;
+                let sampled = self.check_writes_one_key(principal, level, lease, state)?;
+                // Below that level, the number of operations bounds these reads.
+                examined += if level >= Level::LARGE_TXNS { sampled } else { 0 };
+            }
+            if examined > TXN_KEYS_MAX {
+                return Err(Rejection::TooManyKeys { limit: TXN_KEYS_MAX as u64 }.into());
             }
         }
         Ok(())
     }
 
-    /// The caller must be authorized to write one of the keys of the lease, if it has any.
-    fn check_shares_lease(
+    /// etcd's rule: the caller must be authorized to write every key of the lease. Returns how many were examined.
+    fn check_shared_lease(
+        &self,
+        principal: &Principal,
+        level: Level,
+        lease: LeaseId,
+        is_revoked: bool,
+        state: &LeaseState<'_>,
+    ) -> Result<usize, TxnAbort> {
+        let owner = state.owner(lease)?;
+        let is_own = owner.as_deref() == principal.user();
+        let limit = match (is_revoked, is_own) {
+            (true, true) => KEYS_AT_ONCE,
+            (true, false) => KEYS_AT_ONCE + 1,
+            (false, true) => LEASE_SAMPLE_KEYS,
+            (false, false) => SHARED_LEASE_SAMPLE_KEYS,
+        };
+        let keys = state.first_keys(lease, limit)?;
+        // The `lock` permission must not release another user's lock.
+        let may_write = |key: &Bytes| match is_own || owner.is_none() {
+            true => self.may_write_leased(principal, level, lease, key),
+            false => self.check(principal, Permission::Write, KeySpan::one(key)).is_ok(),
+        };
+        let deletes_unexamined_keys = is_revoked && keys.len() > KEYS_AT_ONCE;
+        if deletes_unexamined_keys || !keys.iter().all(may_write) {
+            return Err(foreign_keys(principal, lease).into());
+        }
+        Ok(keys.len())
+    }
+
+    /// The caller must be authorized to write one of the keys of the lease, if it has any. Returns how many were read.
+    fn check_writes_one_key(
         &self,
         principal: &Principal,
         level: Level,
         lease: LeaseId,
         state: &LeaseState<'_>,
-    ) -> Result<(), TxnAbort> {
+    ) -> Result<usize, TxnAbort> {
         let keys = state.first_keys(lease, LEASE_SAMPLE_KEYS)?;
         if keys.is_empty() || keys.iter().any(|key| self.may_write_leased(principal, level, lease, key)) {
-            return Ok(());
+            return Ok(keys.len());
         }
         Err(foreign_keys(principal, lease).into())
     }
@@ -362,6 +406,9 @@ fn each_put(branch: &[TxnOp], visit: &mut dyn FnMut(&Key, &Bytes) -> Result<(), 
 pub(super) fn at_apply(store: &Store, applied: &Applied, command: &Command) -> Result<(), TxnAbort> {
     let state = LeaseState { store, revision: applied.revision, internal_revision: applied.internal.turn };
     let (level, needed) = (applied.level, Level::CHECKED_APPLY);
+    if level < Level::ETCD_AUTH && command.principal.shares_leases() {
+        return Err(Rejection::LevelTooLow { level, needed: Level::ETCD_AUTH }.into());
+    }
     if level >= needed {
         if matches!(command.principal, Principal::User(_)) && applied.users.auth_enabled() {
             // Proposed before the raise, without its credential. The proposing node sends it again with the credential.
@@ -409,6 +456,12 @@ impl StateView {
         if let Err(denial) = users.check_lease(principal, lease, state.owner(lease)?.as_deref()) {
             return Ok(Err(denial.into()));
         }
-        TxnAbort::split(users.check_shares_lease(principal, Level::NEWEST, lease, &state))
+        if users.check(principal, Permission::Write, KeySpan::ALL).is_ok() {
+            return Ok(Ok(()));
+        }
+        TxnAbort::split(match principal.shares_leases() {
+            true => users.check_shared_lease(principal, Level::NEWEST, lease, false, &state).map(drop),
+            false => users.check_writes_one_key(principal, Level::NEWEST, lease, &state).map(drop),
+        })
     }
 }

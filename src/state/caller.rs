@@ -29,9 +29,27 @@ pub enum Principal {
 /// A caller with the credential that it presented. Written to the log from [`Level::CHECKED_APPLY`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// `None` for the setup secret, which belongs to no user.
-    user: Option<String>,
+    user: Subject,
     credential: Credential,
+}
+
+/// The user of an [`Identity`]. The first two variants have the encoding of an `Option`, which level 9 writes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Subject {
+    /// The setup secret belongs to no user.
+    Nobody,
+    User(String),
+    /// See [`Principal::sharing_leases`].
+    SharingLeases(String),
+}
+
+impl Subject {
+    fn name(&self) -> Option<&str> {
+        match self {
+            Self::Nobody => None,
+            Self::User(name) | Self::SharingLeases(name) => Some(name),
+        }
+    }
 }
 
 /// How a caller was authenticated. Variants are only added at the end.
@@ -83,13 +101,32 @@ impl Principal {
     /// A user who presented `credential`.
     #[must_use]
     pub fn authenticated(user: impl Into<String>, credential: Credential) -> Self {
-        Self::Caller(Box::new(Identity { user: Some(user.into()), credential }))
+        Self::Caller(Box::new(Identity { user: Subject::User(user.into()), credential }))
     }
 
     /// A client that presented the setup secret.
     #[must_use]
     pub fn setup() -> Self {
-        Self::Caller(Box::new(Identity { user: None, credential: Credential::SetupSecret }))
+        Self::Caller(Box::new(Identity { user: Subject::Nobody, credential: Credential::SetupSecret }))
+    }
+
+    /// The same caller under etcd's rules for leases, where the permissions on a lease's keys count and its owner does
+    /// not. The command carries this choice, so members with different settings apply it alike. Has no effect if the
+    /// cluster's format level, `level`, is below 10.
+    #[must_use]
+    pub fn sharing_leases(mut self, level: Level) -> Self {
+        if level >= Level::ETCD_AUTH
+            && let Self::Caller(identity) = &mut self
+            && let Subject::User(name) = &mut identity.user
+        {
+            identity.user = Subject::SharingLeases(std::mem::take(name));
+        }
+        self
+    }
+
+    /// Whether etcd's rules for leases apply to the caller.
+    pub(crate) fn shares_leases(&self) -> bool {
+        matches!(self, Self::Caller(identity) if matches!(identity.user, Subject::SharingLeases(_)))
     }
 
     /// The name of the user, if the caller is one.
@@ -98,7 +135,7 @@ impl Principal {
         match self {
             Self::Anonymous | Self::System => None,
             Self::User(name) => Some(name),
-            Self::Caller(identity) => identity.user.as_deref(),
+            Self::Caller(identity) => identity.user.name(),
         }
     }
 
@@ -117,7 +154,9 @@ impl Principal {
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
         match self {
-            Self::Caller(identity) if level < Level::CHECKED_APPLY => identity.user.map_or(Self::Anonymous, Self::User),
+            Self::Caller(identity) if level < Level::CHECKED_APPLY => {
+                identity.user.name().map_or(Self::Anonymous, |name| Self::User(name.to_owned()))
+            }
             Self::User(name) if level >= Level::CHECKED_APPLY => Self::authenticated(name, Credential::Embedded),
             unchanged => unchanged,
         }

@@ -22,7 +22,9 @@ impl TxnContext<'_> {
             let meta = live.as_ref().map(|live| live.meta);
             return match (target, live) {
                 (CompareTarget::Value(operand), Some(live)) => {
-                    Ok(operator.allows(self.store.value(key, live)?.cmp(operand)))
+                    let value = self.store.value(key, live)?;
+                    self.bytes.count_compared(&value)?;
+                    Ok(operator.allows(value.cmp(operand)))
                 }
                 _ => Ok(self.meets(meta, target, *operator)),
             };

@@ -9,7 +9,7 @@ use super::reader::StateReader;
 use super::record::VersionedRecord;
 use super::responses::RESPONSE_BYTES_MAX;
 use super::store::Store;
-use super::txn::{READ_BYTES_MAX, TxnEffects};
+use super::txn::{LARGE_REPLY_BYTES_MAX, READ_BYTES_MAX, TxnEffects};
 use crate::storage::Error;
 use crate::types::Key;
 use crate::types::limits::VALUE_BYTES_MAX;
@@ -91,7 +91,8 @@ impl StateReader {
                 max += VALUE_BYTES_MAX;
             }
         }
-        let [current, max] = [current, max.max(current)].map(|bytes| bytes.min(READ_BYTES_MAX) as u64);
+        let [current, max] =
+            [current, max.min(READ_BYTES_MAX).max(current)].map(|bytes| bytes.min(LARGE_REPLY_BYTES_MAX) as u64);
         Ok(CopyEstimate { current, max })
     }
 }

@@ -40,8 +40,8 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// The key of a single-key lease.
     pub key: Option<Key>,
-    /// The user who granted it, if authentication was enabled. No other user may use it. Encoded after the other
-    /// fields, and only from [`Level::USERS`] on.
+    /// The user who granted it, if authentication was enabled. Other users may use it only if they share leases.
+    /// Encoded after the other fields, and only from [`Level::USERS`] on.
     #[serde(skip)]
     pub owner: Option<String>,
 }
@@ -285,6 +285,13 @@ impl StateView {
     /// The local disk failed.
     pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, Error> {
         stored(&self.store.internal, id, self.internal_revision)
+    }
+
+    /// A number that orders leases by the time of their grant. Blocks on the disk.
+    pub(crate) fn lease_sequence(&self, id: LeaseId) -> Result<u64, Error> {
+        let at = internal_keys::revision_of(self.internal_revision);
+        let live = self.store.internal.find(&InternalKey::Lease(id).encode(), at)?;
+        Ok(live.map_or(0, |live| live.meta.mod_revision.get()))
     }
 
     /// Up to `limit` keys of a lease, sorted. If it has more, the selection is arbitrary. Blocks on the disk.

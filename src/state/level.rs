@@ -11,7 +11,7 @@
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
-//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges |
+//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -63,6 +63,11 @@ impl Level {
     pub(crate) const EXACT_PROMOTION: Self = Self(10);
     /// The first level that records that a replica has served wrong data, and skips the revisions that it served.
     pub(crate) const REPLICA_FAULTS: Self = Self(10);
+    /// The first level with transactions of more than 1,024 operations, and with values and entries of 32 MiB.
+    pub(crate) const LARGE_TXNS: Self = Self(10);
+    /// The first level with extended session tokens, shared leases, etcd's names for users and roles, and
+    /// administrators who have only a certificate.
+    pub(crate) const ETCD_AUTH: Self = Self(10);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);
 

@@ -103,7 +103,7 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
     if let Err(rejection) = TxnAbort::split(authorize::at_apply(store, applied, command))? {
         return Ok(Err(rejection));
     }
-    if let Err(rejection) = command.operation.check_storable() {
+    if let Err(rejection) = command.operation.check_storable(applied.level) {
         return Ok(Err(rejection));
     }
     let outcome = match &command.operation {

@@ -111,6 +111,7 @@ pub use schema::Applied;
 pub use scopes::KeyScope;
 pub(crate) use slice::{Slice, SliceContents, SliceEntry};
 pub use timeline::Timeline;
+pub(crate) use txn::LARGE_REPLY_BYTES_MAX;
 pub use txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 pub use txn_limits::TxnSize;
 pub(crate) use users::SESSION_PREFIX;

@@ -12,6 +12,7 @@ use super::scan::LiveScan;
 use super::space::LiveValue;
 use super::txn::{PastRange, TxnContext};
 use crate::storage::Order;
+use crate::types::limits::TXN_OPERATIONS_MAX;
 use crate::types::{Revision, Selector};
 
 /// The sort key of a record. All records of one query have the same variant.
@@ -95,7 +96,10 @@ impl TxnContext<'_> {
                     self.count_key()?;
                     found.push(next);
                 }
-                self.past_ranges.push(PastRange { range: range.clone(), at, found: found.clone() });
+                // The cache is searched linearly.
+                if self.past_ranges.len() < TXN_OPERATIONS_MAX {
+                    self.past_ranges.push(PastRange { range: range.clone(), at, found: found.clone() });
+                }
                 Ok(found)
             }
         }

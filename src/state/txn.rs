@@ -30,7 +30,7 @@ use super::schema::{Applied, stored_key};
 use super::space::{LiveValue, RecordSpace};
 use super::store::Store;
 use crate::storage::{Error, Order};
-use crate::types::limits::TXN_KEYS_MAX;
+use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX, TXN_KEYS_MAX};
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector, WallTime};
 
 /// The most bytes of keys and values in a transaction's response, counting [`REPLY_OVERHEAD_BYTES`] for each key. This
@@ -40,6 +40,9 @@ pub const TXN_REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most bytes of values that a transaction may read without returning them: for `ignore_value` puts, sorting by
 /// value, and range comparisons.
 pub(super) const READ_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX;
+
+/// Replaces [`TXN_REPLY_BYTES_MAX`] and [`READ_BYTES_MAX`] for a large transaction; see [`ByteBudget`].
+pub(crate) const LARGE_REPLY_BYTES_MAX: usize = REQUEST_BYTES_CEILING + TXN_REPLY_BYTES_MAX;
 
 /// The bytes that each put, delete and record adds to a response, in addition to key and value.
 pub const REPLY_OVERHEAD_BYTES: usize = 64;
@@ -78,6 +81,7 @@ fn run(store: &Store, txn: &Txn, applied: &Applied, principal: &Principal) -> Re
     }
     txn.check_at(level).map_err(Rejection::Malformed)?;
     let mut context = TxnContext::new(store, applied);
+    context.bytes.is_large = txn.has_many_operations();
     context.leases.set_owner(principal, applied);
     let (succeeded, responses) = context.run_branch(txn)?;
     applied.mirrors.check(&context.changes).map_err(Rejection::from)?;
@@ -124,8 +128,7 @@ pub(super) struct TxnContext<'a> {
     replaced: Vec<Bytes>,
     usage_tracker: UsageTracker<'a>,
     pub(super) leases: LeaseChanges<'a>,
-    reply_bytes: usize,
-    read_bytes: usize,
+    pub(super) bytes: ByteBudget,
     /// The keys that its ranges have scanned so far; see [`LiveKeys`].
     keys_passed: usize,
     pub(super) past_ranges: Vec<PastRange>,
@@ -142,8 +145,7 @@ impl<'a> TxnContext<'a> {
             replaced: Vec::new(),
             usage_tracker: UsageTracker::new(&store.users, &applied.quotas),
             leases: LeaseChanges::new(store, applied),
-            reply_bytes: 0,
-            read_bytes: 0,
+            bytes: ByteBudget { level: applied.level, is_large: false, returned: 0, read: 0 },
             keys_passed: 0,
             past_ranges: Vec::new(),
         }
@@ -268,17 +270,17 @@ impl TxnContext<'_> {
             }
             Selector::Range(range) => {
                 let limit = limit as usize;
-                let (store, mut reply_bytes) = (self.store, self.reply_bytes);
+                let (store, mut bytes) = (self.store, self.bytes);
                 let mut live_keys = self.live_keys(range, limit);
                 while let Some((key, live)) = live_keys.next()? {
                     count += 1;
                     if records.len() < limit {
                         let value = if keys_only { Bytes::new() } else { store.value(&key, live.clone())? };
-                        count_reply_bytes(&mut reply_bytes, key.len() + value.len())?;
+                        bytes.count_record(&key, &value)?;
                         records.push(Record { key: stored_key(key)?, value, meta: live.meta });
                     }
                 }
-                (self.keys_passed, self.reply_bytes) = (live_keys.passed, reply_bytes);
+                (self.keys_passed, self.bytes) = (live_keys.passed, bytes);
             }
         }
         Ok(OpReply::Get { records, count, keys_only })
@@ -350,10 +352,7 @@ impl TxnContext<'_> {
     /// Reads a value that is not returned, and counts it against the read limit.
     pub(super) fn read(&mut self, key: &[u8], live: LiveValue) -> Result<Bytes, TxnAbort> {
         let value = self.store.value(key, live)?;
-        self.read_bytes += value.len();
-        if self.read_bytes > READ_BYTES_MAX {
-            return Err(Rejection::TooMuchRead { limit_bytes: READ_BYTES_MAX as u64 }.into());
-        }
+        self.bytes.count_read(&value)?;
         Ok(value)
     }
 
@@ -361,7 +360,7 @@ impl TxnContext<'_> {
     pub(super) fn record(&mut self, key: Bytes, live: LiveValue, keys_only: bool) -> Result<Record, TxnAbort> {
         let meta = live.meta;
         let value = if keys_only { Bytes::new() } else { self.store.value(&key, live)? };
-        self.count_reply_bytes(key.len() + value.len())?;
+        self.bytes.count_record(&key, &value)?;
         Ok(Record { key: stored_key(key)?, value, meta })
     }
 
@@ -384,17 +383,50 @@ impl TxnContext<'_> {
     }
 
     pub(super) fn count_reply_bytes(&mut self, bytes: usize) -> Result<(), TxnAbort> {
-        count_reply_bytes(&mut self.reply_bytes, bytes)
+        self.bytes.count_reply(bytes)
     }
 }
 
-/// Counts bytes against the size limit of the response.
-fn count_reply_bytes(reply_bytes: &mut usize, bytes: usize) -> Result<(), TxnAbort> {
-    *reply_bytes += bytes + REPLY_OVERHEAD_BYTES;
-    if *reply_bytes > TXN_REPLY_BYTES_MAX {
-        return Err(Rejection::ReplyTooLarge { limit_bytes: TXN_REPLY_BYTES_MAX as u64 }.into());
+/// The bytes that a transaction has returned and read.
+///
+/// From [`Level::LARGE_TXNS`] on, the limits are higher for a large transaction: one that has more operations, or has
+/// read a longer value, than the HTTP API accepts.
+#[derive(Clone, Copy)]
+pub(super) struct ByteBudget {
+    level: Level,
+    is_large: bool,
+    returned: usize,
+    read: usize,
+}
+
+impl ByteBudget {
+    fn note_value(&mut self, value: &[u8]) {
+        self.is_large |= self.level >= Level::LARGE_TXNS && value.len() > TXN_BYTES_MAX - KEY_BYTES_MAX;
     }
-    Ok(())
+
+    fn count_reply(&mut self, bytes: usize) -> Result<(), TxnAbort> {
+        self.returned += bytes + REPLY_OVERHEAD_BYTES;
+        let max = if self.is_large { LARGE_REPLY_BYTES_MAX } else { TXN_REPLY_BYTES_MAX };
+        if self.returned > max { Err(Rejection::ReplyTooLarge { limit_bytes: max as u64 }.into()) } else { Ok(()) }
+    }
+
+    fn count_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), TxnAbort> {
+        self.note_value(value);
+        self.count_reply(key.len() + value.len())
+    }
+
+    fn count_read(&mut self, value: &[u8]) -> Result<(), TxnAbort> {
+        self.note_value(value);
+        self.read += value.len();
+        let max = if self.is_large { LARGE_REPLY_BYTES_MAX } else { READ_BYTES_MAX };
+        if self.read > max { Err(Rejection::TooMuchRead { limit_bytes: max as u64 }.into()) } else { Ok(()) }
+    }
+
+    /// Counts the value of a comparison of one key. Other transactions are bounded by their number of comparisons.
+    pub(super) fn count_compared(&mut self, value: &[u8]) -> Result<(), TxnAbort> {
+        self.note_value(value);
+        if self.is_large { self.count_read(value) } else { Ok(()) }
+    }
 }
 
 /// Counts a scanned key against the limit.

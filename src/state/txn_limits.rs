@@ -1,7 +1,7 @@
 //! Limits on the size and nesting depth of a transaction.
 //!
-//! The checks depend only on the transaction, so every replica rejects the same ones. `nesting` limits the depth
-//! while a transaction is decoded.
+//! The checks depend only on the transaction and the format level, so every replica rejects the same ones. `nesting`
+//! limits the depth while a transaction is decoded.
 
 use bytes::Bytes;
 
@@ -9,18 +9,31 @@ use super::command::{Compare, CompareTarget, Operation, Txn, TxnOp};
 use super::level::Level;
 use super::mirrors::{MirrorChange, MirrorStep};
 use super::rejection::Rejection;
-use super::snapshot::BLOCK_BYTES_MAX;
-use crate::types::limits::{KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX};
+use super::snapshot::SHARED_BLOCK_BYTES_MAX;
+use crate::types::limits::{
+    KEY_BYTES_MAX, PAGE_RECORDS_MAX, REQUEST_BYTES_CEILING, TXN_DEPTH_MAX, TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
+};
 use crate::types::{KeyRange, Selector};
 
-/// The longest value whose record fits into a block of a snapshot with any key. Clients are limited to half of it.
-pub(super) const STORABLE_BYTES_MAX: usize = BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;
+/// The longest value below [`Level::LARGE_TXNS`]: its record fits into a snapshot block of 0.2.0 with any key.
+pub(super) const STORABLE_BYTES_MAX: usize = SHARED_BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;
+
+/// The most bytes of keys and values that are proposed below [`Level::LARGE_TXNS`]. With the other entries of an append,
+/// they fit into a peer message of 0.2.0.
+const PROPOSED_BYTES_MAX: usize = 24 * 1024 * 1024;
 
 impl Operation {
+    /// Whether the operation must not be proposed below [`Level::LARGE_TXNS`].
+    pub(crate) fn is_large(&self) -> bool {
+        self.check_storable(Level::FIRST).is_err()
+            || matches!(self, Self::Txn(txn) if txn.size().bytes > PROPOSED_BYTES_MAX || txn.has_many_operations())
+    }
+
     /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every
     /// replica.
-    pub(super) fn check_storable(&self) -> Result<(), Rejection> {
-        let is_too_long = |value: &Bytes| value.len() > STORABLE_BYTES_MAX;
+    pub(super) fn check_storable(&self, level: Level) -> Result<(), Rejection> {
+        let bytes_max = if level >= Level::LARGE_TXNS { REQUEST_BYTES_CEILING } else { STORABLE_BYTES_MAX };
+        let is_too_long = |value: &Bytes| value.len() > bytes_max;
         let is_too_large = |step: &MirrorStep| {
             // The cursor of a full comparison is stored in the mirror's record, so it must leave space for the
             // settings.
@@ -55,7 +68,7 @@ impl Operation {
             | Self::Users(_) => false,
         };
         if is_unstorable {
-            return Err(Rejection::Malformed(format!("a value is longer than {STORABLE_BYTES_MAX} bytes")));
+            return Err(Rejection::Malformed(format!("a value is longer than {bytes_max} bytes")));
         }
         Ok(())
     }
@@ -115,12 +128,18 @@ impl Txn {
             compares += counts.compares;
         }
         compares += self.compares.len();
+        let max = if level >= Level::LARGE_TXNS { TXN_OPERATIONS_CEILING } else { TXN_OPERATIONS_MAX };
         for (what, len) in [("comparisons", compares), ("operations", branches[0]), ("operations", branches[1])] {
-            if len > TXN_OPERATIONS_MAX {
-                return Err(format!("{len} {what}; at most {TXN_OPERATIONS_MAX} are allowed"));
+            if len > max {
+                return Err(format!("{len} {what}; at most {max} are allowed"));
             }
         }
         check_compares(self)
+    }
+
+    /// Whether the transaction is valid only with the number of operations that [`Level::LARGE_TXNS`] allows.
+    pub(crate) fn has_many_operations(&self) -> bool {
+        self.check_at(Level::CHECKED_APPLY).is_err() && self.check_at(Level::LARGE_TXNS).is_ok()
     }
 
     /// Whether any operation in either branch, or in a nested transaction, matches `predicate`.

@@ -5,8 +5,8 @@
 //! concurrent attempts, one is rejected.
 //!
 //! A password is stored only as its argon2id hash (bcrypt if it came from etcd), and a token as its SHA-256. While
-//! authentication is enabled, at least one administrator can always sign in. Users, roles and tokens are bounded in
-//! number and size.
+//! authentication is enabled, no change removes the last administrator who can sign in. Users, roles and tokens are
+//! bounded in number and size.
 //!
 //! A claim mapping is stored as a user with a reserved name (see [`UserName`]), and has only roles.
 
@@ -134,6 +134,7 @@ impl UserChange {
             {
                 Level::CHECKED_APPLY
             }
+            Self::Edit(UserEdit::ExtendSessions { .. }) => Level::ETCD_AUTH,
             Self::Edit(_) => Level::CHECKED_APPLY,
             _ => Level::USERS,
         }
@@ -336,11 +337,22 @@ impl Users {
         principal.user().filter(|_| self.knows(principal)).map(Some).ok_or(Denial::NotSignedIn)
     }
 
-    /// Checks that the lease is the caller's own or has no owner, unless the caller is an administrator.
+    /// Checks that the lease is the caller's own or has no owner, unless the caller is an administrator or shares
+    /// leases.
     ///
     /// # Errors
     /// As [`Self::check`], and [`Denial::LeaseOfOther`].
     pub fn check_lease(&self, principal: &Principal, lease: LeaseId, owner: Option<&str>) -> Result<(), Denial> {
+        self.check_lease_owner(principal, lease, owner.filter(|_| !principal.shares_leases()))
+    }
+
+    /// As [`Self::check_lease`], without the exception for a caller who shares leases.
+    pub(super) fn check_lease_owner(
+        &self,
+        principal: &Principal,
+        lease: LeaseId,
+        owner: Option<&str>,
+    ) -> Result<(), Denial> {
         let Some(name) = self.restricted_user(principal)? else { return Ok(()) };
         if owner.is_none_or(|owner| owner == name) || self.check(principal, Permission::Admin, KeySpan::ALL).is_ok() {
             return Ok(());
@@ -349,13 +361,46 @@ impl Users {
     }
 
     /// The administrators that can sign in at any time.
-    fn administrators(&self) -> impl Iterator<Item = &str> {
+    fn administrators(&self, level: Level) -> impl Iterator<Item = &str> {
         // A token that expires does not count.
         let lasting = self.0.tokens.values().filter(|token| token.expires.is_none());
         let have_token: BTreeSet<&str> = lasting.map(|token| token.user.as_str()).collect();
-        let can_sign_in = move |name: &str, user: &User| user.password.is_some() || have_token.contains(name);
+        // No password matches an empty hash.
+        let is_usable = move |hash: &String| !hash.is_empty() || level < Level::ETCD_AUTH;
+        let can_sign_in =
+            move |name: &str, user: &User| user.password.as_ref().is_some_and(is_usable) || have_token.contains(name);
         let is_admin = |user: &User| user.roles.iter().any(|role| role == ADMIN_ROLE);
         self.users().filter(move |(name, user)| is_admin(user) && can_sign_in(name, user)).map(|(name, _)| name)
+    }
+
+    /// Checks that an administrator can sign in after a change that leads to `new`.
+    ///
+    /// The state does not know who has a certificate. A cluster that [`UserEdit::Enable`] left with only such
+    /// administrators must keep one of them.
+    fn check_administrators(&self, new: &Self, change: &UserChange, level: Level) -> Result<(), Denial> {
+        if !new.0.is_on || new.administrators(level).next().is_some() {
+            return Ok(());
+        }
+        let uses_certificates = level >= Level::ETCD_AUTH
+            && (matches!(change, UserChange::Edit(UserEdit::Enable { .. }))
+                || self.administrators(level).next().is_none());
+        let is_admin = |(name, user): (&str, &User)| {
+            !UserName::is_claim_mapping(name) && user.roles.iter().any(|role| role == ADMIN_ROLE)
+        };
+        if uses_certificates && new.users().any(is_admin) {
+            return Ok(());
+        }
+        let why = "no administrator would be left who can sign in; give another user the role admin, and a password or \
+                   a token, first";
+        Err(Denial::Conflict(why.into()))
+    }
+
+    /// Checks that a [`UserEdit::Enable`] would succeed without relying on certificates, as at format level 9.
+    pub(crate) fn check_enabling_without_certificates(&self, change: &UserChange) -> Result<(), Denial> {
+        if self.0.is_on {
+            return Ok(());
+        }
+        self.clone().apply(change, Level::CHECKED_APPLY, WallTime::ZERO, &mut InternalChanges::default())
     }
 
     /// Applies a change, and adds the records that it writes to `changes`.
@@ -407,7 +452,9 @@ impl Users {
                 }
             }
             UserChange::SetUser { name, roles, password } => {
-                tables.set_user(valid_user_name(name, level)?, roles.as_ref(), password.as_ref(), level, changes)?;
+                // A user from etcd's API may have a name that can't be created here.
+                let name = if tables.users.contains_key(name) { name.clone() } else { valid_user_name(name, level)? };
+                tables.set_user(name, roles.as_ref(), password.as_ref(), level, changes)?;
             }
             UserChange::RemoveUser { name } => {
                 Arc::make_mut(&mut tables.users).remove(name).ok_or_else(|| unknown("user", name))?;
@@ -415,17 +462,13 @@ impl Users {
                 tables.drop_tokens(changes, |_, token| token.user == *name);
             }
             UserChange::AddToken { id, token } => tables.add_token(id, token, at, level, changes)?,
-            UserChange::Edit(edit) => tables.edit(edit, at, changes)?,
+            UserChange::Edit(edit) => tables.edit(edit, level, at, changes)?,
             UserChange::RemoveToken { id } => {
                 tables.tokens.remove(id).ok_or_else(|| unknown("token", id))?;
                 changes.set(InternalKey::Token(id), None);
             }
         }
-        if new.0.is_on && new.administrators().next().is_none() {
-            let why = "no administrator would be left who can sign in; give another user the role admin, and a \
-                       password or a token, first";
-            return Err(Denial::Conflict(why.into()));
-        }
+        self.check_administrators(&new, change, level)?;
         *self = new;
         Ok(())
     }

@@ -16,7 +16,7 @@ use super::schema::stored_key;
 use super::space::LiveValue;
 use super::view::{StateView, ViewError};
 use crate::storage::{Error, Order};
-use crate::types::{Revision, Selector};
+use crate::types::{KeyRange, Revision, Selector};
 
 /// The memory that a record takes beside its key and value, in bytes by estimate.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 160;
@@ -83,6 +83,14 @@ impl StateView {
     /// responses. Blocks on the disk.
     pub(crate) fn query_txn(&self, txn: &Txn, budget: QueryBudget<'_>) -> Result<(bool, Vec<OpReply>), QueryError> {
         ViewReader { view: self, budget, held_bytes: 0 }.txn(txn)
+    }
+
+    /// Counts a range of which a page has returned the first keys. Remembers the count of the rest, from `next` on,
+    /// because the next page asks for it. Blocks on the disk.
+    pub(crate) fn count_for_page(&self, range: &KeyRange, next: Bytes, returned: u64) -> Result<u64, Error> {
+        let count = self.count(range)?;
+        self.store.users.remember_count(&Interval::from(range), next, self.revision(), count - returned);
+        Ok(count)
     }
 
     /// The revision that a query reads. It may precede the view's revision, because the view's read epoch keeps every

@@ -12,8 +12,8 @@ use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, cove
 use super::source::{Source, local_keys, source_key};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
-use crate::state::{LeasedStep, MirrorProgress, MirrorStep, TXN_REPLY_BYTES_MAX};
-use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
+use crate::state::{LeasedStep, Level, MirrorProgress, MirrorStep, TXN_REPLY_BYTES_MAX};
+use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX};
 use crate::types::{Key, Revision, Selector};
 use crate::wire::{SyncPart, WatchEvent, WatchMessage};
 
@@ -21,6 +21,9 @@ use crate::wire::{SyncPart, WatchEvent, WatchMessage};
 /// be. Each write counts with an overhead.
 const STEP_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 const WRITE_OVERHEAD_BYTES: usize = 80;
+
+/// Replaces [`STEP_BYTES_MAX`] from [`Level::LARGE_TXNS`] on, so that the largest request of etcd's API stays atomic.
+const LARGE_STEP_BYTES_MAX: usize = REQUEST_BYTES_CEILING + TXN_BYTES_MAX;
 
 /// How often the progress is stored while nothing changes under the prefixes. After a restart the source needs its history from there.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -142,7 +145,8 @@ impl SyncRunner {
     }
 
     async fn enqueue(&mut self, pending: &mut PendingSteps<'_>, mut leased: LeasedStep) -> Result<(), Interrupt> {
-        if is_too_large(&leased.step) {
+        let allows_large = self.node.require_level(Level::LARGE_TXNS).is_ok();
+        if is_too_large(&leased.step, if allows_large { LARGE_STEP_BYTES_MAX } else { STEP_BYTES_MAX }) {
             self.flush(pending).await?;
             return self.begin_comparing(&pending.at, leased.step.now.revision).await.map(drop);
         }
@@ -176,9 +180,9 @@ impl SyncRunner {
 }
 
 /// Whether a step would be too large for the log, or be rejected for the size of its keys.
-fn is_too_large(step: &MirrorStep) -> bool {
+fn is_too_large(step: &MirrorStep, bytes_max: usize) -> bool {
     let puts = step.writes.iter().filter(|(_, value)| value.is_some());
-    step.payload_len() + step.writes.len() * WRITE_OVERHEAD_BYTES > STEP_BYTES_MAX
+    step.payload_len() + step.writes.len() * WRITE_OVERHEAD_BYTES > bytes_max
         || puts.map(|(key, _)| key.len() + WRITE_OVERHEAD_BYTES).sum::<usize>() > TXN_REPLY_BYTES_MAX
 }
 

@@ -1,6 +1,6 @@
 //! A private certificate authority (CA) for trials and small sites. It signs member and client certificates.
 //!
-//! Its member certificates meet the requirements of `members`. The CA can be saved to files and loaded again. The
+//! Its member certificates meet the requirements of `verifier`. The CA can be saved to files and loaded again. The
 //! caller must take care not to overwrite existing files.
 
 use std::net::IpAddr;
@@ -8,11 +8,13 @@ use std::path::Path;
 
 use chrono::{DateTime, Datelike, TimeDelta, Utc};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
-use rustls::pki_types::DnsName;
+use rustls::SignatureScheme;
+use rustls::pki_types::{AlgorithmIdentifier, DnsName, PrivateKeyDer, alg_id};
 
+use super::der::{self, BIT_STRING, SEQUENCE, SUBJECT_KEY_ID};
 use super::identity::Identity;
 use super::names::{self, MemberName, client_uri, cluster_uri};
 use super::pem;
@@ -22,11 +24,23 @@ use crate::types::{InvalidValue, Name};
 /// The loopback names that every member certificate has.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
+/// How long a generated certificate is valid, in days. Every start of the node generates a new one.
+const SELF_SIGNED_DAYS: u32 = 3_650;
+
+/// The signature algorithm for each kind of CA key.
+const SIGNATURES: [(SignatureScheme, AlgorithmIdentifier); 5] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, alg_id::ECDSA_SHA256),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, alg_id::ECDSA_SHA384),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, alg_id::ECDSA_SHA512),
+    (SignatureScheme::ED25519, alg_id::ED25519),
+    (SignatureScheme::RSA_PKCS1_SHA256, alg_id::RSA_PKCS1_SHA256),
+];
+
 /// Signs certificates for one cluster.
 pub struct CertificateAuthority {
     cluster: Name,
-    issuer: Issuer<'static, KeyPair>,
-    certificate: String,
+    identity: Identity,
+    files: IssuedCertificate,
 }
 
 /// A certificate and its private key.
@@ -55,12 +69,26 @@ fn params(common_name: &str, days: u32) -> CertificateParams {
 }
 
 fn ca_params(cluster: &Name, days: u32) -> Result<CertificateParams, InvalidValue> {
-    // Existing CAs are loaded by this name, so it can't change.
+    // Older releases load a CA by this name, so it can't change.
     let mut params = params(&format!("Quorate authority of {cluster}"), days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.subject_alt_names = vec![SanType::URI(cluster_uri(cluster).try_into().map_err(failed)?)];
     Ok(params)
+}
+
+/// Generates a key and a self-signed certificate.
+fn generate(params: &CertificateParams) -> Result<(Identity, IssuedCertificate), InvalidValue> {
+    let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let certificate = params.self_signed(&pair).map_err(failed)?;
+    let identity =
+        Identity { chain: vec![certificate.der().clone()], key: PrivateKeyDer::Pkcs8(pair.serialize_der().into()) };
+    Ok((identity, IssuedCertificate { certificate: certificate.pem(), key: pair.serialize_pem() }))
+}
+
+/// The certificate of a node with `--tls-auto` or `--tls-peer-auto`.
+pub(super) fn self_signed(node: &str) -> Result<Identity, InvalidValue> {
+    generate(&params(node, SELF_SIGNED_DAYS)).map(|(identity, _)| identity)
 }
 
 impl CertificateAuthority {
@@ -69,10 +97,8 @@ impl CertificateAuthority {
     /// # Errors
     /// [`InvalidValue`] if the system gives no random numbers.
     pub fn new(cluster: Name, days: u32) -> Result<Self, InvalidValue> {
-        let (params, key) =
-            (ca_params(&cluster, days)?, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?);
-        let certificate = params.self_signed(&key).map_err(failed)?.pem();
-        Ok(Self { cluster, issuer: Issuer::new(params, key), certificate })
+        let (identity, files) = generate(&ca_params(&cluster, days)?)?;
+        Ok(Self { cluster, identity, files })
     }
 
     /// Loads a CA from its certificate and key.
@@ -80,18 +106,25 @@ impl CertificateAuthority {
     /// # Errors
     /// [`InvalidValue`], which names the file; also for a CA that this program did not create.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, InvalidValue> {
+        Self::read_any(certificate, key, None)
+    }
+
+    /// Like [`Self::read`]. With `cluster`, it also loads a CA of another program, to sign for that cluster.
+    pub(crate) fn read_any(certificate: &Path, key: &Path, cluster: Option<Name>) -> Result<Self, InvalidValue> {
         let identity = Identity::read(certificate, key)?;
-        let cluster = names::cluster(&identity.chain[0]);
-        let cluster = cluster.ok_or_else(|| {
-            pem::file_error(
-                certificate,
-                "the CA was not created by 'quorate tls init'; ask its owner to sign the certificates",
-            )
-        })?;
-        let pair = KeyPair::try_from(&identity.key).map_err(|error| pem::file_error(key, error))?;
-        let text = pem::read(certificate)?;
-        // Signing needs only the CA's name and key.
-        Ok(Self { issuer: Issuer::new(ca_params(&cluster, 1)?, pair), cluster, certificate: text })
+        let own = &identity.chain[0];
+        let foreign =
+            "the CA was not created by 'quorate tls init'; to sign with it, give --issuer-cert and --issuer-key";
+        let cluster = names::cluster(own).or(cluster).ok_or_else(|| pem::file_error(certificate, foreign))?;
+        if !der::can_issue(own) {
+            let why = "the certificate is not allowed to sign others (CA:TRUE, keyCertSign); give that of the CA";
+            return Err(pem::file_error(certificate, why));
+        }
+        if !names::has_uri(own) && der::not_after(own).is_some_and(|at| at < clock::wall().get() / 1_000) {
+            return Err(pem::file_error(certificate, "the CA's certificate has expired; renew it first"));
+        }
+        let files = IssuedCertificate { certificate: pem::read(certificate)?, key: pem::read(key)? };
+        Ok(Self { cluster, identity, files })
     }
 
     /// The cluster that it is for.
@@ -103,7 +136,7 @@ impl CertificateAuthority {
     /// Its certificate and its key.
     #[must_use]
     pub fn files(&self) -> IssuedCertificate {
-        IssuedCertificate { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
+        IssuedCertificate { certificate: self.files.certificate.clone(), key: self.files.key.clone() }
     }
 
     /// Issues a member certificate for these host names or IP addresses.
@@ -146,7 +179,31 @@ impl CertificateAuthority {
     fn sign(&self, mut params: CertificateParams) -> Result<IssuedCertificate, InvalidValue> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        let key_id = der::extension(&self.identity.chain[0], SUBJECT_KEY_ID);
+        params.use_authority_key_identifier_extension = key_id.is_some();
+        let mut placeholder = CertificateParams::default();
+        placeholder.key_identifier_method = KeyIdMethod::PreSpecified(key_id.unwrap_or_default().to_vec());
+        let draft = params.signed_by(&key, &Issuer::new(placeholder, &key)).map_err(failed)?;
+        let signed = self.sign_draft(draft.der());
+        let signed = signed.ok_or_else(|| InvalidValue::new("can't sign the certificate with the CA's key"))?;
+        let mut certificate = pem::encode_certificate(&signed);
+        let intermediates = self.identity.chain.iter().take_while(|ca| !der::is_self_issued(ca));
+        certificate.extend(intermediates.map(|ca| pem::encode_certificate(ca)));
         Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
+    }
+
+    /// Replaces the issuer and the signature of a certificate. The issuer must equal the CA's subject byte for byte.
+    /// rcgen can't write every subject, and reads neither PKCS#1 nor P-521 keys.
+    fn sign_draft(&self, draft: &[u8]) -> Option<Vec<u8>> {
+        let key = self.identity.signing_key().ok()?;
+        let (signer, id) = SIGNATURES.into_iter().find_map(|(scheme, id)| Some((key.choose_scheme(&[scheme])?, id)))?;
+        let mut fields = der::split(der::content(der::content(draft)?)?)?;
+        let [_version, _serial, algorithm, issuer, ..] = &mut fields[..] else { return None };
+        algorithm.1 = id.as_ref();
+        issuer.1 = der::subject(&self.identity.chain[0])?;
+        let signed = der::encode(SEQUENCE, &der::join(&fields));
+        // A bit string begins with its number of unused bits.
+        let signature = der::encode(BIT_STRING, &[vec![0], signer.sign(&signed).ok()?].concat());
+        Some(der::encode(SEQUENCE, &[signed, der::encode(SEQUENCE, id.as_ref()), signature].concat()))
     }
 }

@@ -7,25 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
-use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertStore};
+use rustls::{AlertDescription, CertificateError, ClientConfig, Error};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::errors::{describe, tls_error};
 use super::identity::Identity;
-use super::{NO_ROOTS, Stream, install, pem};
+use super::trust::TrustStore;
+use super::verifier::Verifier;
+use super::{NO_ROOTS, Stream, install};
 use crate::types::InvalidValue;
-
-/// The TLS error in an error or among its causes.
-fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
-    if let Some(error) = error.downcast_ref() {
-        return Some(error);
-    }
-    // The `source` of an I/O error skips the error that it wraps.
-    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-        Some(wrapped) => tls_error(wrapped),
-        None => tls_error(error.source()?),
-    }
-}
 
 /// Why the server rejected the client certificate, if that is the error. The server has then processed no request.
 ///
@@ -49,7 +40,7 @@ pub(crate) fn certificate_rejection(error: &(dyn std::error::Error + 'static)) -
             "the client certificate was rejected: it does not allow client authentication (extended key usage clientAuth)"
         }
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown | AlertDescription::AccessDenied => {
-            "the client certificate was rejected; check that it was issued for a client of this server, and is not a CA's own"
+            "the client certificate was rejected; check that it was issued for a client of this server. The server logs the cause"
         }
         _ => return None,
     })
@@ -76,7 +67,7 @@ pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
 
 /// A TLS error and what to do about it, for a user; `None` for other errors.
 pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
-    let remedy = remedy(error)?;
+    let Some(remedy) = remedy(error) else { return describe(error) };
     // Only these messages of rustls add facts: dates and names. The others are its internal names.
     let adds_facts = matches!(
         tls_error(error)?,
@@ -99,26 +90,25 @@ impl ClientTls {
     /// # Errors
     /// [`InvalidValue`], which names the file.
     pub fn new(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
+        let trust = ca_file.map_or_else(|| Ok(TrustStore::of_system()), TrustStore::read)?;
+        if trust.subjects.is_empty() {
+            return Err(InvalidValue::new(NO_ROOTS));
+        }
+        Self::build(Some(trust), identity)
+    }
+
+    /// Accepts every server certificate, so anyone on the network path can pose as the server.
+    pub(crate) fn without_verification(identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
+        Self::build(None, identity)
+    }
+
+    fn build(trust: Option<TrustStore>, identity: Option<(&Path, &Path)>) -> Result<Self, InvalidValue> {
         install();
-        let roots = match ca_file {
-            Some(path) => pem::trusted_cas(path)?,
-            None => {
-                let mut roots = RootCertStore::empty();
-                // System stores often have a few certificates that can't be parsed.
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                if roots.is_empty() {
-                    return Err(InvalidValue::new(NO_ROOTS));
-                }
-                roots
-            }
-        };
-        let client = ClientConfig::builder().with_root_certificates(roots);
+        let client =
+            ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(trust)));
         let config = match identity {
             None => client.with_no_client_auth(),
-            Some((certificate, key)) => {
-                let Identity { chain, key } = Identity::read(certificate, key)?;
-                client.with_client_auth_cert(chain, key).map_err(|error| pem::file_error(certificate, error))?
-            }
+            Some((certificate, key)) => client.with_client_cert_resolver(Identity::read(certificate, key)?.resolver()?),
         };
         Ok(Self(Arc::new(config)))
     }

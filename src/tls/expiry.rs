@@ -3,15 +3,14 @@
 //! Other certificates in the CA file do not count, so an old root that is kept during a rotation raises no alarm.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use chrono::NaiveDateTime;
-use rustls::RootCertStore;
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::ParsedCertificate;
 
-use super::der;
+use super::der::{self, not_after};
+use super::leaf::Purpose;
+use super::trust::TrustStore;
 use crate::types::WallTime;
 
 /// A certificate expires soon once less than this time is left.
@@ -20,15 +19,33 @@ const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// The last second of the year 9999, up to which a certificate can be valid.
 const END_OF_TIME: u64 = 253_402_300_799;
 
-/// The DER tag of a time with a two-digit year.
-const UTC_TIME: u8 = 0x17;
-
 /// The position of a certificate in a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ChainLink {
     Node,
     Intermediate,
     Root,
+    /// The CA of clients, which is not in the node's chain.
+    ClientCa,
+}
+
+impl ChainLink {
+    /// The subject of the alarm.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Intermediate => "intermediate",
+            Self::Root => "root",
+            Self::ClientCa => "client CA",
+        }
+    }
+}
+
+/// When a certificate expires, and the file that holds it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileExpiry {
+    pub(crate) expiry: Expiry,
+    pub(crate) file: PathBuf,
 }
 
 /// When a certificate expires.
@@ -40,12 +57,19 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
+    pub(super) const NEVER: Self = Self { at: END_OF_TIME, link: ChainLink::Node };
+
+    /// The latest expiry among the CAs of clients. The node can't know which of them are still in use.
+    pub(super) fn of_client_cas(cas: &[CertificateDer<'_>]) -> Self {
+        Self { at: cas.iter().filter_map(|ca| not_after(ca)).max().unwrap_or(END_OF_TIME), link: ChainLink::ClientCa }
+    }
+
     /// The earliest expiry in `chain` and among those of the `cas` that it leads to.
     pub(super) fn earliest(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Self {
         let link = |at: usize| if at == 0 { ChainLink::Node } else { ChainLink::Intermediate };
         let own = chain.iter().enumerate().filter_map(|(at, der)| Some(Self { at: not_after(der)?, link: link(at) }));
         let roots = roots(chain, cas).into_values().map(|at| Self { at, link: ChainLink::Root });
-        own.chain(roots).min().unwrap_or(Self { at: END_OF_TIME, link: ChainLink::Node })
+        own.chain(roots).min().unwrap_or(Self::NEVER)
     }
 
     /// Whether the certificate expires soon, or has expired.
@@ -57,34 +81,19 @@ impl Expiry {
 /// The expiry of each CA that a chain leads to, by subject. Of a CA that was renewed, the newer certificate counts.
 fn roots(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> BTreeMap<Vec<u8>, u64> {
     let mut roots = BTreeMap::new();
-    let Some(Ok(leaf)) = chain.first().map(ParsedCertificate::try_from) else { return roots };
+    let Some(leaf) = chain.first() else { return roots };
     // The CA file may hold an intermediate as well as the root above it.
     let intermediates = [&chain[1..], cas].concat();
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     for ca in cas {
-        let mut alone = RootCertStore::empty();
-        let leads_to_it = alone.add(ca.clone()).is_ok()
-            && verify_server_cert_signed_by_trust_anchor(&leaf, &alone, &intermediates, UnixTime::now(), algorithms)
-                .is_ok();
-        if let (true, Some(anchor), Some(at)) = (leads_to_it, alone.roots.first(), not_after(ca)) {
-            let latest = roots.entry(anchor.subject.to_vec()).or_insert(at);
+        let alone = TrustStore::new(vec![ca.clone().into_owned()]);
+        let is_valid = |purpose| alone.verify(leaf, &intermediates, purpose, UnixTime::now()).is_ok();
+        let leads_to_it = is_valid(Purpose::Server) || is_valid(Purpose::Client);
+        if let (true, Some(subject), Some(at)) = (leads_to_it, der::subject(ca), not_after(ca)) {
+            let latest = roots.entry(subject.to_vec()).or_insert(at);
             *latest = at.max(*latest);
         }
     }
     roots
-}
-
-/// The `notAfter` field of a certificate (RFC 5280, 4.1). webpki does not expose it, and does not read it from roots.
-fn not_after(certificate: &[u8]) -> Option<u64> {
-    let (tag, time) = der::elements(der::validity(certificate)?).nth(1)?;
-    let century = match (tag, time.first()?) {
-        (UTC_TIME, b'5'..) => "19",
-        (UTC_TIME, _) => "20",
-        _ => "",
-    };
-    let time = format!("{century}{}", str::from_utf8(time).ok()?);
-    let time = NaiveDateTime::parse_from_str(&time, "%Y%m%d%H%M%SZ").ok()?;
-    u64::try_from(time.and_utc().timestamp()).ok()
 }
 
 #[cfg(test)]

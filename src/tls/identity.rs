@@ -4,16 +4,20 @@
 //! the remedy.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 
+use super::crypto;
 use super::der::{self, BIT_STRING, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE, elements};
+use super::leaf::Leaf;
 use super::pem::{self, file_error};
 use crate::types::InvalidValue;
 
-/// The keys that ring signs with.
-const SUPPORTED: &str = "supported are ECDSA P-256 and P-384, Ed25519, and RSA with 2048, 3072 or 4096 bits";
+/// The keys that can sign.
+const SUPPORTED: &str = "supported are ECDSA P-256, P-384 and P-521, Ed25519, and RSA with 2048, 3072 or 4096 bits";
 
 /// The tag of the public point in an EC private key (RFC 5915).
 const PUBLIC_POINT: u8 = 0xA1;
@@ -22,8 +26,8 @@ const PUBLIC_POINT: u8 = 0xA1;
 const RSA: &[u8] = b"\x2A\x86\x48\x86\xF7\x0D\x01\x01\x01";
 const P256: &[u8] = b"\x2A\x86\x48\xCE\x3D\x03\x01\x07";
 const P384: &[u8] = b"\x2B\x81\x04\x00\x22";
-const UNSUPPORTED: [(&[u8], &str); 5] = [
-    (b"\x2B\x81\x04\x00\x23", "ECDSA P-521"),
+const P521: &[u8] = b"\x2B\x81\x04\x00\x23";
+const UNSUPPORTED: [(&[u8], &str); 4] = [
     (b"\x2B\x81\x04\x00\x0A", "ECDSA secp256k1"),
     (b"\x2A\x86\x48\x86\xF7\x0D\x01\x01\x0A", "RSA-PSS"),
     (b"\x2B\x65\x71", "Ed448"),
@@ -58,14 +62,25 @@ impl Identity {
         check_leaf(&chain[0], certificate_file)?;
         Ok(Self { chain, key })
     }
+
+    pub(super) fn signing_key(&self) -> Result<Arc<dyn SigningKey>, InvalidValue> {
+        load_key(&self.key).ok_or_else(|| InvalidValue::new(format!("the private key can't sign; {SUPPORTED}")))
+    }
+
+    /// For a rustls configuration. Its `with_single_cert` would reject version 1 and P-521.
+    pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, InvalidValue> {
+        Ok(Arc::new(CertifiedKey::new(self.chain.clone(), self.signing_key()?).into()))
+    }
+}
+
+fn load_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    any_supported_type(key).ok().or_else(|| crypto::p521_key(ec_scalar(key)?))
 }
 
 fn check_leaf(certificate: &CertificateDer<'_>, file: &Path) -> Result<(), InvalidValue> {
-    let why = match webpki::EndEntityCert::try_from(certificate) {
+    let leaf = Leaf::new(certificate);
+    let why = match webpki::EndEntityCert::try_from(&leaf.der) {
         Ok(_) => return Ok(()),
-        Err(webpki::Error::UnsupportedCertVersion) => {
-            "the certificate is X.509 version 1; issue it again with extensions, such as a subject alternative name"
-        }
         Err(webpki::Error::UnsupportedCriticalExtension) => {
             "the certificate has a critical extension that is not supported; issue it again without that extension"
         }
@@ -78,8 +93,7 @@ fn check_leaf(certificate: &CertificateDer<'_>, file: &Path) -> Result<(), Inval
 fn key_of(certificate: &CertificateDer<'_>, key: &PrivateKeyDer<'_>) -> Option<PrivateKeyDer<'static>> {
     let public = der::public_key_info(certificate)?;
     let belongs = |key: &PrivateKeyDer<'_>| {
-        let key = any_supported_type(key);
-        key.is_ok_and(|key| key.public_key().is_some_and(|own| der::content(&own) == Some(public)))
+        load_key(key).is_some_and(|key| key.public_key().is_some_and(|own| der::content(&own) == Some(public)))
     };
     with_public_point(key, public).into_iter().chain([key.clone_key()]).find(belongs)
 }
@@ -116,7 +130,7 @@ fn why_unusable(key: &PrivateKeyDer<'_>) -> Option<String> {
         let id = der::encode(OBJECT_ID, id);
         key.secret_der().windows(id.len()).any(|window| window == id)
     };
-    if any_supported_type(key).is_ok() || ((names(P256) || names(P384)) && ec_scalar(key).is_some()) {
+    if any_supported_type(key).is_ok() || ((names(P256) || names(P384) || names(P521)) && ec_scalar(key).is_some()) {
         return None;
     }
     Some(match UNSUPPORTED.iter().find(|(id, _)| names(id)) {

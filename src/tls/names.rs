@@ -1,18 +1,34 @@
-//! The identity in a member's certificate: `quorate://CLUSTER/NODE` as a subject alternative name.
+//! The names in a certificate: hosts, the Common Name, and `quorate://CLUSTER/NODE` as a subject alternative name.
 //!
-//! A member certificate has exactly one such name. Signatures are not checked here.
+//! A member certificate has at most one `quorate://` name. Signatures are not checked here.
 
 use std::fmt;
 
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
 
+use super::der::{self, ALTERNATIVE_NAMES};
 use crate::types::{InvalidValue, Name, UserName};
 
 const SCHEME: &str = "quorate://";
 
 /// The path segment before the user name in a client URI.
 const CLIENTS: &str = "client/";
+
+/// The object id of the Common Name.
+const COMMON_NAME: &[u8] = b"\x55\x04\x03";
+
+/// The tags of string types.
+const UTF8_STRING: u8 = 0x0C;
+const PRINTABLE_STRING: u8 = 0x13;
+const T61_STRING: u8 = 0x14;
+const IA5_STRING: u8 = 0x16;
+const BMP_STRING: u8 = 0x1E;
+
+/// The tags of subject alternative names.
+const DNS_NAME: u8 = 0x82;
+const URI: u8 = 0x86;
+const IP_ADDRESS: u8 = 0x87;
 
 /// The identity in a member certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,10 +53,59 @@ pub(super) fn cluster_uri(cluster: &Name) -> String {
     format!("{SCHEME}{cluster}")
 }
 
-fn names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, InvalidValue> {
-    let certificate = webpki::EndEntityCert::try_from(certificate);
-    let certificate = certificate.map_err(|_| InvalidValue::new("is not valid X.509"))?;
-    Ok(certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(SCHEME)).collect())
+fn alternative_names(certificate: &[u8], kind: u8) -> impl Iterator<Item = &[u8]> {
+    let all = der::elements(der::extension(certificate, ALTERNATIVE_NAMES).unwrap_or_default());
+    all.filter(move |(tag, _)| *tag == kind).map(|(_, name)| name)
+}
+
+/// The `quorate://` names, without the scheme.
+fn names(certificate: &[u8]) -> Vec<&str> {
+    alternative_names(certificate, URI).filter_map(|uri| str::from_utf8(uri).ok()?.strip_prefix(SCHEME)).collect()
+}
+
+/// Whether a certificate has a `quorate://` name.
+pub(super) fn has_uri(certificate: &[u8]) -> bool {
+    !names(certificate).is_empty()
+}
+
+/// Whether a certificate has the `quorate://` name of a member or a client.
+pub(super) fn has_leaf_uri(certificate: &[u8]) -> bool {
+    names(certificate).iter().any(|name| name.contains('/'))
+}
+
+/// Whether a certificate has a DNS name or an IP address.
+pub(super) fn has_hosts(certificate: &[u8]) -> bool {
+    [DNS_NAME, IP_ADDRESS].into_iter().any(|kind| alternative_names(certificate, kind).next().is_some())
+}
+
+pub(super) fn dns_names(certificate: &[u8]) -> Vec<String> {
+    alternative_names(certificate, DNS_NAME).map(|name| String::from_utf8_lossy(name).into_owned()).collect()
+}
+
+/// The subject's Common Name. Of several, the last one counts, as in etcd.
+pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
+    let attributes = der::elements(der::subject(certificate)?).flat_map(|(_, set)| der::elements(set));
+    let (_, attribute) = attributes.filter(|(_, attribute)| der::content(attribute) == Some(COMMON_NAME)).last()?;
+    match der::elements(attribute).nth(1)? {
+        (UTF8_STRING | PRINTABLE_STRING | IA5_STRING, text) => String::from_utf8(text.to_vec()).ok(),
+        (T61_STRING, latin1) => Some(latin1.iter().copied().map(char::from).collect()),
+        (BMP_STRING, text) => {
+            let (units, []) = text.as_chunks::<2>() else { return None };
+            char::decode_utf16(units.iter().copied().map(u16::from_be_bytes)).map(Result::ok).collect()
+        }
+        _ => None,
+    }
+}
+
+/// The user of a verified client certificate. `cluster` is that of the node's own `quorate://` name.
+///
+/// A member's Common Name is its node name, and must not give it the permissions of a user with the same name.
+pub(super) fn user(certificate: &CertificateDer<'_>, cluster: Option<&Name>, by_common_name: bool) -> Option<UserName> {
+    match cluster {
+        Some(cluster) if has_uri(certificate) => client(certificate, cluster),
+        _ if by_common_name && member(certificate).is_err() => UserName::of_etcd(&common_name(certificate)?).ok(),
+        _ => None,
+    }
 }
 
 /// The member that a certificate names.
@@ -48,7 +113,7 @@ fn names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, Invali
 /// # Errors
 /// [`InvalidValue`], with a message that continues "the certificate …".
 pub(super) fn member(certificate: &CertificateDer<'_>) -> Result<MemberName, InvalidValue> {
-    let names = names(certificate)?;
+    let names = names(certificate);
     let parsed = match names.as_slice() {
         [name] => name
             .split_once('/')
@@ -64,8 +129,8 @@ pub(super) fn member(certificate: &CertificateDer<'_>) -> Result<MemberName, Inv
 }
 
 /// The user that a client's certificate names in this cluster, if any. The name is percent-encoded in the URI.
-pub(super) fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option<UserName> {
-    match names(certificate).ok()?.as_slice() {
+fn client(certificate: &CertificateDer<'_>, cluster: &Name) -> Option<UserName> {
+    match names(certificate).as_slice() {
         [name] => user_in(name, cluster),
         _ => None,
     }
@@ -83,7 +148,7 @@ fn user_in(name: &str, cluster: &Name) -> Option<UserName> {
 
 /// The cluster of a CA; `None` if this program did not create the CA.
 pub(super) fn cluster(certificate: &CertificateDer<'_>) -> Option<Name> {
-    names(certificate).ok()?.first()?.parse().ok()
+    names(certificate).first()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -113,6 +178,9 @@ mod tests {
         crate::test_support::fuzz::run([&der[0][..], issued.certificate.as_bytes(), issued.key.as_bytes()], |bytes| {
             let (der, file) = (CertificateDer::from(bytes), file(bytes));
             member(&der).is_ok()
+                | user(&der, None, true).is_some()
+                | crate::tls::leaf::Leaf::new(bytes).has_host("localhost")
+                | crate::tls::revocation::RevokedSerials::read(Some(file.path())).is_ok()
                 | client(&der, &cluster).is_some()
                 | crate::tls::pem::trusted_cas(file.path()).is_ok()
                 | crate::tls::identity::Identity::read(file.path(), file.path()).is_ok()

@@ -1,37 +1,30 @@
-//! A node's TLS configuration: its certificate, private key and trusted CAs.
+//! A node's TLS: the handshakes on both ports, the log of those that fail, and reloading.
 //!
 //! Files that do not match each other are rejected at startup, with the reason. Changed files are reloaded within
 //! [`RELOAD_INTERVAL`]; until they are valid, the previous ones remain in use. Open connections are not affected.
 
-use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
-use rustls::client::Resumption;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
-use sha2::{Digest, Sha256};
+use rustls::Error;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::identity::Identity;
-use super::members::MemberVerifier;
-use super::names::{self, MemberName};
-use super::pem::{self, file_error};
-use super::{Expiry, Stream};
+use super::address::AddressCheck;
+use super::loaded::{LoadedTls, digest};
+use super::{FileExpiry, PeerIdentity, Stream, TlsFiles, TlsSettings, errors, names};
 use crate::host::reload::ReloadTimer;
-use crate::types::{InvalidValue, Name};
+use crate::rate_limit::EventThrottle;
+use crate::types::InvalidValue;
 use crate::{clock, host};
 
 /// How often the files are checked for changes.
@@ -47,50 +40,41 @@ const LINGER_BYTES: u64 = 16 * 1024 * 1024;
 /// The first byte of a TLS handshake. No other protocol on these ports starts with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// The ALPN protocols, the preferred one first: single requests cost least on HTTP/1.1.
-const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
-
-/// The paths of a node's certificates and key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The node's certificate, for clients and members, with its intermediates.
-    pub certificate: PathBuf,
-    /// The certificate's private key.
-    pub key: PathBuf,
-    /// The CA certificates that sign member certificates.
-    pub authority: PathBuf,
-    /// The CA certificates that sign client certificates, if clients must use mTLS.
-    pub clients: Option<PathBuf>,
-}
-
 /// TLS for a node's listeners and for its connections to other members. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct NodeTls(Arc<TlsState>);
 
 #[derive(Debug)]
 struct TlsState {
-    files: TlsFiles,
+    settings: TlsSettings,
     node: String,
-    allows_plaintext: bool,
+    addresses: Arc<AddressCheck>,
+    client_log: RejectionLog,
+    peer_log: RejectionLog,
     loaded: ArcSwap<LoadedTls>,
     reload_error: ArcSwapOption<String>,
     /// When the first certificate of the chain expires, in seconds of Unix time.
     expires: Gauge,
 }
 
-/// The configurations that were built from the files.
-struct LoadedTls {
-    digest: [u8; 32],
-    cluster: Name,
-    expires: Expiry,
-    from_members: TlsAcceptor,
-    to_members: TlsConnector,
-    from_clients: TlsAcceptor,
+/// Logs the failed handshakes of one port. Each port has its own rate limit, so that clients can't hide a member.
+#[derive(Debug)]
+struct RejectionLog {
+    port: &'static str,
+    throttle: EventThrottle,
 }
 
-impl std::fmt::Debug for LoadedTls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoadedTls").field("expires", &self.expires).finish_non_exhaustive()
+impl RejectionLog {
+    fn new(port: &'static str) -> Self {
+        Self { port, throttle: EventThrottle::default() }
+    }
+
+    /// `from` is `None` on a Unix socket.
+    fn write(&self, from: Option<SocketAddr>, reason: &str) {
+        if let Some(suppressed) = self.throttle.admit() {
+            let from = from.map(|from| tracing::field::display(SocketAddr::new(from.ip().to_canonical(), from.port())));
+            tracing::warn!(port = self.port, from, reason, suppressed, "TLS handshake rejected");
+        }
     }
 }
 
@@ -101,11 +85,32 @@ impl NodeTls {
     /// # Errors
     /// [`InvalidValue`], which names the file.
     pub fn open(files: TlsFiles, node: &str, allows_plaintext: bool) -> Result<Self, InvalidValue> {
-        let loaded = LoadedTls::read(&files, node)?;
+        Self::load(TlsSettings { optional: allows_plaintext, ..TlsSettings::from(files) }, node)
+    }
+
+    /// Checks the settings and loads their files. Returns `None` if neither port uses TLS.
+    pub(crate) fn from_settings(settings: &TlsSettings, node: &str) -> Result<Option<Self>, InvalidValue> {
+        settings.check()?;
+        (settings.secures_clients() || settings.secures_peers()).then(|| Self::load(settings.clone(), node)).transpose()
+    }
+
+    fn load(settings: TlsSettings, node: &str) -> Result<Self, InvalidValue> {
+        let loaded = LoadedTls::read(&settings, node)?;
+        if settings.identity() == PeerIdentity::None {
+            tracing::warn!("members are not authenticated; allow only members to reach the peer port");
+        }
         let expires = Gauge::default();
-        expires.set(i64::try_from(loaded.expires.at).unwrap_or(i64::MAX));
-        let (loaded, reload_error) = (ArcSwap::from_pointee(loaded), ArcSwapOption::empty());
-        Ok(Self(Arc::new(TlsState { files, node: node.to_owned(), allows_plaintext, loaded, reload_error, expires })))
+        expires.set(loaded.expires_at());
+        Ok(Self(Arc::new(TlsState {
+            settings,
+            node: node.to_owned(),
+            addresses: Arc::new(AddressCheck::new()),
+            client_log: RejectionLog::new("client"),
+            peer_log: RejectionLog::new("peer"),
+            loaded: ArcSwap::from_pointee(loaded),
+            reload_error: ArcSwapOption::empty(),
+            expires,
+        })))
     }
 
     /// Registers the metric for the certificate's expiry.
@@ -118,9 +123,9 @@ impl NodeTls {
         );
     }
 
-    /// The first certificate of the chain to expire.
-    pub(crate) fn expiry(&self) -> Expiry {
-        self.0.loaded.load().expires
+    /// The first certificate to expire in each chain, and the CA of clients.
+    pub(crate) fn expiries(&self) -> Vec<FileExpiry> {
+        self.0.loaded.load().expiries.clone()
     }
 
     /// Why the files can't be loaded as they are now. The node would not start with them.
@@ -134,15 +139,30 @@ impl NodeTls {
         matches!(error.get_ref().and_then(|error| error.downcast_ref()), Some(Error::AlertReceived(_)))
     }
 
-    /// The files that it was read from.
-    pub(crate) fn files(&self) -> &TlsFiles {
-        &self.0.files
+    /// Whether the client port uses TLS.
+    pub(crate) fn secures_clients(&self) -> bool {
+        self.0.settings.secures_clients()
+    }
+
+    /// Whether members use TLS between each other.
+    pub(crate) fn secures_peers(&self) -> bool {
+        self.0.settings.secures_peers()
+    }
+
+    /// Whether members are identified by the names in their certificates.
+    pub(crate) fn knows_names(&self) -> bool {
+        self.0.settings.identity() == PeerIdentity::Name
+    }
+
+    /// Logs a client that sent plaintext where TLS is required.
+    pub(crate) fn log_plaintext_client(&self, from: SocketAddr) {
+        self.0.client_log.write(Some(from), "it sent plaintext; it must use https:// instead of http://");
     }
 
     /// Whether plaintext connections are served as well.
     #[must_use]
     pub fn allows_plaintext(&self) -> bool {
-        self.0.allows_plaintext
+        self.0.settings.optional
     }
 
     /// Accepts a client connection, TLS or plaintext. Also returns the user that the client certificate names, if any.
@@ -154,21 +174,15 @@ impl NodeTls {
             return Ok((stream.into(), None));
         }
         let loaded = self.0.loaded.load_full();
-        let stream = match loaded.from_clients.accept(stream).into_fallible().await {
-            Ok(stream) => stream,
-            Err((error, stream)) => {
-                // Either way, the connection is closed next.
-                let _ = tokio::time::timeout(LINGER_TIME, linger(stream)).await;
-                return Err(error);
-            }
-        };
+        let stream = accept(loaded.from_clients.as_ref(), stream, &self.0.client_log).await?;
+        let (cluster, by_common_name) = (loaded.cluster.as_ref(), self.0.settings.client_common_name);
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let user = certificate.and_then(|certificate| names::client(certificate, &loaded.cluster));
+        let user = certificate.and_then(|certificate| names::user(certificate, cluster, by_common_name));
         let user = user.map(|user| user.to_string());
         Ok((Stream::Tls(Box::new(stream.into())), user))
     }
 
-    /// Accepts a peer connection, TLS or plaintext. With TLS, also returns the member's name.
+    /// Accepts a peer connection, TLS or plaintext. Also returns the member's name, if its certificate proves it.
     ///
     /// # Errors
     /// As [`Self::accept_client`].
@@ -176,10 +190,27 @@ impl NodeTls {
         if !starts_with_tls(&stream).await? {
             return Ok((stream.into(), None));
         }
-        let accept = self.0.loaded.load().from_members.accept(stream);
-        let stream = accept.await?;
-        let name = member_name(stream.get_ref().1.peer_certificates())?;
-        Ok((Stream::Tls(Box::new(stream.into())), Some(name)))
+        let loaded = self.0.loaded.load_full();
+        let stream = accept(loaded.from_members.as_ref(), stream, &self.0.peer_log).await?;
+        let name = self.member_name(stream.get_ref().1.peer_certificates())?;
+        Ok((Stream::Tls(Box::new(stream.into())), name))
+    }
+
+    /// Whether the certificate on a connection from [`Self::accept_member`] is valid for the caller's address.
+    pub(crate) async fn allows_caller_address(&self, stream: &Stream) -> bool {
+        let (Stream::Tls(tls), PeerIdentity::Address) = (stream, self.0.settings.identity()) else { return true };
+        let Some(certificate) = tls.get_ref().1.peer_certificates().and_then(<[_]>::first) else { return false };
+        // A Unix socket has no IP address on either side. A TCP connection that was reset still has a local one.
+        let Ok(from) = stream.socket().peer_addr() else { return stream.socket().local_addr().is_err() };
+        let ip = from.ip().to_canonical();
+        let is_allowed = self.0.addresses.allows(certificate, ip).await;
+        if !is_allowed {
+            let reason = format!(
+                "its certificate has neither {ip} nor a DNS name of that address; add one, or set --tls-peer-identity ca"
+            );
+            self.0.peer_log.write(Some(from), &reason);
+        }
+        is_allowed
     }
 
     /// Starts TLS on a connection to another member. Also returns the name in that member's certificate.
@@ -187,11 +218,28 @@ impl NodeTls {
     /// # Errors
     /// As [`Self::accept_client`].
     pub async fn connect_to_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
-        let any_name = ServerName::try_from("member").map_err(io::Error::other)?;
-        let connect = self.0.loaded.load().to_members.connect(any_name, stream);
-        let stream = connect.await?;
-        let name = member_name(stream.get_ref().1.peer_certificates())?;
+        let (stream, name) = self.connect_to_peer("", stream).await?;
+        Ok((stream, name.ok_or(io::ErrorKind::PermissionDenied)?))
+    }
+
+    /// Starts TLS on a connection to the member at `host`. Also returns its name, if its certificate proves it.
+    pub(crate) async fn connect_to_peer(&self, host: &str, stream: TcpStream) -> io::Result<(Stream, Option<String>)> {
+        let host = if self.knows_names() { "member" } else { host };
+        self.0.addresses.note_call(host);
+        let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let connector = self.0.loaded.load().to_members.clone().ok_or(io::ErrorKind::Unsupported)?;
+        let stream = connector.connect(host, stream).await?;
+        let name = self.member_name(stream.get_ref().1.peer_certificates())?;
         Ok((Stream::Tls(Box::new(stream.into())), name))
+    }
+
+    /// The node in a certificate that was verified, if members are identified by name.
+    fn member_name(&self, certificates: Option<&[CertificateDer<'_>]>) -> io::Result<Option<String>> {
+        if !self.knows_names() {
+            return Ok(None);
+        }
+        let certificate = certificates.and_then(<[_]>::first).ok_or(io::ErrorKind::PermissionDenied)?;
+        Ok(Some(names::member(certificate).map_err(io::Error::other)?.node.to_string()))
     }
 
     /// Whether an error of [`Self::connect_to_member`] means that the peer does not use TLS: it hung up, or sent something else.
@@ -219,7 +267,9 @@ impl NodeTls {
             match read {
                 Ok(true) => {
                     last_error.clear();
-                    tracing::info!(certificate = %self.0.files.certificate.display(), "certificates reloaded");
+                    let first = self.0.settings.certificate_files().next();
+                    let certificate = first.map(|path| tracing::field::display(path.display()));
+                    tracing::info!(certificate, "certificates reloaded");
                 }
                 Ok(false) => last_error.clear(),
                 Err(error) if is_requested => {
@@ -238,24 +288,46 @@ impl NodeTls {
 
     /// Reloads the files if they have changed, and returns whether they had.
     fn reload(&self) -> Result<bool, InvalidValue> {
-        let TlsState { files, node, loaded, expires, .. } = &*self.0;
-        if digest(files)? == loaded.load().digest {
+        let TlsState { settings, node, loaded, expires, .. } = &*self.0;
+        if digest(settings)? == loaded.load().digest {
             return Ok(false);
         }
-        let new = LoadedTls::read(files, node)?;
-        expires.set(i64::try_from(new.expires.at).unwrap_or(i64::MAX));
+        let new = LoadedTls::read(settings, node)?;
+        expires.set(new.expires_at());
         loaded.store(Arc::new(new));
         Ok(true)
     }
 
     fn warn_of_expiry(&self, checks: u64) {
-        let (expiry, now) = (self.expiry(), clock::wall());
-        if checks.is_multiple_of(CHECKS_PER_WARNING) && expiry.is_soon(now) {
-            let certificate = self.0.files.certificate.display();
+        if !checks.is_multiple_of(CHECKS_PER_WARNING) {
+            return;
+        }
+        let now = clock::wall();
+        for FileExpiry { expiry, file } in self.expiries().into_iter().filter(|file| file.expiry.is_soon(now)) {
+            let certificate = file.display();
             let days = expiry.at.saturating_sub(now.get() / 1_000) / (24 * 60 * 60);
             tracing::warn!(%certificate, link = ?expiry.link, days, "a certificate of this node expires soon; replace it");
         }
     }
+}
+
+/// Runs the server's side of a handshake. One that the other side abandons, as a port scan does, is not logged.
+async fn accept(
+    acceptor: Option<&TlsAcceptor>,
+    stream: TcpStream,
+    log: &RejectionLog,
+) -> io::Result<TlsStream<TcpStream>> {
+    let from = stream.peer_addr().ok();
+    let (error, stream) = match acceptor.ok_or(io::ErrorKind::Unsupported)?.accept(stream).into_fallible().await {
+        Ok(stream) => return Ok(stream),
+        Err(failed) => failed,
+    };
+    if let Some(reason) = errors::describe(&error) {
+        log.write(from, &reason);
+    }
+    // Either way, the connection is closed next.
+    let _ = tokio::time::timeout(LINGER_TIME, linger(stream)).await;
+    Err(error)
 }
 
 /// Discards what a rejected client still sends. Closing a socket with unread data resets the connection, which could hide
@@ -270,120 +342,7 @@ async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
     Ok(stream.peek(&mut first).await? > 0 && first == [HANDSHAKE])
 }
 
-/// The node in a certificate that was verified.
-fn member_name(certificates: Option<&[CertificateDer<'_>]>) -> io::Result<String> {
-    let certificate = certificates.and_then(<[_]>::first).ok_or(io::ErrorKind::PermissionDenied)?;
-    Ok(names::member(certificate).map_err(io::Error::other)?.node.to_string())
-}
-
-/// A digest of the contents of all files.
-fn digest(files: &TlsFiles) -> Result<[u8; 32], InvalidValue> {
-    let mut digest = Sha256::new();
-    for path in [&files.certificate, &files.key, &files.authority].into_iter().chain(&files.clients) {
-        let bytes = fs::read(path).map_err(|error| file_error(path, error))?;
-        digest.update(bytes.len().to_le_bytes());
-        digest.update(bytes);
-    }
-    Ok(digest.finalize().into())
-}
-
-impl LoadedTls {
-    fn read(files: &TlsFiles, node: &str) -> Result<Self, InvalidValue> {
-        let digest = digest(files)?;
-        let Identity { chain, key } = Identity::read(&files.certificate, &files.key)?;
-        for path in [&files.certificate, &files.authority].into_iter().chain(&files.clients) {
-            if let Some(warning) = pem::ignored_certificates(path) {
-                tracing::warn!(warning, "a certificate file has blocks that are ignored");
-            }
-        }
-        let cas = Arc::new(pem::trusted_cas(&files.authority)?);
-        let own =
-            |why: InvalidValue| InvalidValue::new(format!("{}: the certificate {why}", files.certificate.display()));
-        let name = names::member(&chain[0]).map_err(own)?;
-        if name.node.as_str() != node {
-            return Err(file_error(
-                &files.certificate,
-                format!("the certificate was issued to {name}, but this node is named {node}"),
-            ));
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = MemberVerifier::new(name.cluster.clone(), cas, Arc::clone(&provider))
-            .map_err(|error| file_error(&files.authority, error))?;
-        verify_own_certificate(&verifier, &chain, files, &name)?;
-        let expires = Expiry::earliest(&chain, &pem::certificates(&files.authority)?);
-        let verifier = Arc::new(verifier);
-        let broken = |error: Error| file_error(&files.certificate, error);
-
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
-        let server = server.with_protocol_versions(&[&TLS13]).map_err(broken)?;
-        let server = server.with_client_cert_verifier(verifier.clone());
-        let mut from_members = server.with_single_cert(chain.clone(), key.clone_key()).map_err(broken)?;
-        // Peer connections are long-lived and need no TLS resumption. A session ticket would arrive as unexpected data.
-        from_members.send_tls13_tickets = 0;
-
-        let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
-        let client = client.with_protocol_versions(&[&TLS13]).map_err(broken)?;
-        let client = client.dangerous().with_custom_certificate_verifier(verifier);
-        let mut to_members = client.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(broken)?;
-        to_members.resumption = Resumption::disabled();
-        to_members.enable_sni = false;
-
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
-        let server = server.with_safe_default_protocol_versions().map_err(broken)?;
-        let server = match &files.clients {
-            None => server.with_no_client_auth(),
-            Some(path) => {
-                let cas = Arc::new(pem::trusted_cas(path)?);
-                let verifier = WebPkiClientVerifier::builder_with_provider(cas, provider).build();
-                server.with_client_cert_verifier(verifier.map_err(|error| file_error(path, error))?)
-            }
-        };
-        let mut from_clients = server.with_single_cert(chain, key).map_err(broken)?;
-        from_clients.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-        Ok(Self {
-            digest,
-            cluster: name.cluster,
-            expires,
-            from_members: Arc::new(from_members).into(),
-            to_members: Arc::new(to_members).into(),
-            from_clients: Arc::new(from_clients).into(),
-        })
-    }
-}
-
-/// Verifies this node's own certificate as other members will.
-fn verify_own_certificate(
-    verifier: &MemberVerifier,
-    chain: &[CertificateDer<'static>],
-    files: &TlsFiles,
-    name: &MemberName,
-) -> Result<(), InvalidValue> {
-    let any_name = ServerName::try_from("member").map_err(|error| file_error(&files.certificate, error))?;
-    let as_server =
-        |time: UnixTime| verifier.verify_server_cert(&chain[0], &chain[1..], &any_name, &[], time).map(drop);
-    let now = UnixTime::now();
-    let as_client = || verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop);
-    as_server(now).and_then(|()| as_client()).map_err(|error| {
-        let Error::InvalidCertificate(error) = error else { return file_error(&files.certificate, error) };
-        let why = match error {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired; renew it".to_owned(),
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "is not valid yet, by the clock of this machine".to_owned()
-            }
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!(
-                    "is not signed by a CA in {}; add its CA there, or its intermediate certificates to this file",
-                    files.authority.display()
-                )
-            }
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                "does not allow both server and client authentication, which a member certificate requires".to_owned()
-            }
-            error => format!("can't be used ({error})"),
-        };
-        file_error(&files.certificate, format!("the certificate of {name} {why}"))
-    })
-}
-
+#[cfg(test)]
+mod etcd_tests;
 #[cfg(test)]
 mod tests;

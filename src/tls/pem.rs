@@ -9,8 +9,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
-use rustls::RootCertStore;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::der::{self, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE};
@@ -54,13 +53,18 @@ pub(super) fn file_error(path: &Path, why: impl std::fmt::Display) -> InvalidVal
     InvalidValue::new(format!("{path}: {why}"))
 }
 
-/// The text of a file, with every kind of line end as `\n`.
-pub(super) fn read(path: &Path) -> Result<String, InvalidValue> {
+pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, InvalidValue> {
     let mut bytes = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| file_error(path, error))? as u64 > FILE_BYTES_MAX {
         return Err(file_error(path, format!("a file of certificates or keys has at most {FILE_BYTES_MAX} bytes")));
     }
+    Ok(bytes)
+}
+
+/// The text of a file, with every kind of line end as `\n`.
+pub(super) fn read(path: &Path) -> Result<String, InvalidValue> {
+    let bytes = read_bytes(path)?;
     let text = text::read_in_part(&bytes);
     if !text.contains(BEGIN)
         && let Some((format, command)) = other_format(&bytes)
@@ -203,13 +207,29 @@ pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, InvalidValue> {
 }
 
 /// The CA certificates of a file.
-pub(super) fn trusted_cas(path: &Path) -> Result<RootCertStore, InvalidValue> {
-    let mut roots = RootCertStore::empty();
-    for (number, certificate) in (1..).zip(certificates(path)?) {
+pub(super) fn trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, InvalidValue> {
+    let cas = certificates(path)?;
+    for (number, certificate) in (1..).zip(&cas) {
         let invalid = |_| file_error(path, format!("certificate {number} is not valid X.509; remove or replace it"));
-        roots.add(certificate).map_err(invalid)?;
+        webpki::anchor_from_trusted_cert(certificate).map_err(invalid)?;
     }
-    Ok(roots)
+    Ok(cas)
+}
+
+/// The revocation lists of a PEM file. Any other file is returned whole, because etcd reads its list in DER.
+pub(super) fn revocation_lists(path: &Path) -> Result<Vec<Vec<u8>>, InvalidValue> {
+    let bytes = read_bytes(path)?;
+    let text = text::read_in_part(&bytes).replace('\r', "\n");
+    let lists: Result<Vec<_>, _> =
+        blocks(&text).iter().filter(|block| block.label == "X509 CRL").map(Block::decode).collect();
+    let lists = lists.map_err(|why| file_error(path, format!("a revocation list is corrupt: {why}")))?;
+    Ok(if lists.is_empty() { vec![bytes] } else { lists })
+}
+
+/// A certificate in PEM, with lines of 64 characters.
+pub(super) fn encode_certificate(der: &[u8]) -> String {
+    let lines: Vec<String> = der.chunks(48).map(|line| STANDARD.encode(line)).collect();
+    format!("{BEGIN}CERTIFICATE{DASHES}\n{}\n{END}CERTIFICATE{DASHES}\n", lines.join("\n"))
 }
 
 #[cfg(test)]

@@ -13,9 +13,9 @@ use tokio::time::{sleep, timeout};
 
 use super::Channel;
 use super::frames::FramedConnection;
-use super::handshake::{self, SUPPORTED_VERSIONS};
+use super::handshake::{self, NOT_TRUSTED_THERE, SUPPORTED_VERSIONS};
 use crate::clock;
-use crate::tls::{NodeTls, Stream};
+use crate::tls::{NodeTls, Stream, describe};
 
 /// Addresses of one name that are tried, each with an equal share of the time that is left.
 const ADDRESSES_MAX: usize = 8;
@@ -24,9 +24,8 @@ const ADDRESSES_MAX: usize = 8;
 /// the hello together take four.
 const HANDSHAKE_REDIALS: u32 = 3;
 
-/// The prefixes of the error messages for a certificate that this node or the peer rejects.
+/// The prefix of the error messages for a certificate that this node rejects.
 const NOT_TRUSTED_HERE: &str = "the peer can't be trusted";
-const NOT_TRUSTED_THERE: &str = "the peer rejects this node's certificate";
 
 impl super::CallError {
     /// The reason, if the call failed because one side does not accept the other's certificate.
@@ -71,7 +70,7 @@ impl Dialer {
         // Read even if sending the hello failed: a listener at its connection limit rejects without waiting for one.
         let answer = frames.read_bare().await.map_err(|error| {
             if NodeTls::is_alert(&error) {
-                return format!("{NOT_TRUSTED_THERE}: {error}");
+                return tls_failure(&error);
             }
             format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
         })?;
@@ -87,9 +86,9 @@ impl Dialer {
         addresses: &[SocketAddr],
         (tls, expected): &PeerTls,
     ) -> Result<Stream, String> {
-        match tls.connect_to_member(stream).await {
-            Ok((stream, name)) => match expected {
-                Some(expected) if *expected != name => {
+        match tls.connect_to_peer(host_of(&self.address), stream).await {
+            Ok((stream, name)) => match (expected, name) {
+                (Some(expected), Some(name)) if *expected != name => {
                     Err(format!("the peer's certificate belongs to {name}, not to {expected}"))
                 }
                 _ => Ok(stream),
@@ -100,7 +99,7 @@ impl Dialer {
             Err(error) if NodeTls::is_plaintext_peer(&error) => {
                 Err(format!("it does not use TLS, or has reached its connection limit ({error})"))
             }
-            Err(error) => Err(format!("{NOT_TRUSTED_HERE}: {error}")),
+            Err(error) => Err(tls_failure(&error)),
         }
     }
 
@@ -119,6 +118,20 @@ impl Dialer {
             }
         }
         Err(last)
+    }
+}
+
+/// The host in `HOST:PORT`, without the brackets and the zone of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.split_once('%').map_or(host, |(host, _)| host)
+}
+
+fn tls_failure(error: &io::Error) -> String {
+    match describe(error) {
+        Some(reason) if NodeTls::is_alert(error) => format!("{NOT_TRUSTED_THERE}: {reason}"),
+        Some(reason) => format!("{NOT_TRUSTED_HERE}: {reason}"),
+        None => format!("the TLS handshake failed: {error}"),
     }
 }
 

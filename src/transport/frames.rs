@@ -76,12 +76,15 @@ impl FramedConnection {
     /// The socket options can't be set, because the connection is already closed.
     pub(super) fn new(stream: impl Into<Stream>) -> io::Result<Self> {
         let stream = stream.into();
-        stream.socket().set_nodelay(true)?;
-        let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE_IDLE)
-            .with_interval(KEEPALIVE_INTERVAL)
-            .with_retries(KEEPALIVE_PROBES);
-        SockRef::from(stream.socket()).set_tcp_keepalive(&keepalive)?;
+        // A Unix socket has no IP address and no TCP options.
+        if stream.socket().local_addr().is_ok() {
+            stream.socket().set_nodelay(true)?;
+            let keepalive = TcpKeepalive::new()
+                .with_time(KEEPALIVE_IDLE)
+                .with_interval(KEEPALIVE_INTERVAL)
+                .with_retries(KEEPALIVE_PROBES);
+            SockRef::from(stream.socket()).set_tcp_keepalive(&keepalive)?;
+        }
         Ok(Self { stream, inbox: BytesMut::new(), memory_limiter: None, held: Vec::new() })
     }
 

@@ -14,6 +14,9 @@ use super::Channel;
 /// The first bytes in each direction.
 const MAGIC: [u8; 4] = *b"QPER";
 
+/// The prefix of the error messages for a certificate that the peer rejects.
+pub(super) const NOT_TRUSTED_THERE: &str = "the peer rejects this node's certificate";
+
 /// Length of a hello and of its answer, in bytes.
 pub(super) const HELLO_BYTES: usize = 8;
 pub(super) const ANSWER_BYTES: usize = 8;
@@ -47,10 +50,12 @@ pub(super) enum HandshakeRejection {
     Channel,
     /// A plaintext connection, where TLS is required.
     Plaintext,
+    /// The caller's certificate is not valid for its address.
+    Address,
 }
 
 impl HandshakeRejection {
-    const ALL: [Self; 4] = [Self::Version, Self::Busy, Self::Channel, Self::Plaintext];
+    const ALL: [Self; 5] = [Self::Version, Self::Busy, Self::Channel, Self::Plaintext, Self::Address];
 
     /// The verdict on the wire; 0 is "accepted".
     const fn code(self) -> u8 {
@@ -59,6 +64,7 @@ impl HandshakeRejection {
             Self::Busy => 2,
             Self::Channel => 3,
             Self::Plaintext => 4,
+            Self::Address => 5,
         }
     }
 
@@ -69,6 +75,7 @@ impl HandshakeRejection {
             Self::Busy => "busy",
             Self::Channel => "channel",
             Self::Plaintext => "clear",
+            Self::Address => "not_trusted",
         }
     }
 }
@@ -133,6 +140,9 @@ pub(super) fn parse_answer(ours: Versions, answer: [u8; ANSWER_BYTES]) -> Result
         Some(HandshakeRejection::Plaintext) => {
             "it accepts only TLS connections; start this node with --tls-cert".to_owned()
         }
+        Some(HandshakeRejection::Address) => {
+            format!("{NOT_TRUSTED_THERE}: it is not valid for the address that this node connects from")
+        }
         None => format!("it refused with the unknown code {code}"),
     })
 }
@@ -181,7 +191,13 @@ mod tests {
         let refusals = HandshakeRejection::ALL.map(|refusal| answer(SUPPORTED_VERSIONS, Err(refusal)));
         assert_eq!(
             refusals,
-            [*b"QPER\x01\0\x01\x01", *b"QPER\x02\0\x01\x01", *b"QPER\x03\0\x01\x01", *b"QPER\x04\0\x01\x01"]
+            [
+                *b"QPER\x01\0\x01\x01",
+                *b"QPER\x02\0\x01\x01",
+                *b"QPER\x03\0\x01\x01",
+                *b"QPER\x04\0\x01\x01",
+                *b"QPER\x05\0\x01\x01"
+            ]
         );
         assert_eq!(Channel::ALL.map(Channel::code), [1, 2, 3, 4, 5]);
     }

@@ -4,11 +4,10 @@
 //! - Connections are limited in total, per remote address and by the file limit. One over the limit gets a rejection
 //!   and is closed, without a task of its own.
 //! - After `shutdown`, no request starts, and running ones have [`SHUTDOWN_GRACE`] to finish.
-//! - With TLS, the certificate authenticates the member, and its name accompanies each request. Without TLS, the caller
-//!   is not authenticated.
+//! - With TLS, the certificate authenticates the member. If members are identified by name, the name accompanies each
+//!   request. Without TLS, the caller is not authenticated.
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +23,8 @@ use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerHandler};
 use crate::host::files::ConnectionKind;
-use crate::net::{self, ConnectionSlots, Limiter};
-use crate::tls::NodeTls;
+use crate::net::{Accepted, ConnectionSlots, Limiter, Listeners};
+use crate::tls::{NodeTls, describe};
 
 /// The time that a running request has at shutdown to finish and send its response.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
@@ -93,13 +92,27 @@ pub fn serve_with(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
+    serve_all(tls, listener.into(), handler, limits, metrics, shutdown, tracker);
+}
+
+/// Like [`serve_with`], on several sockets.
+pub(crate) fn serve_all(
+    tls: Option<NodeTls>,
+    mut listeners: Listeners,
+    handler: Arc<dyn PeerHandler>,
+    limits: ListenerLimits,
+    metrics: TransportMetrics,
+    shutdown: CancellationToken,
+    tracker: &TaskTracker,
+) {
+    let tls = tls.filter(NodeTls::secures_peers);
     let slots = ConnectionSlots::new(ConnectionKind::Member, limits.connections_max, limits.connections_per_ip_max);
     let memory_limiter = Limiter::with_gauge(limits.request_bytes_max, (), metrics.frame_bytes.clone());
     let context = Arc::new(ListenerContext { tls, handler, limits, metrics, shutdown, slots, memory_limiter });
     let connections = tracker.clone();
     tracker.spawn(async move {
-        while let Some((stream, from)) = net::accept(&listener, &context.shutdown).await {
-            context.admit(stream, from, &connections);
+        while let Some(accepted) = listeners.accept(&context.shutdown).await {
+            context.admit(accepted, &connections);
         }
     });
 }
@@ -117,7 +130,8 @@ struct ListenerContext {
 
 impl ListenerContext {
     /// Spawns a task for a connection, if a slot is free.
-    fn admit(self: &Arc<Self>, stream: TcpStream, from: SocketAddr, tracker: &TaskTracker) {
+    fn admit(self: &Arc<Self>, accepted: Accepted, tracker: &TaskTracker) {
+        let Accepted { stream, from, uses_tls, .. } = accepted;
         let Ok(slot) = self.slots.take(from.ip()) else {
             self.metrics.connection_refused(HandshakeRejection::Busy.name());
             debug!(%from, "too many peer connections; closed one");
@@ -129,7 +143,7 @@ impl ListenerContext {
         let (context, guards) = (Arc::clone(self), (slot, self.metrics.connection_opened()));
         tracker.spawn(async move {
             let _guards = guards;
-            if let Err(end) = context.serve_connection(stream).await {
+            if let Err(end) = context.serve_connection(stream, uses_tls).await {
                 if let Some(reason) = end.counted_as() {
                     context.metrics.connection_refused(reason);
                 }
@@ -139,13 +153,14 @@ impl ListenerContext {
     }
 
     /// Serves one connection from its handshake to its end.
-    async fn serve_connection(&self, stream: TcpStream) -> Result<(), CloseReason> {
+    async fn serve_connection(&self, stream: TcpStream, uses_tls: bool) -> Result<(), CloseReason> {
         // These futures last for the whole connection, so that a request only polls them and registers no new waiter.
         let mut stopping = pin!(self.shutdown.cancelled());
+        let greeting = Box::pin(self.accept_handshake(stream, uses_tls));
         let (mut frames, caller, channel) = tokio::select! {
             biased;
             () = &mut stopping => return Ok(()),
-            accepted = within(self.limits.hello_timeout, "the handshake", self.accept_handshake(stream)) => accepted?,
+            accepted = within(self.limits.hello_timeout, "the handshake", greeting) => accepted?,
         };
         let mut grace_expired = pin!(async {
             self.shutdown.cancelled().await;
@@ -160,6 +175,7 @@ impl ListenerContext {
                 request = self.next_request(&mut frames, timeout_limit) => request?,
             };
             let Some(request) = request else { return Ok(()) };
+            self.metrics.listener_received.inc_by(request.len() as u64);
             let answered = async {
                 let answer = match &caller {
                     Some(caller) => self.handler.handle_of(caller, channel, request),
@@ -170,6 +186,7 @@ impl ListenerContext {
                     warn!(channel = channel.name(), bytes = answer.len(), "a response is over the frame limit");
                     return Err(CloseReason::AnswerTooLarge);
                 }
+                self.metrics.listener_sent.inc_by(answer.len() as u64);
                 let write = async { frames.write(&answer).await.map_err(|error| error.source) };
                 within(self.limits.frame_timeout, "the peer to read a response", async { Ok(write.await?) }).await
             };
@@ -187,18 +204,28 @@ impl ListenerContext {
     async fn accept_handshake(
         &self,
         stream: TcpStream,
+        uses_tls: bool,
     ) -> Result<(FramedConnection, Option<String>, Channel), CloseReason> {
-        let (stream, caller) = match &self.tls {
-            Some(tls) => tls.accept_member(stream).await.map_err(CloseReason::NotTrusted)?,
+        let tls = self.tls.as_ref().filter(|_| uses_tls);
+        let (stream, caller) = match tls {
+            Some(tls) => tls.accept_member(stream).await.map_err(CloseReason::of_tls_handshake)?,
             None => (stream.into(), None),
         };
+        let refusal = match tls {
+            Some(tls) if !stream.is_encrypted() => (!tls.allows_plaintext()).then_some(HandshakeRejection::Plaintext),
+            Some(tls) => (!tls.allows_caller_address(&stream).await).then_some(HandshakeRejection::Address),
+            None => None,
+        };
         let mut frames = FramedConnection::new(stream)?.with_memory_limit(self.memory_limiter.clone());
-        let is_refused = caller.is_none() && self.tls.as_ref().is_some_and(|tls| !tls.allows_plaintext());
-        let channel = self.read_hello(&mut frames, is_refused).await?;
+        let channel = self.read_hello(&mut frames, refusal).await?;
         Ok((frames, caller, channel))
     }
 
-    async fn read_hello(&self, frames: &mut FramedConnection, is_refused: bool) -> Result<Channel, CloseReason> {
+    async fn read_hello(
+        &self,
+        frames: &mut FramedConnection,
+        refusal: Option<HandshakeRejection>,
+    ) -> Result<Channel, CloseReason> {
         let hello = frames.read_bare().await?;
         let Some(verdict) = handshake::negotiate(SUPPORTED_VERSIONS, hello) else {
             if handshake::is_http(hello) {
@@ -208,12 +235,20 @@ impl ListenerContext {
             }
             return Err(CloseReason::NoHello);
         };
-        let verdict =
-            verdict.and_then(|accepted| if is_refused { Err(HandshakeRejection::Plaintext) } else { Ok(accepted) });
+        let verdict = verdict.and_then(|accepted| refusal.map_or(Ok(accepted), Err));
         frames.write_bare(&handshake::answer(SUPPORTED_VERSIONS, verdict.map(|(_, version)| version))).await?;
         verdict.map(|(channel, _)| channel).map_err(|refusal| {
-            let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());
-            info!(from, reason = refusal.name(), oldest = hello[4], newest = hello[5], "refused a peer's connection");
+            // `tls` has logged a wrong address, with a rate limit.
+            if refusal != HandshakeRejection::Address {
+                let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());
+                info!(
+                    from,
+                    reason = refusal.name(),
+                    oldest = hello[4],
+                    newest = hello[5],
+                    "refused a peer's connection"
+                );
+            }
             CloseReason::Refused(refusal)
         })
     }
@@ -246,7 +281,7 @@ enum CloseReason {
     #[error("not a member: no valid handshake")]
     NoHello,
     #[error("the peer can't be trusted: {0}")]
-    NotTrusted(io::Error),
+    NotTrusted(String),
     #[error("rejected, reason: {}", .0.name())]
     Refused(HandshakeRejection),
     #[error("timed out waiting for {0}")]
@@ -262,6 +297,11 @@ enum CloseReason {
 }
 
 impl CloseReason {
+    /// A caller abandons a slow handshake and dials again, which says nothing about its certificate.
+    fn of_tls_handshake(error: io::Error) -> Self {
+        describe(&error).map_or(Self::Io(error), Self::NotTrusted)
+    }
+
     /// The `reason` label, if the peer caused the close.
     fn counted_as(&self) -> Option<&'static str> {
         match self {

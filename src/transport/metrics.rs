@@ -72,6 +72,8 @@ pub struct TransportMetrics {
     round_trip: Family<PeerLabels, SecondsGauge>,
     connections: Gauge,
     pub(super) frame_bytes: Gauge,
+    pub(super) listener_received: Counter,
+    pub(super) listener_sent: Counter,
     accepted: Counter,
     refused: Family<RejectionLabels, Counter>,
     requests: Family<ChannelLabels, Counter>,
@@ -90,6 +92,8 @@ impl Default for TransportMetrics {
             round_trip: Family::default(),
             connections: Gauge::default(),
             frame_bytes: Gauge::default(),
+            listener_received: Counter::default(),
+            listener_sent: Counter::default(),
             accepted: Counter::default(),
             refused: Family::default(),
             requests: Family::default(),
@@ -125,6 +129,10 @@ impl TransportMetrics {
             new.refused.clone(),
         );
         listener.register("requests", "Peer requests served", new.requests.clone());
+        let received = "Bytes of requests received from peers, without framing";
+        listener.register_with_unit("received", received, Unit::Bytes, new.listener_received.clone());
+        let sent = "Bytes of responses sent to peers, without framing";
+        listener.register_with_unit("sent", sent, Unit::Bytes, new.listener_sent.clone());
         new
     }
 

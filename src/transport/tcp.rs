@@ -146,7 +146,7 @@ impl TcpTransport {
     /// Encrypts all connections, if `tls` is set.
     #[must_use]
     pub fn with_tls(mut self, tls: Option<NodeTls>) -> Self {
-        self.tls = tls;
+        self.tls = tls.filter(NodeTls::secures_peers);
         self
     }
 
@@ -501,7 +501,7 @@ impl Transport for TcpTransport {
     }
 
     fn knows_names(&self) -> bool {
-        self.tls.is_some()
+        self.tls.as_ref().is_some_and(NodeTls::knows_names)
     }
 
     fn has_pipes(&self) -> bool {

@@ -15,6 +15,18 @@ pub const TXN_DEPTH_MAX: usize = 16;
 /// The most bytes of keys and values in one transaction. A single put of the largest value fits.
 pub const TXN_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// The default of etcd's `--max-txn-ops`.
+pub(crate) const ETCD_TXN_OPERATIONS_DEFAULT: usize = 128;
+
+/// The default of etcd's `--max-request-bytes`.
+pub(crate) const ETCD_REQUEST_BYTES_DEFAULT: usize = 1536 * 1024;
+
+/// The highest `--txn-ops-max`. From format level 10 on, `apply` enforces it in place of [`TXN_OPERATIONS_MAX`].
+pub(crate) const TXN_OPERATIONS_CEILING: usize = 65_536;
+
+/// The highest `--etcd-request-bytes-max`. From format level 10 on, it is also the largest value that `apply` stores.
+pub(crate) const REQUEST_BYTES_CEILING: usize = 32 * 1024 * 1024;
+
 /// The most keys that all range reads, counts and range deletes of one transaction may scan. It limits how long one
 /// command blocks `apply` on every replica. Part of the replicated behaviour.
 pub const TXN_KEYS_MAX: usize = 100_000;

@@ -9,6 +9,7 @@ pub(crate) mod fencing;
 mod ids;
 mod key;
 pub mod limits;
+mod listen_url;
 mod member;
 mod prefixes;
 mod redact;
@@ -21,6 +22,8 @@ pub use crate::compat::names::types::*;
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub use ids::{ClusterId, InternalRevision, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 pub use key::{InvalidKey, InvalidRange, Key, KeyRange, Selector};
+pub(crate) use listen_url::ListenAddress;
+pub use listen_url::ListenUrl;
 #[doc(hidden)]
 pub use member::MemberV1;
 pub use member::{DesiredRole, Member};

@@ -24,7 +24,7 @@ impl Quantity {
     pub(crate) fn of_setting(key: &str) -> Option<Self> {
         match key {
             "rtt" | "remove_silent_after" | "write_time_target" | "slow_request_threshold" => Some(Self::Duration),
-            "verify_interval" | "scrub_interval" => Some(Self::Duration),
+            "verify_interval" | "scrub_interval" | "etcd_progress_interval" | "etcd_token_ttl" => Some(Self::Duration),
             "flush_interval" | "merge_interval" | "window" | "object_lock" => Some(Self::Duration),
             "catchup_limit" | "scrub_limit" | "bandwidth" => Some(Self::Rate),
             "history" => Some(Self::Retention),

@@ -49,6 +49,24 @@ impl UserName {
         }
         text.parse()
     }
+
+    /// As [`Self::of_caller`], but allows spaces, as etcd's user names and the Common Names of certificates do.
+    pub(crate) fn of_etcd(text: &str) -> Result<Self, InvalidValue> {
+        if Self::is_claim_mapping(text) {
+            return Self::of_caller(text);
+        }
+        Self::check_printable("user", text).map(|()| Self(text.to_owned()))
+    }
+
+    /// Checks the name of a user or a role that is created through etcd's API.
+    pub(crate) fn check_printable(kind: &str, text: &str) -> Result<(), InvalidValue> {
+        if text.is_empty() || text.len() > USER_NAME_BYTES_MAX || text.chars().any(is_invisible) {
+            return Err(InvalidValue::new(format!(
+                "a {kind} name must have 1 to {USER_NAME_BYTES_MAX} bytes, without invisible characters"
+            )));
+        }
+        Ok(())
+    }
 }
 
 /// Control and formatting characters, and all spaces except U+0020. They could forge a log line or disguise a name.

@@ -1,5 +1,7 @@
 //! Upper bounds on the size of keys and values in JSON, where one control character becomes six bytes.
 
+use crate::types::limits::TXN_BYTES_MAX;
+
 /// The largest response or watch message that every released client accepts.
 pub(crate) const CLIENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -15,23 +17,28 @@ const TEXT_PREFERENCE_BYTES: usize = 64;
 /// How a byte string that is valid UTF-8 is written. Any other is always base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// As a JSON string.
+    /// As a JSON string. A value so large that only etcd's API accepts it is written as with [`Self::Shortest`],
+    /// because its escapes could exceed [`CLIENT_BYTES_MAX`].
     Text,
     /// As base64 if escapes would make the JSON string much longer; otherwise as text.
     Shortest,
 }
 
 impl Encoding {
+    fn requires_text(self, bytes: &[u8]) -> bool {
+        self == Self::Text && bytes.len() <= TXN_BYTES_MAX
+    }
+
     /// The bytes as text, unless they are written as base64.
     pub(super) fn text(self, bytes: &[u8]) -> Option<&str> {
         let text = std::str::from_utf8(bytes).ok()?;
-        (self == Self::Text || is_short(bytes, escaped_len(bytes))).then_some(text)
+        (self.requires_text(bytes) || is_short(bytes, escaped_len(bytes))).then_some(text)
     }
 
     /// The length of the bytes between their quotes.
     pub(crate) fn len_of(self, bytes: &[u8]) -> usize {
         let escaped = std::str::from_utf8(bytes).is_ok().then(|| escaped_len(bytes));
-        escaped.filter(|len| self == Self::Text || is_short(bytes, *len)).unwrap_or_else(|| base64_len(bytes))
+        escaped.filter(|len| self.requires_text(bytes) || is_short(bytes, *len)).unwrap_or_else(|| base64_len(bytes))
     }
 
     /// The most bytes that a record with this key and value takes.

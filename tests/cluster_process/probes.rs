@@ -11,13 +11,13 @@ use crate::operator::quorate;
 use crate::process::{PATIENCE, POLL, address, http};
 use crate::setup::alone;
 
-async fn ask(method: Method, probes: &str, path: &str) -> Option<(u16, String)> {
+pub(crate) async fn ask(method: Method, probes: &str, path: &str) -> Option<(u16, String)> {
     let response = http().request(method, format!("http://{probes}{path}")).timeout(PATIENCE).send().await.ok()?;
     Some((response.status().as_u16(), response.text().await.ok()?))
 }
 
 /// Waits for a response with this status and text, and returns its body.
-async fn until(probes: &str, path: &str, status: u16, text: &str) -> String {
+pub(crate) async fn until(probes: &str, path: &str, status: u16, text: &str) -> String {
     let deadline = Instant::now() + PATIENCE;
     loop {
         match ask(Method::GET, probes, path).await {

@@ -100,7 +100,11 @@ impl Member {
             }
         };
         command.args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.dir);
-        command.args(["--client-addr", &self.client_addr, "--peer-addr", &self.peer_addr]);
+        for (port, address) in [("client", &self.client_addr), ("peer", &self.peer_addr)] {
+            if !self.settings.flags.iter().any(|flag| flag.starts_with(&format!("--{port}-listen"))) {
+                command.arg(format!("--{port}-addr")).arg(address);
+            }
+        }
         if let Some(list) = &self.initial_cluster {
             command.args(["--initial-cluster", list]);
         }

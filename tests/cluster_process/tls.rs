@@ -3,7 +3,7 @@
 use std::io;
 
 use quorate::api::model::{ClusterReply, StatusReply};
-use quorate::tls::{CertificateAuthority, ClientTls, IssuedCertificate};
+use quorate::tls::{CertificateAuthority, ClientTls, IssuedCertificate, NodeTls, TlsFiles};
 use quorate::workload::Credentials;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType, date_time_ymd};
@@ -393,4 +393,144 @@ async fn a_handshake_that_stalls_is_ended_on_both_ports() {
         assert!(timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.is_ok(), "{stream:?} is held");
     }
     cluster.converged().await;
+}
+
+/// A CA like kubeadm's: its certificates have a Common Name and an address, and no `quorate://` name.
+struct EtcdCa {
+    issuer: Issuer<'static, KeyPair>,
+    dir: TempDir,
+}
+
+impl EtcdCa {
+    fn new() -> Self {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("issuer.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(dir.path().join("issuer.key"), key.serialize_pem()).unwrap();
+        Self { issuer: Issuer::new(params, key), dir }
+    }
+
+    fn path(&self, file: &str) -> String {
+        self.dir.path().join(file).display().to_string()
+    }
+
+    /// Returns the path of a file with the certificate and its key.
+    fn issue(&self, name: &str, host: &str) -> String {
+        let (mut params, key) = (CertificateParams::new([host.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        std::fs::write(self.path(name), certificate.pem() + &key.serialize_pem()).unwrap();
+        self.path(name)
+    }
+
+    /// TLS on the client port, and a client whose Common Name is root.
+    fn client_settings(&self) -> Settings {
+        let (ca, own, root) =
+            (self.path("issuer.crt"), self.issue("server", "127.0.0.1"), self.issue("root", "app.test"));
+        let tls = ClientTls::new(Some(ca.as_ref()), Some((root.as_ref(), root.as_ref()))).unwrap();
+        let flags = ["--tls-cert", &own, "--tls-key", &own, "--tls-client-ca", &ca, "--tls-client-common-name"];
+        Settings { tls: Some(tls), ..Settings::flags(&flags) }
+    }
+
+    fn peer_settings(&self) -> Settings {
+        let (ca, own) = (self.path("issuer.crt"), self.issue("peer", "127.0.0.1"));
+        Settings::flags(&[
+            "--tls-peer-cert",
+            &own,
+            "--tls-peer-key",
+            &own,
+            "--tls-ca",
+            &ca,
+            "--tls-peer-identity=address",
+        ])
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn a_cluster_serves_with_etcds_certificates_and_logs_rejected_handshakes() {
+    let (clients, peers) = (EtcdCa::new(), EtcdCa::new());
+    let mut settings = clients.client_settings();
+    settings.flags.extend(peers.peer_settings().flags);
+    let cluster = Cluster::start(&settings).await;
+    let (node, status) = (&cluster.nodes[0], cluster.converged().await);
+    let (client_ca, peer_ca) = (clients.path("issuer.crt"), peers.path("issuer.crt"));
+    for (own, cause) in [
+        (clients.path("server"), "its certificate is not signed by a trusted CA"),
+        (peers.issue("elsewhere", "127.0.0.2"), "its certificate has neither 127.0.0.1"),
+    ] {
+        let caller = ClientTls::new(Some(peer_ca.as_ref()), Some((own.as_ref(), own.as_ref()))).unwrap();
+        let socket = TcpStream::connect(&status.peer_addr).await.unwrap();
+        let mut stream = caller.connect("127.0.0.1", socket).await.unwrap();
+        let _ = stream.write_all(b"QPER\x01\x01\x01\0").await;
+        assert_ne!(stream.read_u64().await.ok().map(u64::to_be_bytes), Some(*b"QPER\0\x01\x01\x01"));
+        until(cause, async || node.logs().contains(cause)).await;
+    }
+
+    let (anonymous, began) = (ClientTls::new(Some(client_ca.as_ref()), None).unwrap(), Instant::now());
+    for _ in 0..30 {
+        let socket = TcpStream::connect(&node.client_addr).await.unwrap();
+        assert!(anonymous.connect("127.0.0.1", socket).await.unwrap().read_u8().await.is_err());
+    }
+    let lines = || node.logs().matches("it sent no certificate").count() as u64;
+    until("the client's rejection is logged", async || lines() > 0).await;
+    assert!(lines() <= 5 * (began.elapsed().as_secs() + 1));
+
+    until("the Common Name is the user", async || {
+        node.http().post(node.url("/v1/auth/enable")).body(r#"{"user":"root"}"#).send().await.unwrap();
+        let reply = node.http().get(node.url("/v1/auth")).send().await.unwrap().text().await.unwrap();
+        reply.contains(r#""user":"root","roles":["admin"]"#)
+    })
+    .await;
+}
+
+#[apply(concurrent_test!)]
+async fn a_cluster_serves_with_tls_on_only_one_port() {
+    let ca = EtcdCa::new();
+    let mut clients_only = ca.client_settings();
+    clients_only.flags.push("--tls-peer-plaintext".to_owned());
+    for (settings, accepts_plaintext) in [(clients_only, true), (Settings::flags(&["--tls-peer-auto"]), false)] {
+        let cluster = Cluster::start(&settings).await;
+        let node = &cluster.nodes[0];
+        let mut abandoned = TcpStream::connect(&node.peer_addr).await.unwrap();
+        abandoned.write_all(b"\x16\x03\x01").await.unwrap();
+        abandoned.shutdown().await.unwrap();
+        assert!(abandoned.read_u64().await.is_err());
+        let mut stream = TcpStream::connect(&node.peer_addr).await.unwrap();
+        stream.write_all(b"QPER\x01\x01\x01\0").await.unwrap();
+        assert_eq!(stream.read_u64().await.unwrap().to_be_bytes().starts_with(b"QPER\0"), accepts_plaintext);
+        assert!(!metrics(node).await.contains("not_trusted") && !node.logs().contains("TLS handshake rejected"));
+    }
+}
+
+#[apply(concurrent_test!)]
+async fn tls_init_signs_with_an_existing_ca_and_never_overwrites_it() {
+    let ca = EtcdCa::new();
+    let init = |node: &str| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.args(["tls", "init", "--dir=.", "--issuer-cert=issuer.crt", "--issuer-key=issuer.key", "--node", node]);
+        command.current_dir(&ca.dir).output().unwrap().status.code()
+    };
+    assert_eq!((init("issuer"), init("n1")), (Some(2), Some(0)));
+    let [certificate, key, authority] = ["n1.crt", "n1.key", "issuer.crt"].map(|file| ca.dir.path().join(file));
+    NodeTls::open(TlsFiles { certificate, key, authority, clients: None }, "n1", false).unwrap();
+    assert!(!ca.dir.path().join("ca.key").exists());
+}
+
+#[apply(concurrent_test!)]
+async fn the_command_line_accepts_an_untrusted_certificate_only_when_asked_to() {
+    let (ca, other) = (EtcdCa::new(), EtcdCa::new());
+    let (mut settings, address) = (ca.client_settings(), [crate::process::address()]);
+    settings.flags.push("--tls-peer-plaintext".to_owned());
+    let mut cluster = Cluster::prepare_behind(&settings, &address, &address).await;
+    cluster.start_all().await;
+    let (endpoint, own, wrong_ca) = (cluster.nodes[0].url(""), ca.path("root"), other.path("issuer.crt"));
+    let put = |flag: &str| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.args(["put", "a", "b", "--endpoint", &endpoint, "--cacert", &wrong_ca, flag]);
+        command.args(["--cert", &own, "--cert-key", &own]).output().unwrap()
+    };
+    until("the write succeeds", async || put("--insecure-skip-tls-verify").status.success()).await;
+    let stderr = || String::from_utf8(put("--timeout=500ms").stderr).unwrap();
+    until("the certificate is rejected", async || stderr().contains("not signed by a trusted CA")).await;
 }

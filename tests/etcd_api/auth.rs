@@ -33,6 +33,9 @@ macro_rules! call {
     };
 }
 
+// After the macro, which it uses.
+mod settings;
+
 type Done = Result<pb::AuthEnableResponse, Status>;
 
 /// A client of a node whose cluster is at the format level that etcd's API needs.

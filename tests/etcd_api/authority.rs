@@ -17,13 +17,16 @@ const END_HEADERS: u8 = 4;
 
 /// An HPACK reference to the newest dynamic table entry, which is the previous `:authority`.
 const REPEATED_AUTHORITY: &[u8] = &[0x80 | 62];
-/// `http://a`, `https://www.example.com` and `#i` in Huffman code, and two values as text.
-const INVALID_AUTHORITIES: [&[u8]; 5] = [
+/// `http://a`, `https://www.example.com` and `#i` in Huffman code, two values as text, and the socket
+/// path `/a` as text and in Huffman code.
+const INVALID_AUTHORITIES: [&[u8]; 7] = [
     b"\x41\x86\x9d\x29\xae\xe3\x0c\x0f",
     b"\x41\x91\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\x82\xae\x43\xd3",
     b"\x41\x83\xff\xa3\x7f",
     b"\x41\x08http://a",
     b"\x41\x15#initially=[http://a]",
+    b"\x41\x02/a",
+    b"\x41\x82\x60\x7f",
 ];
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

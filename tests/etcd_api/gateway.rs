@@ -38,7 +38,10 @@ async fn messages_have_the_json_form_of_etcd() {
     let node = support::single_node().await;
     let http = Http::new(&node.url);
     let get = async |path| http.client.get(format!("{}{path}", node.url)).send().await.unwrap();
-    assert_eq!(get("/version").await.text().await.unwrap(), r#"{"etcdserver":"3.5.13","etcdcluster":"3.5.0"}"#);
+    assert_eq!(
+        get("/version").await.text().await.unwrap(),
+        r#"{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0"}"#
+    );
     assert_eq!(get("/health").await.json::<Value>().await.unwrap(), json!({"health": "true", "reason": ""}));
     assert_eq!(get("/v3/kv/range").await.status(), 405);
 

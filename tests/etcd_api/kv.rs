@@ -1,5 +1,6 @@
 //! etcd's KV service through gRPC: its responses and errors, and how it works with permissions and quotas.
 
+mod limits;
 mod revisions;
 mod scale;
 
@@ -427,12 +428,4 @@ async fn a_full_quota_refuses_puts_and_accepts_reads_and_deletes() {
     assert_eq!(range(&client, between("q/", "q0")).await.unwrap().count, 1);
     assert_eq!(delete(&client, delete_of("q/a", "")).await.unwrap().deleted, 1);
     put(&client, "q/b", &"v".repeat(60)).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn range_stream_is_unimplemented_so_that_kubernetes_falls_back() {
-    let (_node, client) = start().await;
-    let request = futures::stream::iter([between("a", "z")]);
-    let refused = client.stream::<_, RangeResponse>("/etcdserverpb.KV/RangeStream", request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unimplemented);
 }

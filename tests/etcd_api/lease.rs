@@ -30,18 +30,18 @@ pub(crate) async fn attach(client: &Client, key: &str, lease: i64) {
     let _: PutResponse = client.unary("/etcdserverpb.KV/Put", request).await.unwrap();
 }
 
-async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse, Status> {
+pub(crate) async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse, Status> {
     client.unary("/etcdserverpb.Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id, keys }).await
 }
 
-async fn list(client: &Client) -> Vec<i64> {
+pub(crate) async fn list(client: &Client) -> Vec<i64> {
     let all: LeaseLeasesResponse =
         client.unary("/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await.unwrap();
     all.leases.iter().map(|lease| lease.id).collect()
 }
 
 /// Renews leases on one stream, and returns the id and TTL of each response.
-async fn keep_alive(client: &Client, ids: &[i64]) -> Result<Vec<(i64, i64)>, Status> {
+pub(crate) async fn keep_alive(client: &Client, ids: &[i64]) -> Result<Vec<(i64, i64)>, Status> {
     let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
     let responses = client.stream("/etcdserverpb.Lease/LeaseKeepAlive", stream::iter(requests)).await?;
     responses.map_ok(|response: LeaseKeepAliveResponse| (response.id, response.ttl)).try_collect().await
@@ -213,4 +213,16 @@ async fn ten_thousand_keepalives_at_a_follower_share_a_few_requests_to_the_leade
     assert!(keep_alive(&client, &ids).await.unwrap() == expected, "each response has its request's position and TTL");
     let calls = forwarded().await - before;
     assert!((1..100).contains(&calls), "{calls} requests");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn leases_are_listed_in_the_order_of_their_expiry() {
+    let node = support::single_node().await;
+    let client = connect(&node.url);
+    for (id, ttl) in [(1, 9_000), (4, 600), (3, 600), (2, 600)] {
+        grant(&client, id, ttl).await.unwrap();
+    }
+    assert_eq!(list(&client).await, [4, 3, 2, 1]);
+    keep_alive(&client, &[4]).await.unwrap();
+    assert_eq!(list(&client).await, [3, 2, 4, 1]);
 }

@@ -16,6 +16,8 @@ mod lease;
 mod lock;
 mod maintenance;
 mod migrate;
+mod outage;
 mod permissions;
+mod range_stream;
 mod transport;
 mod watch;

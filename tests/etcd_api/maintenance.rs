@@ -56,7 +56,8 @@ async fn members_agree_on_status_and_hashes_and_the_leader_moves_on_request() {
     let leader = &client_of(&cluster.nodes[at]).await;
     let clients: Vec<_> = cluster.nodes.iter().map(|node| connect(&node.url)).collect();
     let empty = status(leader).await.unwrap();
-    assert_eq!((empty.version.as_str(), empty.header.unwrap().revision), ("3.5.13", 1));
+    assert_eq!((empty.version.as_str(), empty.header.unwrap().revision), ("3.6.0", 1));
+    assert!(empty.storage_version == "3.6.0" && empty.db_size_quota > empty.db_size, "{empty:?}");
     assert!(empty.db_size > 0 && empty.raft_applied_index > 0 && empty.errors.is_empty(), "{empty:?}");
 
     let first = put(leader, "k", "1").await.unwrap().header.unwrap().revision;
@@ -97,6 +98,7 @@ async fn a_full_quota_is_a_nospace_alarm_until_it_is_removed() {
     let no_space = [pb::AlarmMember { member_id: 1, alarm: pb::AlarmType::Nospace.into() }];
     eventually(async || alarm(client, AlarmAction::Get).await.unwrap() == no_space).await;
     assert_eq!(status(client).await.unwrap().errors, ["memberID:1 alarm:NOSPACE "]);
+    assert_eq!(status(client).await.unwrap().db_size_quota, 10);
     assert_eq!(alarm(client, AlarmAction::Deactivate).await.unwrap(), []);
     assert_eq!(alarm(client, AlarmAction::Activate).await.unwrap_err().code(), Unimplemented);
     node.node.remove_quota("".into(), Node::deadline_in(PATIENCE)).await.unwrap();

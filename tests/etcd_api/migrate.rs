@@ -1,6 +1,7 @@
 //! Moving from etcd without renumbering revisions: `migrate`, and `import` through gRPC. A model of etcd is the source;
 //! `scripts/etcd-migration` uses a real one.
 
+mod in_place;
 mod source;
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
@@ -42,10 +43,14 @@ impl Drop for Running {
 }
 
 impl Running {
-    /// Standard input has the password for `--source-user`.
     fn start(arguments: &[&str]) -> Self {
+        Self::spawn(&[arguments, &["--output", "json"]].concat())
+    }
+
+    /// Standard input has the password for `--source-user`.
+    fn spawn(arguments: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-        command.args(arguments).args(["--output", "json"]);
+        command.args(arguments);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let _ = child.stdin.take().unwrap().write_all(b"pw\n");
         // Kill the command after a timeout, so that a test never waits forever for a line of output.
@@ -314,6 +319,27 @@ async fn a_migration_rejects_bad_input_and_creates_no_cluster() {
     target.migrate(&target.file("etcd.db", &store.snapshot()), &[]).exits_with(0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_writes_nothing_and_lists_the_same_differences_as_the_migration() {
+    let (target, mut store) = (Target::new(), with_users(true));
+    let long = ["a", "b"].map(|letter| letter.repeat(5_000));
+    long.iter().for_each(|key| store.put(key, ""));
+    store.put("large", &"v".repeat(2_500_000));
+    let source = Source::start(store).await;
+    let (checked, _) = target.migrate(&source.url, &["--check", "--source-user", "root"]).exits_with(1);
+    assert_eq!(checked["blockers"].as_array().unwrap().len(), 2);
+    let differences = checked["differences"].to_string();
+    for expected in ["'large' has a value of 2500000 bytes", "tabs' was left out", "Common Name"] {
+        assert!(differences.contains(expected), "{differences}");
+    }
+    assert!(!target.data_dir().exists());
+
+    source.with(|store| store.write(&[(&long[0], None), (&long[1], None)]));
+    let (migrated, _) =
+        target.migrate(&target.file("etcd.db", &source.with(|store| store.snapshot())), &[]).exits_with(0);
+    assert_eq!(migrated["differences"], checked["differences"]);
+}
+
 /// Before each page: writes on both sides of the cursor, a new token, and a compaction or a restart.
 fn disturb(store: &mut Store) {
     let page = store.pages;
@@ -428,9 +454,10 @@ fn with_users(root_has_password: bool) -> Store {
     let permission = |perm_type, key, end| Permission { perm_type, key: bytes(key), range_end: bytes(end) };
     let mut store = Store::at(1);
     store.token = Some(1);
-    store.users = vec![user("ada", "app"), user("eve", "admin"), user("no spaces", "root"), user("root", "root")];
+    store.users = vec![user("ada", "app"), user("eve", "admin"), user("no\ttabs", "root"), user("root", "root")];
     store.users[3].password.truncate(if root_has_password { usize::MAX } else { 0 });
-    let app = vec![permission(0, "b", "d"), permission(2, "one", "")];
+    let app =
+        vec![permission(0, "b", "d"), permission(2, "one", ""), permission(0, "two", ""), permission(1, "two", "")];
     store.roles = vec![role("admin", vec![]), role("app", app), role("root", vec![])];
     store
 }
@@ -440,7 +467,7 @@ async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
     let (target, source) = (Target::new(), Source::start(with_users(true)).await);
     let (result, errors) = target.migrate(&source.url, &["--source-user", "root"]).exits_with(0);
     assert_eq!([&result["users"], &result["roles"]], [3, 3]);
-    assert!(errors.contains("the user 'no spaces' was left out"), "{errors}");
+    assert!(errors.contains(r"the user 'no\ttabs' was left out"), "{errors}");
     let (_node, anonymous) = target.serve().await;
     let sign_in = async |name: &str, password: &str| {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
@@ -452,6 +479,9 @@ async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
     let (ada, eve) = (sign_in("ada", "pw").await.unwrap(), sign_in("eve", "pw").await.unwrap());
     get(&ada, "c").await.unwrap();
     put(&ada, "one", "1").await.unwrap();
+    // etcd has READ and WRITE for this key as two entries.
+    put(&ada, "two", "1").await.unwrap();
+    get(&ada, "two").await.unwrap();
     let denied = [
         put(&ada, "c", "2").await.err(),
         get(&ada, "d").await.err(),
@@ -464,7 +494,11 @@ async fn migrated_users_keep_their_passwords_and_gain_no_permission() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_migration_disables_authentication_only_on_request() {
     let target = Target::new();
-    let file = target.file("etcd.db", &with_users(false).snapshot());
+    let mut store = with_users(false);
+    let (result, errors) = Target::new().migrate(&target.file("etcd.db", &store.snapshot()), &[]).exits_with(0);
+    assert!(result["auth_enabled"] == true && errors.contains("administrators need a client certificate"), "{errors}");
+    store.users[3].roles.clear();
+    let file = target.file("etcd.db", &store.snapshot());
     let (_, errors) = target.migrate(&file, &[]).exits_with(2);
     assert!(errors.contains("--without-users"), "{errors}");
     let (result, _) = target.migrate(&file, &["--without-users"]).exits_with(0);

@@ -2,6 +2,7 @@
 
 mod memory;
 
+use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -67,7 +68,7 @@ async fn watch(client: &Client, key: &str) -> Result<Streaming<WatchResponse>, S
     Ok(responses)
 }
 
-fn with_metadata(client: &Client, name: &'static str, value: &str) -> Client {
+pub(crate) fn with_metadata(client: &Client, name: &'static str, value: &str) -> Client {
     let mut client = client.clone();
     client.metadata.insert(name, value.parse().unwrap());
     client
@@ -81,7 +82,7 @@ fn put_frame() -> Vec<u8> {
     frame(&PutRequest { key: bytes("a"), ..PutRequest::default() }.encode_to_vec())
 }
 
-fn http2() -> reqwest::ClientBuilder {
+pub(crate) fn http2() -> reqwest::ClientBuilder {
     quorate::tls::install();
     reqwest::Client::builder().no_proxy().tls_certs_only([]).http2_prior_knowledge()
 }
@@ -125,7 +126,7 @@ async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
         (&[], frame(&[0xff]).into(), "13", "grpc: error unmarshalling request"),
         (&[], [&[1], &good[1..]].concat().into(), "13", "grpc: compressed flag set with identity or empty encoding"),
         (&[], vec![0, 0, 0x20, 0, 1].into(), "8", "grpc: received message larger than max (2097153 vs. 2097152)"),
-        (&[("grpc-encoding", "gzip")], good.clone().into(), "12", "Decompressor is not installed"),
+        (&[("grpc-encoding", "snappy")], good.clone().into(), "12", "Decompressor is not installed"),
         (&[("grpc-timeout", "soon")], good.clone().into(), "3", "invalid grpc-timeout: soon"),
         (&[], reqwest::Body::wrap_stream(unfinished), "4", "did not arrive in time"),
     ];
@@ -142,6 +143,25 @@ async fn a_malformed_or_oversized_request_is_refused_and_changes_nothing() {
     let bytewise = stream::iter(good).map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
     assert_eq!(raw_put(&raw, &node.url, &[], reqwest::Body::wrap_stream(bytewise)).await.0, "");
     assert_eq!(get(&client, "a").await.unwrap().kvs[0].mod_revision, revision + 1);
+}
+
+#[tokio::test]
+async fn the_configured_request_size_applies_to_plain_and_decompressed_messages() {
+    let node = support::single_node_with_etcd(|etcd| etcd.request_bytes_max = Some(100_000)).await;
+    let (client, raw) = (connect(&node.url), http2().build().unwrap());
+    let send = async |body: Vec<u8>| raw_put(&raw, &node.url, &[("grpc-encoding", "gzip")], body.into()).await;
+    for (size, code, text) in [(99_000, "", ""), (100_000, "3", "too large"), (630_000, "8", "larger than max")] {
+        let message =
+            PutRequest { key: bytes("a"), value: vec![7; size].into(), ..PutRequest::default() }.encode_to_vec();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&message).unwrap();
+        for body in [frame(&message), [&[1], &frame(&encoder.finish().unwrap())[1..]].concat()] {
+            let (status, message) = send(body).await;
+            assert!(status == code && message.contains(text), "{size}: {status} {message}");
+        }
+    }
+    let stored = get(&client, "a").await.unwrap().kvs.remove(0);
+    assert!(stored.version == 2 && stored.value == vec![7_u8; 99_000]);
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ impl Watches {
         self.requests.unbounded_send(WatchRequest { request_union: Some(request) }).unwrap();
     }
 
-    async fn try_next(&mut self) -> Result<Option<WatchResponse>, Status> {
+    pub(crate) async fn try_next(&mut self) -> Result<Option<WatchResponse>, Status> {
         timeout(PATIENCE, self.responses.message()).await.expect("a response")
     }
 
@@ -231,6 +231,10 @@ async fn a_watch_starts_at_the_compacted_revision_and_not_before() {
     let end = watches.next().await;
     assert_eq!((end.watch_id, end.canceled, end.compact_revision, revision(&end)), (id, true, 3, 0));
     assert!(end.events.is_empty() && end.cancel_reason.is_empty());
+    // Only the first cancel gets a response.
+    (0..2).for_each(|_| watches.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: id })));
+    let confirmed = watches.next().await;
+    assert_eq!((confirmed.watch_id, confirmed.canceled, confirmed.compact_revision), (id, true, 0));
     watches.create(WatchCreateRequest { start_revision: 3, prev_kv: true, ..under("p") }).await;
     assert_eq!(shown(&watches.next().await.events), "-p/a@3 p/a=2@4 p/a=3@5<2");
 }
@@ -427,19 +431,19 @@ async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_stream_refuses_watches_beyond_its_limit_and_goes_on() {
+async fn a_stream_refuses_watches_beyond_the_limit_of_the_node_and_goes_on() {
     let node = support::single_node().await;
     let client = connect(&node.url);
     let mut watches = Watches::open(&client).await;
-    for number in 0..10_000 {
+    for number in 0..20_000 {
         watches.send(RequestUnion::CreateRequest(WatchCreateRequest { start_revision: 2, ..key(&number.to_string()) }));
     }
-    for id in 0..10_000 {
+    for id in 0..20_000 {
         assert_eq!(watches.next().await.watch_id, id);
     }
-    assert!(watches.refusal(key("a")).await.contains("at most 10000 watches"));
-    put(&client, "9999", "v").await.unwrap();
-    assert_eq!(watches.next().await.watch_id, 9_999);
+    assert_eq!(watches.refusal(key("a")).await, "etcdserver: too many requests");
+    put(&client, "19999", "v").await.unwrap();
+    assert_eq!(watches.next().await.watch_id, 19_999);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -489,4 +493,31 @@ async fn watches_miss_and_repeat_nothing_across_a_failover() {
         events.extend(staying.next().await.events);
     }
     assert_eq!(shown(&events), "p/a=1@3 p/a=2@4");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn progress_notifications_come_at_the_configured_interval() {
+    let node = support::single_node_with_etcd(|etcd| etcd.progress_interval = Some(Duration::from_millis(100))).await;
+    let mut watches = Watches::open(&connect(&node.url)).await;
+    let id = watches.create(WatchCreateRequest { progress_notify: true, ..key("a") }).await;
+    let five = async {
+        for _ in 0..5 {
+            assert_eq!(watches.next().await.watch_id, id);
+        }
+    };
+    timeout(Duration::from_secs(19), five).await.expect("the default interval takes at least 20 s");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_header_is_ahead_of_undelivered_events_only_with_the_setting() {
+    for (is_set, expected) in [(false, [2, 3]), (true, [3, 3])] {
+        let node = support::single_node_with_etcd(|etcd| etcd.watch_store_revision = is_set).await;
+        let client = connect(&node.url);
+        for _ in 0..2 {
+            put(&client, "a", &"x".repeat(MIB)).await.unwrap();
+        }
+        let mut watches = Watches::open(&client).await;
+        watches.create(WatchCreateRequest { start_revision: 1, ..key("a") }).await;
+        assert_eq!([revision(&watches.next().await), revision(&watches.next().await)], expected);
+    }
 }

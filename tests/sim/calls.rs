@@ -110,7 +110,7 @@ impl World {
             self.ops += 1;
             let what = match client.habit {
                 Habit::Random => clients::draw(&mut self.random, self.ops, self.plan.keys, floor, self.checks.lease()),
-                Habit::Writer(_) => clients::put(self.ops),
+                Habit::Writer(_) => clients::put(self.ops, self.plan.writer_operations),
                 Habit::Reader(_) => clients::get(self.plan.reader_consistency),
             };
             let suspended = self.machines[place].suspended;

@@ -135,10 +135,11 @@ pub(crate) const PLAIN: &str = "h";
 
 const PLAIN_KEYS: usize = 3;
 
-/// The operation of a client that only writes.
-pub(crate) fn put(id: u64) -> OpKind {
-    let put = TxnOp::Put { key: key(0), value: Bytes::from(id.to_string()), lease: LeaseId::ZERO };
-    OpKind::Write(Txn { success: vec![put], ..Txn::default() })
+/// The operation of a client that only writes. It repeats a few keys, which keeps the history small.
+pub(crate) fn put(id: u64, operations: usize) -> OpKind {
+    let value = Bytes::from(id.to_string());
+    let put = |number| TxnOp::Put { key: key(number % 16), value: value.clone(), lease: LeaseId::ZERO };
+    OpKind::Write(Txn { success: (0..operations).map(put).collect(), ..Txn::default() })
 }
 
 /// The operation of a client that only reads. The response's revision must reflect writes to other keys too.

@@ -278,8 +278,9 @@ fn with_users(steps: u64, access: Access) -> Plan {
 /// The invariants prove nothing unless requests are served, refused and overtaken by changes of permissions.
 fn check_users(access: Access, final_level: Level) {
     let report = run_through(&with_users(10_000, access));
-    let Events { access: AccessEvents { effects, disclosures, denied, overtaken, changes, by_claims }, .. } =
-        report.coverage;
+    let AccessEvents { effects, disclosures, denied, overtaken, changes, by_claims, extended, shared } =
+        report.coverage.access;
+    assert!(extended >= 3 && shared >= 3 || final_level < Level::NEWEST, "{extended}, {shared}: {report}");
     assert!(effects >= 30 && disclosures >= 20 && denied >= 30 && overtaken >= 3 && changes >= 30, "{report}");
     assert!(by_claims >= 3 || final_level < Level::CHECKED_APPLY, "{report}");
     let Events { delivered, mirrored, level, .. } = report.coverage;

@@ -210,6 +210,8 @@ pub(crate) struct Plan {
     pub(crate) writers: Vec<MachineIndex>,
     pub(crate) readers: Vec<MachineIndex>,
     pub(crate) reader_consistency: Consistency,
+    /// The number of operations in each transaction of the `writers`.
+    pub(crate) writer_operations: usize,
     /// The step at which the clients begin.
     pub(crate) clients_from: u64,
     pub(crate) keys: usize,
@@ -322,6 +324,7 @@ impl Plan {
             writers,
             readers,
             reader_consistency: Consistency::Linearizable,
+            writer_operations: 1,
             clients_from,
             keys,
             kinds,

@@ -3,6 +3,7 @@
 //! The invariants check their safety. The assertions here check their speed, and that each run has reached the state
 //! that it is aimed at. A patch in `mutants/` names the test that must fail with it.
 
+mod large_txns;
 mod stale_reads;
 
 use std::time::Duration;

@@ -2,8 +2,9 @@
 //!
 //! Requests go through the product's router and service layer, without a socket. Tokens are issued through `Node`,
 //! because the API draws their secrets from the operating system. Leaves out: passwords, the expiry of JWTs,
-//! certificates, leases and locks.
+//! certificates and locks. Requests on leases go through `Node` too, because only etcd's API shares leases.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,9 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use quorate::api::model::WatchMessage;
 use quorate::node::Node;
-use quorate::state::{Level, Token, UserChange};
-use quorate::types::WallTime;
+use quorate::server::EtcdConfig;
+use quorate::state::{self, Level, Principal, Token, Txn, TxnOp, UserChange};
+use quorate::types::{Key, LeaseId, WallTime};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use sha2::{Digest as _, Sha256};
@@ -29,7 +31,7 @@ use crate::invariants::{Moment, Violation};
 use crate::machine::WALL_BEGIN;
 use crate::network::MachineIndex;
 use crate::plan::{Kind, MACHINES, random_for};
-use crate::requests::{self, Credential, Request, USERS};
+use crate::requests::{self, Credential, PREFIXES, Request, USERS};
 use crate::world::{Planted, World};
 use crate::{jwt, syncs};
 
@@ -47,6 +49,23 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long a watch stays open.
 const WATCH_TIME: Duration = Duration::from_millis(1_200);
+
+/// How long a session token stays valid after its last use.
+pub(crate) const TOKEN_TTL_MS: u64 = 400;
+
+/// The leases that users grant. They outlast a run.
+pub(crate) const USER_LEASES: Range<u64> = 1 << 40..(1 << 40) + 2;
+const USER_LEASE_MS: u64 = 86_400_000;
+
+/// The interval in steps between requests on leases.
+const LEASE_INTERVAL: u64 = 20;
+
+/// The settings of a machine. One of them does not extend tokens.
+pub(crate) fn etcd_config(place: MachineIndex) -> EtcdConfig {
+    let mut config = EtcdConfig::default();
+    config.token_ttl = (place != 2).then_some(Duration::from_millis(TOKEN_TTL_MS));
+    config
+}
 
 /// What a user receives.
 #[derive(Debug)]
@@ -103,6 +122,9 @@ impl World {
             let is_upgraded = access.upgrade_at.is_some_and(|at| at <= self.now);
             self.set_up(if is_upgraded { Level::NEWEST } else { access.level }, active);
         }
+        if active && self.now.is_multiple_of(LEASE_INTERVAL) && self.checks.level() >= Level::NEWEST {
+            self.use_lease();
+        }
         let now = self.now;
         let due: Vec<_> = self.users.bodies.extract_if(.., |(at, ..)| *at <= now).collect();
         for (_, request, sender) in due {
@@ -140,6 +162,26 @@ impl World {
         }
     }
 
+    /// A user grants or revokes a lease, or attaches a key to it. The invariants see the result in the committed log.
+    fn use_lease(&mut self) {
+        let Users { random, tokens, .. } = &mut self.users;
+        let user = ["root", USERS[0], USERS[1], USERS[0], USERS[1]][random.random_range(0..5)];
+        let Some(credential) = tokens.iter().rfind(|token| token.user == user) else { return };
+        let principal = Principal::authenticated(user, state::Credential::Token { id: credential.token.clone() });
+        let principal = if random.random_bool(0.8) { principal.sharing_leases(Level::NEWEST) } else { principal };
+        let lease = LeaseId::new(random.random_range(USER_LEASES));
+        let key = Key::new(format!("{}leased-{lease}", PREFIXES[random.random_range(0..2)])).expect("a valid key");
+        let op = match random.random_range(0..4) {
+            0 => TxnOp::Grant { lease, ttl_ms: USER_LEASE_MS },
+            1 => TxnOp::Revoke { lease },
+            _ => TxnOp::Put { key, value: Bytes::new(), lease },
+        };
+        self.machines[random.random_range(0..MACHINES)].within(|node, runtime| {
+            let (node, txn) = (node.clone(), Txn { success: vec![op], ..Txn::default() });
+            runtime.spawn(async move { drop(node.write(txn, principal, None, Node::deadline_in(TIMEOUT)).await) });
+        });
+    }
+
     /// Does the operator's next pending task: raise the format level, declare or resume a sync, or issue a token.
     fn set_up(&mut self, level: Level, active: bool) {
         self.machines.iter().for_each(|machine| machine.advertise_level(level));
@@ -174,7 +216,10 @@ impl World {
         // Where clocks jump, the members disagree on whether a token has expired.
         let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(0.5);
         let expires = expires.then(|| WallTime::new(wall + random.random_range(300..2_000)));
-        let credential = Credential::numbered(tokens.len(), user);
+        let mut credential = Credential::numbered(tokens.len(), user);
+        if expires.is_some() && !tokens.len().is_multiple_of(4) {
+            credential.token.insert_str(0, "session-");
+        }
         let (id, digest) = (credential.token.clone(), Sha256::digest(secret(&credential.token)).into());
         tokens.push(credential);
         Some(UserChange::AddToken { id, token: Token { user: user.to_owned(), digest, expires, note: String::new() } })

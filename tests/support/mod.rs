@@ -14,7 +14,7 @@ use quorate::api::{ApiConfig, JwtKeys, SetupSecret};
 use quorate::config::DECLARE;
 use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use quorate::server::{AuditConfig, MemberConfig, Server};
+use quorate::server::{AuditConfig, EtcdConfig, MemberConfig, Server};
 use quorate::state::{Grant, Level, Permission, StateConfig};
 use quorate::types::Member;
 use tempfile::TempDir;
@@ -91,8 +91,18 @@ pub(crate) async fn single_node_with_jwt(keys: JwtKeys) -> TestNode {
 
 /// The node `n1` on a directory that has its data already.
 pub(crate) async fn single_node_in(dir: &Path, peers: std::net::TcpListener) -> TestNode {
+    single_node_with_etcd_in(dir, peers, EtcdConfig::default()).await
+}
+
+pub(crate) async fn single_node_with_etcd(change: impl FnOnce(&mut EtcdConfig)) -> TestNode {
+    let mut front_end = FrontEnd::default();
+    change(&mut front_end.etcd);
+    start_single(front_end).await
+}
+
+pub(crate) async fn single_node_with_etcd_in(dir: &Path, peers: std::net::TcpListener, etcd: EtcdConfig) -> TestNode {
     let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
-    let mut node = run("n1", dir, &first, Timers::default(), FrontEnd::default(), bind(), peers);
+    let mut node = run("n1", dir, &first, Timers::default(), FrontEnd { etcd, ..FrontEnd::default() }, bind(), peers);
     ready(&mut node).await;
     node
 }
@@ -123,6 +133,7 @@ struct FrontEnd {
     jwt: Option<JwtKeys>,
     setup_secret: Option<SetupSecret>,
     join: Option<Join>,
+    etcd: EtcdConfig,
 }
 
 async fn start_single(front_end: FrontEnd) -> TestNode {
@@ -182,17 +193,27 @@ pub(crate) async fn cluster(nodes: usize) -> TestCluster {
 }
 
 pub(crate) async fn cluster_with(nodes: usize, timers: Timers) -> TestCluster {
+    start_cluster(&vec![EtcdConfig::default(); nodes], timers).await
+}
+
+/// A cluster with one member for each of the settings.
+pub(crate) async fn cluster_with_etcd(settings: &[EtcdConfig]) -> TestCluster {
+    start_cluster(settings, Timers::default()).await
+}
+
+async fn start_cluster(settings: &[EtcdConfig], timers: Timers) -> TestCluster {
     raise_file_limit();
     let dir = tempfile::tempdir().unwrap();
-    let names: Vec<String> = (1..=nodes).map(|node| format!("n{node}")).collect();
+    let names: Vec<String> = (1..=settings.len()).map(|node| format!("n{node}")).collect();
     let sockets: Vec<_> = names.iter().map(|_| (bind(), bind())).collect();
     let address = |listener: &std::net::TcpListener| listener.local_addr().unwrap().to_string();
     let first = names.iter().cloned().zip(sockets.iter().map(|(_, peers)| address(peers))).collect();
     let mut nodes: Vec<TestNode> = names
         .iter()
         .zip(sockets)
-        .map(|(name, (clients, peers))| {
-            run(name, &dir.path().join(name), &first, timers, FrontEnd::default(), clients, peers)
+        .zip(settings)
+        .map(|((name, (clients, peers)), &etcd)| {
+            run(name, &dir.path().join(name), &first, timers, FrontEnd { etcd, ..FrontEnd::default() }, clients, peers)
         })
         .collect();
     for node in &mut nodes {
@@ -232,7 +253,7 @@ fn run(
     dir: &Path,
     first: &BTreeMap<String, String>,
     timers: Timers,
-    FrontEnd { api, jwt, setup_secret, join }: FrontEnd,
+    FrontEnd { api, jwt, setup_secret, join, etcd }: FrontEnd,
     clients: std::net::TcpListener,
     peers: std::net::TcpListener,
 ) -> TestNode {
@@ -261,6 +282,7 @@ fn run(
     };
     let mut config = MemberConfig::new(name, dir, "", "");
     (config.node, config.api, config.jwt, config.setup_secret) = (node, api, jwt, setup_secret);
+    config.etcd = etcd;
     let stop = CancellationToken::new();
     let (opened, opening) = mpsc::channel();
     let thread = std::thread::spawn({

@@ -100,32 +100,54 @@ test_tarball() {
         quorate config check suggested.toml"
 }
 
-test_image() {
-    local archive name tag previous container=$RUN-image deadline
+# Loads the release's images as $RUN:image and $RUN:image-etcd.
+load_images() {
+    local archive name tag
+    local -A previous
     archive=$(released '-image-')
-    say "a node in the container image"
-    # Loading sets the release's tag, so put back what that tag named before.
-    tag=$(tar -xzOf "$archive" manifest.json | sed -E 's/.*"RepoTags":\["([^"]+)".*/\1/')
-    previous=$(docker image ls --quiet "$tag")
-    name=$RUN:image
-    resources+=("image $name")
+    # Loading sets the release's tags, so put back what those tags named before.
+    for tag in $(tar -xzOf "$archive" manifest.json | grep -oP '"RepoTags":\["\K[^"]+'); do
+        previous[$tag]=$(docker image ls --quiet "$tag")
+    done
     docker load --quiet --input "$archive" >/dev/null
-    docker tag "$tag" "$name"
-    if [ -n "$previous" ]; then docker tag "$previous" "$tag"; else docker image rm "$tag" >/dev/null; fi
+    for tag in "${!previous[@]}"; do
+        name=$RUN:image
+        [[ $tag != *-etcd?(:latest) ]] || name+=-etcd
+        resources+=("image $name")
+        docker tag "$tag" "$name"
+        if [ -n "${previous[$tag]}" ]; then docker tag "${previous[$tag]}" "$tag"; else docker image rm "$tag" >/dev/null; fi
+    done
+}
 
+# serves_and_stops CONTAINER ENDPOINT SCRIPT: the node accepts a write, the script succeeds, and the node shuts down.
+serves_and_stops() {
+    local deadline=$((SECONDS + WAIT_SECONDS_MAX))
+    until docker exec "$1" quorate put greeting hello --endpoint "$2" >/dev/null 2>&1; do
+        [ "$SECONDS" -lt "$deadline" ] || fail "the node in $1 accepts no write: $(docker logs "$1" 2>&1)"
+        sleep 0.5
+    done
+    docker exec "$1" bash -ec "$3"
+    docker stop --time 60 "$1" >/dev/null
+    [ "$(docker wait "$1")" = 0 ] || fail "the node in $1 did not shut down cleanly"
+}
+
+# shellcheck disable=SC2016
+test_image() {
+    local name=$RUN:image container=$RUN-image
+    say "a node in the container image"
+    load_images
     resources+=("container $container")
     docker run --detach --name "$container" --network none --read-only --cap-drop ALL "$name" \
         serve --name n1 --data-dir /var/lib/quorate --initial-cluster n1=127.0.0.1:7481 >/dev/null
-    deadline=$((SECONDS + WAIT_SECONDS_MAX))
-    until docker exec "$container" quorate put greeting hello >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || fail "the node in the image accepts no write: $(docker logs "$container" 2>&1)"
-        sleep 0.5
-    done
-    # shellcheck disable=SC2016
-    docker exec "$container" bash -ec '[ "$(id -u):$(id -g)" = 10001:10001 ]
+    serves_and_stops "$container" http://127.0.0.1:7480 '[ "$(id -u):$(id -g)" = 10001:10001 ]
         [ -s /etc/ssl/certs/ca-certificates.crt ]
         [ -s /usr/local/share/doc/quorate/THIRD-PARTY-LICENSES ]'
-    docker stop --time 60 "$container" >/dev/null
-    [ "$(docker wait "$container")" = 0 ] || fail "the node in the image did not shut down cleanly"
     ! docker history --no-trunc "$name" | grep -F "$PWD" || fail "the image's history has a path of this machine"
+
+    say "a node in the image that replaces etcd's, with its default command"
+    resources+=("container $container-etcd")
+    docker run --detach --name "$container-etcd" --network none --env ETCD_DATA_DIR=/var/lib/etcd "$name-etcd" >/dev/null
+    serves_and_stops "$container-etcd" http://127.0.0.1:2379 '[ "$(id -u)" = 0 ]
+        [ "$(command -v etcd)" = /usr/local/bin/etcd ]
+        [ -d /var/lib/etcd ]'
 }

@@ -24,7 +24,7 @@ cleanup() {
     if [ "$status" -ne 0 ]; then
         for name in "${machines[@]}"; do
             echo "--- $name"
-            docker exec "$RUN-$name" journalctl --unit quorate --lines 25 --no-pager --output cat 2>&1 || true
+            docker exec "$RUN-$name" journalctl --unit quorate --unit etcd --lines 25 --no-pager --output cat 2>&1 || true
         done
     fi
     for ((index = ${#resources[@]} - 1; index >= 0; index--)); do
@@ -95,13 +95,13 @@ released() {
 copy() { docker cp --quiet "$2" "$RUN-$1:${3:-/opt/}"; }
 
 prepare_machines() {
-    [[ ${resources[*]} != *network* ]] || return 0
     if [ -z "$machine_image" ]; then
         say "making a Debian image with systemd"
         machine_image=$RUN:machine
         resources+=("image $machine_image")
         scripts/packaging/debian-image "$machine_image" systemd curl man-db
     fi
+    [[ ${resources[*]} != *network* ]] || return 0
     resources+=("network $RUN")
     docker network create --internal "$RUN" >/dev/null
 }

@@ -150,6 +150,9 @@ impl Setting {
 fn of_flags(global: &Global) -> Result<Context, Failure> {
     let is_flag = |option| global.sources().of(option) == Source::Flag;
     let given = global.sources().without_variables(global.given());
+    if given.insecure_skip_tls_verify {
+        return Err(Failure::usage("--insecure-skip-tls-verify is not saved in a context; give it with each command"));
+    }
     let endpoints = given.endpoints.iter().map(|endpoint| endpoint.trim().trim_end_matches('/').to_owned());
     Ok(Context {
         endpoints: if is_flag("endpoint") { endpoints.collect() } else { Vec::new() },

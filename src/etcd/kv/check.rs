@@ -2,7 +2,7 @@
 //!
 //! Nesting multiplies etcd's limit on operations, so a transaction also has limits for all its levels together.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tonic::Code;
 
@@ -13,14 +13,17 @@ use crate::etcd_proto::etcdserverpb::request_op::Request;
 use crate::etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::types::limits;
 
-/// The default of etcd's `--max-txn-ops`.
-const TXN_OPERATIONS_MAX: usize = 128;
+/// The most empty ranges in a branch. Each takes 8 KiB in the log.
+const EMPTY_RANGES_MAX: usize = 128;
+
+/// All levels of a transaction together may have this multiple of the operations of one level.
+const NESTING_FACTOR: usize = 8;
 
 const EMPTY_KEY: Error = Error::fixed(Code::InvalidArgument, "etcdserver: key is not provided");
 const INVALID_SORT: Error = Error::fixed(Code::InvalidArgument, "etcdserver: invalid sort option");
 const VALUE_PROVIDED: Error = Error::fixed(Code::InvalidArgument, "etcdserver: value is provided");
 const LEASE_PROVIDED: Error = Error::fixed(Code::InvalidArgument, "etcdserver: lease is provided");
-const TOO_MANY_OPERATIONS: Error =
+pub(super) const TOO_MANY_OPERATIONS: Error =
     Error::fixed(Code::InvalidArgument, "etcdserver: too many operations in txn request");
 const DUPLICATE_KEY: Error = Error::fixed(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
 
@@ -46,13 +49,14 @@ pub(super) fn put(put: &PutRequest, value_bytes_max: usize) -> Result<(), Error>
 }
 
 /// Validates a transaction, and returns how many of its operations have an empty range.
-pub(super) fn txn(txn: &TxnRequest, value_bytes_max: usize) -> Result<usize, Error> {
-    operations(txn, TXN_OPERATIONS_MAX, value_bytes_max)?;
+pub(super) fn txn(txn: &TxnRequest, operations_max: usize, value_bytes_max: usize) -> Result<usize, Error> {
+    operations(txn, operations_max, value_bytes_max)?;
+    let total_max = (NESTING_FACTOR * operations_max).clamp(limits::TXN_OPERATIONS_MAX, limits::TXN_OPERATIONS_CEILING);
     let (mut compares, mut empty_ranges) = (txn.compare.len(), 0);
     for branch in [&txn.success, &txn.failure] {
         let mut totals = BranchTotals { compares, ..BranchTotals::default() };
         totals.add(branch, 1)?;
-        totals.check()?;
+        totals.check(total_max)?;
         (compares, empty_ranges) = (totals.compares, empty_ranges + totals.empty_ranges);
         // Most transactions have one operation in a branch, which cannot conflict with itself.
         if !matches!(&branch[..], [] | [RequestOp { request: Some(Request::RequestPut(_) | Request::RequestRange(_)) }])
@@ -96,11 +100,11 @@ impl BranchTotals {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check(&self, total_max: usize) -> Result<(), Error> {
         for (what, count, max) in [
-            ("operations in a branch", self.operations, limits::TXN_OPERATIONS_MAX),
-            ("comparisons", self.compares, limits::TXN_OPERATIONS_MAX),
-            ("empty ranges in a branch", self.empty_ranges, TXN_OPERATIONS_MAX),
+            ("operations in a branch", self.operations, total_max),
+            ("comparisons", self.compares, total_max),
+            ("empty ranges in a branch", self.empty_ranges, EMPTY_RANGES_MAX),
         ] {
             if count > max {
                 return Err(invalid(format_args!("the transaction has more than {max} {what}; split it")));
@@ -129,7 +133,9 @@ fn operations(txn: &TxnRequest, allowed: usize, value_bytes_max: usize) -> Resul
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Vec<&'a DeleteRangeRequest>,
+    deleted_keys: BTreeSet<&'a [u8]>,
+    /// The end of each range by its start. Ranges that overlap are merged, so that one search finds a key.
+    deleted_ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
 impl<'a> Writes<'a> {
@@ -139,37 +145,49 @@ impl<'a> Writes<'a> {
         let mut writes = Self::default();
         for request in requests() {
             if let Request::RequestDeleteRange(delete) = request {
-                writes.deletes.push(delete);
+                writes.add_delete(&delete.key, &delete.range_end);
             }
         }
         for request in requests() {
             if let Request::RequestTxn(txn) = request {
                 // Only one of the two branches runs, so they may write the same keys.
                 let (success, failure) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
-                writes.add_puts(success.puts.union(&failure.puts).copied().collect())?;
-                writes.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
+                success.puts.union(&failure.puts).try_for_each(|key| writes.add_put(key))?;
+                for inner in [success, failure] {
+                    writes.deleted_keys.extend(inner.deleted_keys);
+                    inner.deleted_ranges.into_iter().for_each(|(start, end)| writes.add_delete(start, end));
+                }
             }
         }
         for request in requests() {
             if let Request::RequestPut(put) = request {
-                writes.add_puts(BTreeSet::from([&put.key[..]]))?;
+                writes.add_put(&put.key)?;
             }
         }
         Ok(writes)
     }
 
-    fn add_puts(&mut self, keys: BTreeSet<&'a [u8]>) -> Result<(), Error> {
-        // As in etcd, the end `\0` has no special meaning here, so an open-ended delete conflicts with no put.
-        let is_deleted = |delete: &&DeleteRangeRequest| {
-            keys.range::<&[u8], _>(&delete.key[..]..).next().is_some_and(|first| match &delete.range_end[..] {
-                [] => **first == delete.key[..],
-                end => *first < end,
-            })
-        };
-        if !self.puts.is_disjoint(&keys) || (!keys.is_empty() && self.deletes.iter().any(is_deleted)) {
-            return Err(DUPLICATE_KEY);
+    fn add_put(&mut self, key: &'a [u8]) -> Result<(), Error> {
+        let is_deleted =
+            self.deleted_keys.contains(key) || self.last_range_up_to(key).is_some_and(|(_, end)| key < end);
+        if is_deleted || !self.puts.insert(key) { Err(DUPLICATE_KEY) } else { Ok(()) }
+    }
+
+    /// As in etcd, the end `\0` has no special meaning here, so an open-ended delete conflicts with no put.
+    fn add_delete(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
+        if end.is_empty() {
+            self.deleted_keys.insert(start);
+        } else if start < end {
+            while let Some((other_start, other_end)) = self.last_range_up_to(end).filter(|other| other.1 >= start) {
+                self.deleted_ranges.remove(other_start);
+                (start, end) = (start.min(other_start), end.max(other_end));
+            }
+            self.deleted_ranges.insert(start, end);
         }
-        self.puts.extend(keys);
-        Ok(())
+    }
+
+    /// The last deleted range that starts at or before a key.
+    fn last_range_up_to(&self, key: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+        self.deleted_ranges.range::<&[u8], _>(..=key).next_back().map(|(start, end)| (*start, *end))
     }
 }

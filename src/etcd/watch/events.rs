@@ -35,6 +35,8 @@ const EVENTS_TAG: u32 = 11;
 pub(super) struct Events {
     /// Its revision is the one up to which the watch is complete once these batches are sent.
     pub(super) header: ResponseHeader,
+    /// No header has a lower revision. With `--etcd-watch-store-revision`, the store's revision when catch-up began.
+    pub(super) revision_min: i64,
     pub(super) id: i64,
     pub(super) batches: Vec<ChangeBatch>,
     pub(super) may_fragment: bool,
@@ -162,6 +164,7 @@ impl Events {
             // its own last event.
             let is_last = ends.len() + 1 == responses.len();
             let revision = if is_last { self.header.revision } else { last.revision.get().cast_signed() };
+            let revision = revision.max(self.revision_min);
             let (header, fragment) = (Some(ResponseHeader { revision, ..self.header }), last.is_fragment);
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut out);
             for events in events {

@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 
 use crate::clock::{self, Instant};
 
-/// The most requests that wait: as many as a stream can have watches.
+/// The most requests that are read ahead. Later ones wait for another round.
 const WAITING_MAX: usize = 10_000;
 
 /// A burst ends this long after its round began.

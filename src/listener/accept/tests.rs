@@ -4,6 +4,7 @@ use axum::body::Body;
 use http::StatusCode;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -81,7 +82,9 @@ where
     let running = tokio::spawn({
         let (shutdown, metrics) = (shutdown.clone(), Arc::clone(&metrics));
         let handler = move |request: Request, slot: SlotKind, _| handler(request, slot);
-        async move { run((listener, None), handler, &config, &metrics, || false, shutdown).await }
+        async move {
+            run((listener.into(), None), handler, &config, &metrics, || false, GrpcSettings::default(), shutdown).await;
+        }
     });
     Server { address, shutdown, running, metrics }
 }

@@ -96,7 +96,11 @@ impl SnapshotInput {
     }
 }
 
-async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
+pub(super) async fn read_database(
+    database: &Database<'_>,
+    mut migration: Migration,
+    prefix: &[u8],
+) -> Result<Migrated, Error> {
     let auth = if migration.with_users { EtcdAuth::read(database)? } else { EtcdAuth::default() };
     // An empty etcd is at revision 1. A compaction may have removed the last revision, if that was a delete.
     let mut last = 1;
@@ -128,7 +132,11 @@ async fn migrate(database: &Database<'_>, mut migration: Migration, prefix: &[u8
         metadata.leases.insert(id, ttl);
         Ok(())
     })?;
-    let mut migrated = migration.finish(last, metadata, prefix.is_empty()).await?;
+    migration.finish(last, metadata, prefix.is_empty()).await
+}
+
+async fn migrate(database: &Database<'_>, migration: Migration, prefix: &[u8]) -> Result<Migrated, Error> {
+    let mut migrated = Box::pin(read_database(database, migration, prefix)).await?;
     if !database.has_hash() {
         migrated.warnings.push(
             "the snapshot has no checksum, so it was not verified; a copy of member/snap/db can lack the newest \

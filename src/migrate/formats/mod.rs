@@ -11,6 +11,7 @@ mod key_paths;
 mod properties;
 pub(super) mod read;
 mod rows;
+pub(crate) mod settings;
 mod table;
 mod toml_tree;
 mod tree;

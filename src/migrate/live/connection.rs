@@ -22,7 +22,7 @@ use crate::client::{self, root_cause};
 use crate::etcd_proto::Client;
 use crate::etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse};
 use crate::migrate::Error;
-use crate::tls::{ClientTls, Stream};
+use crate::tls::{self, ClientTls, Stream};
 use crate::types::redact_url;
 
 /// The timeout for a response, and the shorter one for the latest revision, which shows whether etcd is alive.
@@ -58,6 +58,9 @@ pub(crate) enum SourceError {
     /// The caller lacks a permission.
     #[error("{0}")]
     Denied(String),
+    /// One side rejects the other's certificate.
+    #[error("{0}")]
+    Certificate(String),
     /// A retry would fail, too.
     #[error("{0}")]
     Refused(String),
@@ -174,7 +177,15 @@ impl Connection {
 
     /// Classifies the status of a failed call or stream.
     pub(crate) fn error(&self, status: &Status) -> SourceError {
-        let message = std::error::Error::source(status).map_or_else(|| status.message().to_owned(), root_cause);
+        let cause = std::iter::successors(std::error::Error::source(status), |&cause| cause.source()).last();
+        let describe = |cause| tls::describe(cause).unwrap_or_else(|| root_cause(cause));
+        let message = cause.map_or_else(|| status.message().to_owned(), describe);
+        if let Some(advice) = cause.and_then(certificate_advice) {
+            let message = format!("{message}; {advice}");
+            // After the first response, etcd may only be rotating its certificates.
+            let is_first = self.0.cluster_id.get().is_none();
+            return if is_first { SourceError::Certificate(self.describe(message)) } else { self.fail(message) };
+        }
         match status.code() {
             _ if message.contains("has been compacted") => SourceError::Compacted(self.describe(message)),
             _ if message.contains("user name is empty") => {
@@ -270,6 +281,19 @@ impl Connection {
         let request = RangeRequest { key, revision, count_only: true, ..RangeRequest::default() };
         Ok(self.range(request, PROBE_TIMEOUT).await?.1)
     }
+}
+
+/// The options that help if one side has rejected the other's certificate.
+fn certificate_advice(cause: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    if tls::is_untrusted(cause) {
+        return Some(
+            "give etcd's CA or its self-signed certificate with --source-cacert, and use a host that the certificate \
+             names. With --auto-tls, that is fixtures/client/cert.pem in etcd's data directory. \
+             --source-insecure-skip-tls-verify accepts any certificate",
+        );
+    }
+    tls::certificate_rejection(cause)
+        .map(|_| "give a certificate that etcd trusts with --source-cert and --source-cert-key")
 }
 
 async fn connect((host, port): (String, u16), tls: Option<ClientTls>) -> io::Result<TokioIo<Stream>> {

@@ -14,7 +14,7 @@ use super::{AlarmSource, Board, INTERVAL};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::PROBE_REQUEST;
 use crate::node::context::Context;
-use crate::tls::{ChainLink, Expiry, NodeTls, TlsFiles};
+use crate::tls::{FileExpiry, NodeTls};
 use crate::transport::Channel;
 use crate::types::{Member, WallTime};
 
@@ -27,10 +27,12 @@ const REJECTION_KEPT: Duration = Duration::from_secs(120);
 
 /// Spawns the tasks that raise and clear the alarms `certificate_expiring` and `certificate_rejected`.
 pub(in crate::node) fn spawn(context: &Arc<Context>, board: Board, tls: NodeTls) {
-    context.tasks.spawn_until_stopped(try_handshakes(Arc::clone(context), board.clone()));
+    if tls.secures_peers() {
+        context.tasks.spawn_until_stopped(try_handshakes(Arc::clone(context), board.clone()));
+    }
     context.tasks.spawn_until_stopped(async move {
         loop {
-            let mut found = causes(tls.expiry(), tls.files(), clock::wall());
+            let mut found = causes(tls.expiries(), clock::wall());
             let invalid = |error| rejected(format!("this node would not start with its certificate files: {error}"));
             found.extend(tls.reload_error().map(|error| ("files".to_owned(), invalid(error))));
             board.update(AlarmSource::Certificates, found);
@@ -70,37 +72,37 @@ fn rejected(detail: String) -> Cause {
     Cause { name: "certificate_rejected", since: None, detail, action }
 }
 
-fn causes(expiry: Expiry, files: &TlsFiles, now: WallTime) -> Causes {
-    if !expiry.is_soon(now) {
-        return Causes::new();
+/// One cause per kind of certificate, which lists all files that must be replaced.
+fn causes(expiries: Vec<FileExpiry>, now: WallTime) -> Causes {
+    let mut details = BTreeMap::<&str, Vec<String>>::new();
+    for FileExpiry { expiry, file } in expiries.into_iter().filter(|file| file.expiry.is_soon(now)) {
+        let subject = expiry.link.name();
+        let verb = if expiry.at < now.get() / 1_000 { "expired" } else { "expires" };
+        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry.at));
+        let detail = format!("the {subject} certificate in {} {verb} at {time}", file.display());
+        details.entry(subject).or_default().push(detail);
     }
-    let (subject, file) = match expiry.link {
-        ChainLink::Node => ("node", &files.certificate),
-        ChainLink::Intermediate => ("intermediate", &files.certificate),
-        ChainLink::Root => ("root", &files.authority),
-    };
-    let verb = if expiry.at < now.get() / 1_000 { "expired" } else { "expires" };
-    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry.at));
-    let cause = Cause {
+    let cause = |details: Vec<String>| Cause {
         name: "certificate_expiring",
         since: None,
-        detail: format!("the {subject} certificate in {} {verb} at {time}", file.display()),
+        detail: details.join("; "),
         action: "replace the certificate before new connections fail; the node loads new files within ten seconds, or on SIGHUP",
     };
-    vec![(subject.to_owned(), cause)]
+    details.into_iter().map(|(subject, details)| (subject.to_owned(), cause(details))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::{ChainLink, Expiry};
 
     #[test]
     fn the_certificate_alarm_starts_two_weeks_before_expiry_and_names_the_file() {
         const DAY: u64 = 24 * 60 * 60;
-        let files =
-            TlsFiles { certificate: "n1.crt".into(), key: "n1.key".into(), authority: "ca.crt".into(), clients: None };
-        let details = |link, day: u64| {
-            let found = causes(Expiry { at: 20 * DAY, link }, &files, WallTime::new(day * DAY * 1_000));
+        let details = |link: ChainLink, day: u64| {
+            let file = if link == ChainLink::Root { "ca.crt" } else { "n1.crt" };
+            let expiry = FileExpiry { expiry: Expiry { at: 20 * DAY, link }, file: file.into() };
+            let found = causes(vec![expiry], WallTime::new(day * DAY * 1_000));
             found.into_iter().map(|(_, cause)| cause.detail).collect::<Vec<_>>()
         };
         assert_eq!(details(ChainLink::Node, 6), [""; 0]);

@@ -11,6 +11,7 @@ pub(super) mod cause;
 pub(super) mod certificates;
 mod clocks;
 mod disk;
+pub(super) mod no_space;
 mod quorum;
 mod stall;
 

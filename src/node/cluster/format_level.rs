@@ -136,7 +136,7 @@ impl FormatLevel {
             return Err(WriteError::LevelHeldBack { newest: levels.newest, why: levels.reasons().join(", ") });
         }
         submitter.command(Operation::Raise(to), deadline).await?;
-        tracing::info!(level = to.get(), "the format level was raised");
+        tracing::info!(format_level = to.get(), "the format level was raised");
         Ok(to)
     }
 

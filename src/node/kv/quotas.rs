@@ -131,6 +131,31 @@ impl QuotaManager {
         }
     }
 
+    /// Spawns the task that sets the quota of the whole store from this node's settings. It does so once, so that
+    /// members with different settings do not compete, and an operator can change the limit without a restart.
+    pub(in crate::node) fn spawn_declaration(self: &Arc<Self>, submitter: Submitter, limit_bytes: u64) {
+        let manager = Arc::clone(self);
+        self.context.tasks.spawn_until_stopped(async move {
+            while let Err(error) = manager.declare(&submitter, limit_bytes).await {
+                if let WriteError::Rejected(_) = error {
+                    return tracing::warn!(limit_bytes, %error, "can't set the quota of the store");
+                }
+                tracing::debug!(limit_bytes, %error, "the quota of the store is not set yet");
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        });
+    }
+
+    async fn declare(&self, submitter: &Submitter, limit_bytes: u64) -> Result<(), WriteError> {
+        let deadline = clock::now() + TIMEOUT;
+        let before = self.list(deadline).await.map_err(WriteError::before)?.get(b"").map(|quota| quota.limit_bytes);
+        if before != Some(limit_bytes) {
+            self.set(submitter, Bytes::new(), limit_bytes, true, deadline).await?;
+            tracing::info!(limit_bytes, before, "set the quota of the store");
+        }
+        Ok(())
+    }
+
     /// Why a quota that was just set no longer exists: the data exceeds it, or it was removed.
     async fn why_gone(&self, prefix: Bytes, limit_bytes: u64, deadline: Instant) -> Rejection {
         match self.stored_bytes(prefix.clone(), deadline).await {

@@ -118,7 +118,7 @@ pub(in crate::node) struct SpaceCheck {
 /// Counts a command as in flight until it is dropped.
 pub(super) struct InFlight<'a> {
     total: &'a AtomicU64,
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 impl Drop for InFlight<'_> {

@@ -16,6 +16,7 @@ use super::read::barrier_error;
 use super::space::SpaceCheck;
 use crate::clock::{self, Instant};
 use crate::host;
+use crate::node::alarms::no_space::Shortage;
 use crate::node::context::Context;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::{ProposeError, RaftNode};
@@ -66,12 +67,39 @@ impl Submitter {
     /// Authorizes and proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
     pub(super) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        let _in_flight = self.space.admit(raft, &command, deadline).await?;
-        command.principal = command.principal.for_level(Level::CHECKED_APPLY);
-        if needs_check_before_proposing(&raft.reader().applied(), &command) {
-            return Box::pin(self.check_and_propose(raft, command, deadline)).await;
+        if raft.reader().applied().level < Level::LARGE_TXNS && command.operation.is_large() {
+            // A member of an earlier release could not receive the entry, so it must not reach the log.
+            let (level, needed) = (Box::pin(current_state(raft, deadline)).await?.level, Level::LARGE_TXNS);
+            if level < needed {
+                return Err(Rejection::LevelTooLow { level, needed }.into());
+            }
         }
-        self.propose(command, deadline).await
+        let admitted = self.space.admit(raft, &command, deadline).await;
+        command.principal = command.principal.for_level(Level::CHECKED_APPLY);
+        if let Err(WriteError::NoRoom { .. }) = admitted {
+            Box::pin(self.note_full_disk(raft, &command)).await;
+        }
+        let in_flight = admitted?;
+        let outcome = if needs_check_before_proposing(&raft.reader().applied(), &command) {
+            Box::pin(self.check_and_propose(raft, command, deadline)).await
+        } else {
+            self.propose(command, deadline).await
+        };
+        if let Err(WriteError::Rejected(Rejection::QuotaExceeded { prefix, .. })) = &outcome
+            && prefix.is_empty()
+            && let Some(in_flight) = in_flight
+        {
+            self.context.no_space.raise(Shortage::Quota { bytes: in_flight.bytes });
+        }
+        outcome
+    }
+
+    /// Raises `NOSPACE`, unless the command would have been denied: such a request must have no effect.
+    async fn note_full_disk(&self, raft: &RaftNode, command: &Command) {
+        let reader = raft.reader();
+        if authorize(&reader.view(), &reader.applied(), command).await.is_ok() {
+            self.context.no_space.raise(Shortage::Disk);
+        }
     }
 
     async fn check_and_propose(

@@ -72,7 +72,10 @@ impl Writer {
         deadline: Instant,
     ) -> Result<(), WriteError> {
         let level = raft.reader().applied().level;
-        txn.check_at(level).map_err(Rejection::Malformed)?;
+        // The submitter checks the level of a large transaction, on current state.
+        if !txn.has_many_operations() {
+            txn.check_at(level).map_err(Rejection::Malformed)?;
+        }
         if level < Level::EXTENDED_TXNS {
             Box::pin(self.level.raise(submitter, Level::EXTENDED_TXNS, deadline)).await?;
         }

@@ -23,26 +23,29 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::etcd_origin::EtcdOrigin;
 use crate::clock;
 use crate::host;
 use crate::latest_value;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::quarantine;
+use crate::node::datadir::{files, quarantine};
 use crate::node::peer_call::{DecodeError, MessageType, PeerRequest, call_any};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 use crate::types::{ClusterId, Member, NodeId};
 
 /// The timeout of one request.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between attempts. It is short, because an attempt costs only one small call per member.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A warning with the reason for the wait is logged once per this many failed attempts.
-const ATTEMPTS_PER_NOTICE: u32 = 25;
+pub(super) const ATTEMPTS_PER_NOTICE: u32 = 25;
+
+pub(in crate::node) const UNEXPECTED: &str = "its response does not match the request";
 
 /// The initial members by name, with the peer address of each.
 pub type FirstMembers = BTreeMap<String, String>;
@@ -53,6 +56,8 @@ pub(in crate::node) enum Request {
     Probe,
     /// Assigns an identity to a node.
     Adopt(Identity),
+    /// Asks a node which etcd member its data was migrated from (`takeover`).
+    EtcdOrigin,
 }
 
 impl PeerRequest for Request {
@@ -73,6 +78,8 @@ pub(in crate::node) enum Response {
     Identified { member: Member, identity: Identity, initialized: bool },
     /// The request is malformed, or was rejected.
     Refused(String),
+    /// The response to [`Request::EtcdOrigin`].
+    EtcdOrigin(Box<EtcdOrigin>),
 }
 
 /// Why the node can't bootstrap or join a cluster.
@@ -239,6 +246,20 @@ impl LocalIdentity {
         Ok(())
     }
 
+    /// Deletes the data and the identity of a migrated copy that has never served.
+    pub(super) fn discard_data(&self) -> Result<(), DirectoryError> {
+        // A quarantine first, because it can be continued after a crash.
+        quarantine::quarantine_data(self.directory.path())?;
+        for folder in quarantine::folders(self.directory.path())? {
+            std::fs::remove_dir_all(&folder).map_err(files::failed("remove", &folder))?;
+        }
+        *self.rejoining.lock() = None;
+        *self.identity.lock() = None;
+        self.identified.send_replace(false);
+        self.set_initialized(false);
+        Ok(())
+    }
+
     /// Changes the name in the identity file. Returns `false` if there was nothing to change.
     pub(in crate::node) fn rename(&self, name: &str) -> Result<bool, DirectoryError> {
         let mut identity = self.identity.lock();
@@ -274,6 +295,15 @@ impl LocalIdentity {
     pub(in crate::node) fn handle(&self, request: &[u8]) -> Option<Bytes> {
         let response = match Request::decode(request).map_err(describe_decode_error) {
             Ok(((), Request::Probe)) => self.probe_response(),
+            Ok(((), Request::EtcdOrigin)) => match EtcdOrigin::read(self.directory.path()) {
+                Ok(Some(origin)) => Response::EtcdOrigin(Box::new(origin)),
+                Ok(None) => Response::Refused(
+                    "its data was not migrated from an etcd data directory; if it serves the cluster already, remove \
+                     this member, and add it with an empty directory"
+                        .into(),
+                ),
+                Err(error) => Response::Refused(error.to_string()),
+            },
             Ok(((), Request::Adopt(identity))) => match self.adopt(identity) {
                 Ok(()) => self.probe_response(),
                 Err(reason) => Response::Refused(reason),
@@ -375,6 +405,7 @@ async fn attempt_once(
                 cluster = cluster.or(Some(identity.cluster));
                 member
             }
+            Ok(Response::EtcdOrigin(_)) => return Ok(Attempt::Waiting(format!("{name} at {address}: {UNEXPECTED}"))),
             Ok(Response::Refused(reason)) | Err(reason) => {
                 waiting.push(format!("{name} at {address}: {reason}"));
                 continue;

@@ -10,8 +10,10 @@ use tokio::runtime::Handle;
 
 use super::bootstrap::{self, BootstrapError, BootstrapOutcome, FirstMembers};
 use super::config::{NodeConfig, Origin};
+use super::etcd_origin::EtcdOrigin;
 use super::rejoin::{join_requests, rejoin};
 use super::start_error::StartError;
+use super::takeover::take_over;
 use crate::host::runtime_thread::run_on;
 use crate::node::context::Context;
 use crate::node::datadir::directory::Identity;
@@ -58,7 +60,10 @@ impl Startup<'_> {
         lost: Option<DirectoryError>,
     ) -> Result<Option<BTreeMap<NodeId, Member>>, StartError> {
         let config = self.config;
-        if let Some(lost) = lost {
+        if let Some(origin) = EtcdOrigin::read(&config.data_dir)?.filter(|origin| origin.choice.is_none()) {
+            let _waiting = PeerWait::begin(self.context);
+            Box::pin(take_over(&self.context.local, &*self.context.transport, origin)).await?;
+        } else if let Some(lost) = lost {
             return rejoin(self.context, config, lost.into()).await.map(|()| None);
         }
         if self.context.local.identity().is_some() {
@@ -171,7 +176,10 @@ impl Startup<'_> {
     ) -> Result<(), StartError> {
         let first_members =
             self.config.origin.first_members().filter(|first| first.keys().next() == Some(&identity.name));
-        if let Some(first_members) = first_members {
+        // A migrated cluster has its membership in the chosen copy.
+        if let Some(first_members) = first_members
+            && EtcdOrigin::read(&self.config.data_dir)?.is_none()
+        {
             let members = match known {
                 Some(members) => Some(members),
                 None => self.bootstrap(first_members).await?.members,

@@ -14,7 +14,7 @@ use super::{ChangeOptions, MemberError, MemberPatch, Membership, NewMember};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::datadir::directory::Identity;
-use crate::node::lifecycle::bootstrap::{self, Request, Response};
+use crate::node::lifecycle::bootstrap::{self, Request, Response, UNEXPECTED};
 use crate::raft::Roster;
 use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
@@ -114,6 +114,7 @@ impl Membership {
         };
         let member = match &answer {
             Response::Pristine { member, .. } | Response::Identified { member, .. } => member.clone(),
+            Response::EtcdOrigin(_) => return conflict(format!("{name} at {peer_addr}: {UNEXPECTED}")),
             Response::Refused(why) => return conflict(format!("{name} at {peer_addr} refused: {why}")),
         };
         if member.name != *name {
@@ -138,6 +139,7 @@ impl Membership {
             )),
             Response::Identified { member, identity, .. } => Ok(ProbedNode::Known(member, identity.id)),
             Response::Refused(why) => conflict(why),
+            Response::EtcdOrigin(_) => conflict(UNEXPECTED.into()),
         }
     }
 
@@ -185,10 +187,12 @@ impl Membership {
         let answer = bootstrap::ask(&*self.peers.transport, &new.peer_addr, &Request::Adopt(identity)).await;
         match answer {
             Ok(Response::Identified { identity, .. }) if identity.id == id => Ok(id),
-            Ok(Response::Identified { .. } | Response::Pristine { .. }) => Err(MemberError::Conflict(format!(
-                "{} has received another id in the meantime; it was not added",
-                new.name
-            ))),
+            Ok(Response::Identified { .. } | Response::Pristine { .. } | Response::EtcdOrigin(_)) => {
+                Err(MemberError::Conflict(format!(
+                    "{} has received another id in the meantime; it was not added",
+                    new.name
+                )))
+            }
             Ok(Response::Refused(why)) | Err(why) => {
                 Err(MemberError::Unreachable(format!("{} did not accept its id: {why}; it was not added", new.name)))
             }
@@ -229,6 +233,7 @@ impl Membership {
             }
             Ok(Response::Pristine { member, .. }) => format!("{} with an empty directory answers there", member.name),
             Ok(Response::Refused(why)) | Err(why) => why,
+            Ok(Response::EtcdOrigin(_)) => UNEXPECTED.into(),
         };
         Err(MemberError::Conflict(format!(
             "member {id} does not answer at {new}: {found}; nothing was changed. Start it there first"

@@ -4,8 +4,8 @@
 //! leaving, asks the others for their membership. It was removed if it is missing from a committed membership newer
 //! than one that it was in. An *older* membership proves nothing: a new member replays those while it catches up.
 //!
-//! The process keeps running after a removal, so that an operator can see the reason. An unreachable node logs the
-//! command that corrects its address.
+//! By default the process keeps running after a removal, so that an operator can see the reason. An unreachable node
+//! logs the command that corrects its address.
 
 use tokio_util::sync::CancellationToken;
 
@@ -46,7 +46,8 @@ pub(super) async fn watch_removal(membership: Membership, me: Member, removal: R
             let cluster = membership.peers.cluster;
             let why = format!(
                 "it was removed from cluster {cluster}, and its id {} is never reused; stop it, and to add the \
-                 machine again start it with --join and an empty directory",
+                 machine again start it with --join and an empty directory. In etcd mode, run 'etcdctl member add', use the \
+                 flags that it prints, and empty all of --data-dir, not only its folder 'member'",
                 raft.id()
             );
             tracing::error!(why, "this node was removed from the cluster");

@@ -73,8 +73,9 @@ impl LeaderView {
     /// Whether a member is reachable and caught up.
     fn is_up_to_date(&self, id: NodeId) -> bool {
         let progress = self.progress(id);
-        let matched = progress.matched.map_or(0, |position| position.index.get());
-        id == self.me || (progress.reachable && self.last.saturating_sub(matched) <= LAG_ENTRIES_MAX)
+        // After a migration the log is short, so a member that still waits for the snapshot lags by few entries.
+        let is_near = |matched: LogPosition| self.last.saturating_sub(matched.index.get()) <= LAG_ENTRIES_MAX;
+        id == self.me || (progress.reachable && progress.matched.is_some_and(is_near))
     }
 }
 

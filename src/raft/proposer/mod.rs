@@ -174,6 +174,7 @@ pub(super) struct Proposer {
     waiting_bytes: Arc<AtomicUsize>,
     leadership: Leadership,
     log: Arc<LogProgress>,
+    metrics: ProposerMetrics,
 }
 
 impl Proposer {
@@ -189,10 +190,17 @@ impl Proposer {
         let queued = Arc::new(AtomicUsize::new(0));
         let probe = LeaderProbe { peers: peers.clone(), leadership: leadership.clone(), timers };
         let (timing, log) = ((timers, log.metrics().flush_time.clone()), log.progress());
-        let sender = RoundSender { raft, peers, probe: Arc::new(probe), metrics, log: log.clone(), early_commit };
+        let sender = RoundSender {
+            raft,
+            peers,
+            probe: Arc::new(probe),
+            metrics: metrics.clone(),
+            log: log.clone(),
+            early_commit,
+        };
         let queue_end = Queue::new(waiting, queued.clone());
         let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, shutdown);
-        (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log }, driver)
+        (Self { queue, queued, waiting_bytes: Arc::default(), leadership, log, metrics }, driver)
     }
 
     /// Proposes commands, and waits until `deadline` for one outcome per command.
@@ -202,7 +210,8 @@ impl Proposer {
         may_forward: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, ProposeError> {
-        self.submit_from(None, commands, may_forward, deadline).await
+        let mut pending = self.metrics.begin(commands.len());
+        self.submit_from(None, commands, may_forward, deadline).await.inspect(|_| pending.finish())
     }
 
     /// Like [`Self::submit`]. The follower in `origin` may commit the commands early.

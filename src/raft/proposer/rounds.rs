@@ -28,7 +28,7 @@ use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
 use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
-use crate::transport::{BoxFuture, FRAME_BYTES_MAX};
+use crate::transport::{BoxFuture, OLD_FRAME_BYTES_MAX};
 use crate::types::NodeId;
 
 /// The most rounds in flight into this node's own log. Measured with 64 and 256 clients: two gave up to 15 % more than
@@ -73,8 +73,8 @@ const ENTRY_COMMANDS_MAX: usize = 1_024;
 const ENTRY_BYTES_TARGET: usize = 1024 * 1024;
 
 /// The limit for the expected response size of an entry's commands (`sizes::reply_weight`). It is half of the largest
-/// message that the leader can return to a follower.
-const ENTRY_REPLY_BYTES_TARGET: usize = FRAME_BYTES_MAX / 2;
+/// message that the leader can return to a follower of any release.
+const ENTRY_REPLY_BYTES_TARGET: usize = OLD_FRAME_BYTES_MAX / 2;
 
 /// The pause before a retry, after the presumed leader has rejected a round.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -28,7 +28,7 @@ use crate::state::snapshot::{self, Draft, SnapshotMeta, SnapshotReader, Snapshot
 use crate::state::{LoadError, PinnedState, StateConfig, StateMachine};
 use crate::storage;
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::types::{ClusterId, LogPosition, Revision};
+use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision};
 
 /// The subdirectories for the state store and for snapshots.
 const ENGINES: &str = "state";
@@ -78,7 +78,8 @@ pub(crate) async fn recover_with(
     // This machine's clock may be behind the last leader's.
     let now = clock::wall().max(survey.last_command_at.unwrap_or_default());
     let raise = skipped.map_or(RevisionBump::To(machine.applied().revision.above_unseen(now)), RevisionBump::By);
-    finish_member(machine, draft, position, initial_member, raise, into, config).await
+    set_membership(&mut machine, position, initial_member, &[])?;
+    finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await
 }
 
 /// The path at which to build the state store of a new member in `into`. Creates its parent directory.
@@ -111,30 +112,47 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 /// # Errors
 /// [`RecoverError`].
 pub async fn create_cluster(
-    machine: StateMachine,
+    mut machine: StateMachine,
     draft: Draft,
     initial_member: &InitialMember,
     raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let last = machine.applied().position.ok_or(RecoverError::Empty)?;
-    let position = LogPosition { term: last.term.next(), leader: initial_member.id, index: last.index.next() };
-    finish_member(machine, draft, position, initial_member, raise, into, config).await
+    let position = next_position(&machine, initial_member.id)?;
+    set_membership(&mut machine, position, initial_member, &[])?;
+    finish_member(machine, draft, position, initial_member.cluster, raise, into, config).await
 }
 
-/// Writes all data of the new member except its identity. The entry at `position` sets the membership.
+/// Like [`create_cluster`], with these members and whether each votes. The others start with empty logs.
+pub(crate) async fn create_cluster_of(
+    mut machine: StateMachine,
+    draft: Draft,
+    initial_member: &InitialMember,
+    members: &[(NodeId, Member, bool)],
+    raise: RevisionBump,
+    into: &Path,
+) -> Result<Recovered, RecoverError> {
+    let position = next_position(&machine, initial_member.id)?;
+    set_membership(&mut machine, position, initial_member, members)?;
+    finish_member(machine, draft, position, initial_member.cluster, raise, into, LogConfig::default()).await
+}
+
+fn next_position(machine: &StateMachine, leader: NodeId) -> Result<LogPosition, RecoverError> {
+    let last = machine.applied().position.ok_or(RecoverError::Empty)?;
+    Ok(LogPosition { term: last.term.next(), leader, index: last.index.next() })
+}
+
+/// Writes all data of the new member except its identity. The entry at `position` has set the membership.
 async fn finish_member(
     mut machine: StateMachine,
     draft: Draft,
     position: LogPosition,
-    initial_member: &InitialMember,
+    cluster: ClusterId,
     raise: RevisionBump,
     into: &Path,
     config: LogConfig,
 ) -> Result<Recovered, RecoverError> {
-    let initial_member = &with_old_addresses(initial_member, &machine);
-    machine.apply_membership(position, encode_membership(&single_voter(initial_member, position)?));
     let revision_before = machine.applied().revision;
     let base = match raise {
         // After a mirror's promotion or a migration, lost writes may have used revisions far above the store's last
@@ -146,7 +164,7 @@ async fn finish_member(
     machine.skip_to(revision);
     machine.pause_mirrors()?;
     machine.publish();
-    let (folder, cluster) = (into.join(SNAPSHOTS), initial_member.cluster);
+    let folder = into.join(SNAPSHOTS);
     let SnapshotSummary { keys, file_bytes, .. } =
         blocking(move || persist_state(&machine, draft, &folder, cluster)).await?;
     begin_log(&into.join("log"), position, config).await?;
@@ -248,12 +266,20 @@ fn with_old_addresses(initial_member: &InitialMember, machine: &StateMachine) ->
     initial_member
 }
 
-/// The membership of one voter, set by the entry at `position`.
-fn single_voter(initial_member: &InitialMember, position: LogPosition) -> Result<StoredMembership, RecoverError> {
-    let nodes = BTreeMap::from([(initial_member.id, initial_member.member.clone())]);
-    let membership = Membership::new(vec![BTreeSet::from([initial_member.id])], nodes)
-        .map_err(|error| unreadable(position.index.get(), &error))?;
-    Ok(StoredMembership::new(Some(position.into()), membership))
+/// Applies the membership as the entry at `position`. Without `members`, the initial member is the only voter.
+fn set_membership(
+    machine: &mut StateMachine,
+    position: LogPosition,
+    initial_member: &InitialMember,
+    members: &[(NodeId, Member, bool)],
+) -> Result<(), RecoverError> {
+    let alone = [(initial_member.id, with_old_addresses(initial_member, machine).member, true)];
+    let members = if members.is_empty() { &alone[..] } else { members };
+    let nodes: BTreeMap<NodeId, Member> = members.iter().map(|(id, member, _)| (*id, member.clone())).collect();
+    let voters: BTreeSet<NodeId> = members.iter().filter(|(.., votes)| *votes).map(|(id, ..)| *id).collect();
+    let membership = Membership::new(vec![voters], nodes).map_err(|error| unreadable(position.index.get(), &error))?;
+    machine.apply_membership(position, encode_membership(&StoredMembership::new(Some(position.into()), membership)));
+    Ok(())
 }
 
 fn bumped_revision(revision: Revision, raise: RevisionBump) -> Result<Revision, RecoverError> {

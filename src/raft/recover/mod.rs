@@ -38,8 +38,8 @@ use crate::state::snapshot::{SnapshotError, WriteError};
 use crate::storage;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
-pub(crate) use build::recover_with;
 pub use build::{begin_snapshot, create_cluster, first_engine, recover};
+pub(crate) use build::{create_cluster_of, recover_with};
 pub use source::survey;
 
 /// Where the data comes from.

@@ -21,14 +21,14 @@ use super::messages::{Request, Response};
 use super::network::{PeerClient, PeerError, last_of, parse_response, transmission_time, unexpected};
 use crate::clock::{self, Instant};
 use crate::raft::types::{LogId, TypeConfig};
-use crate::transport::{FRAME_BYTES_MAX, Pipe};
+use crate::transport::Pipe;
 
 /// The most appends in flight to one member. It is more than twice a leader's rounds in flight, because each commit
 /// notice is an append of its own.
 pub(in crate::raft) const APPENDS_MAX: usize = 64;
 
 /// No further append is sent while this many bytes are in flight. It is more than 150 ms at a gigabit per second.
-const BYTES_MAX: usize = FRAME_BYTES_MAX;
+const BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The stream of append responses, in the form that openraft expects.
 pub(in crate::raft) type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;

@@ -11,8 +11,8 @@ use crate::host;
 use crate::node::{Consistency, ReadError, WriteError};
 use crate::service::{Caller, Freshness, Request, ResponseBudget, ServiceError};
 use crate::state::{
-    INLINE_COST_MAX, KeySpan, Level, Permission, Principal, Query, QueryBudget, QueryError, QueryResult, Rejection,
-    SizeLimits, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError, put_replies_bytes,
+    INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, Level, Permission, Principal, Query, QueryBudget, QueryError,
+    QueryResult, Rejection, SizeLimits, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError, put_replies_bytes,
 };
 use crate::types::{Revision, Selector};
 
@@ -108,9 +108,11 @@ impl KeyService {
         else {
             return Ok(());
         };
+        let may_be_large = self.context.etcd.request_bytes_limit() > TXN_REPLY_BYTES_MAX || txn.has_many_operations();
+        let bytes_max = if may_be_large { LARGE_REPLY_BYTES_MAX + TXN_REPLY_BYTES_MAX } else { TXN_RESULT_BYTES_MAX };
         let estimate = move |txn: &Txn| {
             let may_read = &|keys: &Selector| read.view.may_get(&users, &caller.principal, keys);
-            let (bytes_max, rows_max) = (TXN_RESULT_BYTES_MAX, ESTIMATE_ROWS_MAX);
+            let rows_max = ESTIMATE_ROWS_MAX;
             read.view.txn_bytes(txn, SizeLimits { bytes_max, rows_max, has_time: &mut || true, may_read })
         };
         let bytes = if txn.cost() <= INLINE_COST_MAX {

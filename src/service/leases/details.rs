@@ -49,7 +49,7 @@ impl LeaseService {
                 if count >= LEASE_KEYS_EXAMINED_MAX || bytes >= KEY_BYTES_MAX {
                     return Ok((listed, true));
                 }
-                let ReadableKeys { mut keys, is_all, examined } =
+                let ReadableKeys { mut keys, is_all, examined, .. } =
                     readable_keys(&view, (id, &lease), KEYS_COUNTED_MAX, &users, &principal)?;
                 (count, bytes) = (count + examined.0, bytes + examined.1);
                 let (key_count, more_keys) =

@@ -5,7 +5,8 @@
 //! a snapshot discloses no token, and is no help in guessing the password.
 //!
 //! Sign-ins return the same token while it has at least [`SIGN_IN_TTL`] left. After that a sign-in adds the next one,
-//! and the previous one stays valid until it expires.
+//! and the previous one stays valid until it expires. Where use extends tokens (`access::extension`), a sign-in is a
+//! use, and returns the same token for as long as that is valid.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use sha2::{Digest, Sha256};
 
 use super::{SIGN_IN_TTL, UserService};
 use crate::clock::{self, Instant};
-use crate::service::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, by_token, cache_key, insert_bounded};
+use crate::service::access::extension::{SessionExtender, from_now};
+use crate::service::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, cache_key, find_token, insert_bounded};
 use crate::service::{Caller, Credentials, NewToken, Request, ServiceError};
 use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
 use crate::types::WallTime;
@@ -64,14 +66,18 @@ impl UserService {
         let derived = &mut *derived.map_err(|_| ServiceError::DeadlinePassed)?;
         let credentials = Credentials::Password { user: user.clone(), password: password.clone() };
         self.authenticator.authenticate(&mut caller, credentials, deadline).await?;
-        let wanted = WallTime::new(clock::wall().get().saturating_add(SIGN_IN_TTL.as_millis() as u64));
-        if let Some(token) = self.newest_session(&user, &password, wanted, derived).await? {
+        let wanted = if self.extender().is_some() { clock::wall() } else { from_now(SIGN_IN_TTL) };
+        if let Some(token) = self.newest_session(&user, &password, wanted, derived, deadline).await? {
             return Ok(Some(token));
         }
         self.add_session(&caller, &user, &password, derived, deadline).await?;
         // A sign-in through another node may have come first.
-        let token = self.newest_session(&user, &password, clock::wall(), derived).await?;
+        let token = self.newest_session(&user, &password, clock::wall(), derived, deadline).await?;
         Ok(Some(token.ok_or(ServiceError::DeadlinePassed)?))
+    }
+
+    fn extender(&self) -> Option<&Arc<SessionExtender>> {
+        self.authenticator.extender.as_ref().filter(|extender| extender.is_active())
     }
 
     /// The user's newest session token, if it is derived from this password and is valid until `wanted`.
@@ -81,13 +87,22 @@ impl UserService {
         password: &str,
         wanted: WallTime,
         derived: &mut Option<(String, String)>,
+        deadline: Instant,
     ) -> Result<Option<String>, ServiceError> {
         let users = self.context.node.applied_users()?;
         let Some((id, _)) = users.newest_session(user).filter(|(_, token)| token.is_valid_at(wanted)) else {
             return Ok(None);
         };
         let text = format!("{TOKEN_PREFIX}{id}_{}", self.session_secret(id, password, derived).await?);
-        Ok(by_token(&users, &text).map(|_| text))
+        let Some((_, token)) = find_token(&users, &text) else { return Ok(None) };
+        if let Some(extender) = self.extender() {
+            let Some(_in_use) = extender.note_use(id, token) else { return Ok(None) };
+            // The client counts on a full TTL, even if this member fails.
+            if !token.is_valid_at(from_now(extender.ttl)) {
+                Box::pin(extender.extend(deadline)).await?;
+            }
+        }
+        Ok(Some(text))
     }
 
     async fn add_session(
@@ -101,10 +116,11 @@ impl UserService {
         let users = self.context.node.applied_users()?;
         caller.check(&users)?;
         let after = users.newest_session(user).map(|(id, _)| id.to_owned());
-        let random = NewToken::new(user, Some(2 * SIGN_IN_TTL), None, "etcd clients".to_owned())?;
+        let random = NewToken::new(user, None, None, "etcd clients".to_owned())?;
         let id = format!("{SESSION_PREFIX}{}", random.id);
-        let token =
-            Token { digest: Sha256::digest(self.session_secret(&id, password, derived).await?).into(), ..random.token };
+        let digest = Sha256::digest(self.session_secret(&id, password, derived).await?).into();
+        let ttl = self.extender().map_or(SIGN_IN_TTL, |extender| extender.ttl);
+        let token = Token { digest, expires: Some(from_now(ttl.saturating_mul(2))), ..random.token };
         let change = UserChange::Edit(UserEdit::AddSession { id, token, after });
         Ok(self.context.node.on_behalf_of(caller.principal.clone()).change_users(change, deadline).await?)
     }

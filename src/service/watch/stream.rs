@@ -20,11 +20,15 @@ use crate::service::{Caller, Permit, ServiceError};
 use crate::state::{Denial, Permission, Users};
 use crate::types::{Revision, Selector};
 
-/// The most watches on one stream.
-const STREAM_WATCHES_MAX: usize = 10_000;
-
-/// How often an idle watch gets a progress notification if it asks for that. Kubernetes recommends this interval.
+/// The default time between the progress notifications of an idle watch. Kubernetes recommends this interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The bounds of that time. The lower one is etcd's, and the upper one keeps the timer from overflowing.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// How often an idle stream checks that its caller's credential is still valid.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most progress requests that wait on one stream. Further ones share the response of an earlier one.
 const PROGRESS_REQUESTS_MAX: usize = 64;
@@ -53,7 +57,6 @@ pub(crate) struct NewWatch {
 #[derive(Debug)]
 pub(crate) enum CreateError {
     DuplicateId,
-    TooMany { limit: usize },
     Service(ServiceError),
 }
 
@@ -91,6 +94,8 @@ struct OpenWatch {
     /// The lowest revision for a progress notification. After a lower one, a client would resume before the watch's
     /// start.
     floor: Revision,
+    /// The store's revision when the watch was created.
+    created_at: Revision,
     /// Whether the watch filters out both puts and deletes.
     is_muted: bool,
     notifies: bool,
@@ -109,6 +114,7 @@ pub(crate) struct WatchStream {
     next_id: i64,
     users: Option<latest_value::Receiver<Users>>,
     ticks: Interval,
+    checks: Interval,
     /// The revision of this node at each progress request that has no response yet.
     requests: VecDeque<Revision>,
     /// The revision of this node when progress notifications became due.
@@ -118,8 +124,7 @@ pub(crate) struct WatchStream {
 impl WatchService {
     /// Opens a stream without watches.
     pub(crate) fn open_stream(&self, caller: Caller) -> Result<WatchStream, ServiceError> {
-        let mut ticks = tokio::time::interval_at(clock::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let progress_interval = self.context.etcd.progress_interval.unwrap_or(PROGRESS_INTERVAL);
         Ok(WatchStream {
             node: self.context.node.clone(),
             caller,
@@ -127,7 +132,8 @@ impl WatchService {
             watches: BTreeMap::new(),
             next_id: 0,
             users: self.context.node.subscribe_users(),
-            ticks,
+            ticks: every(progress_interval.clamp(PROGRESS_INTERVAL_MIN, PROGRESS_INTERVAL_MAX)),
+            checks: every(CHECK_INTERVAL),
             requests: VecDeque::new(),
             due: None,
         })
@@ -155,9 +161,6 @@ impl WatchService {
         if id.is_some_and(|id| stream.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
-        if stream.watches.len() >= STREAM_WATCHES_MAX {
-            return Err(CreateError::TooMany { limit: STREAM_WATCHES_MAX });
-        }
         let permit = self.context.admission.watches.enter(1)?;
         let (id, mut current) = (id.unwrap_or_else(|| stream.free_id()), self.context.node.revision());
         let behind = start.map_or(current, |start| Revision::new(start.get().saturating_sub(1)));
@@ -170,6 +173,7 @@ impl WatchService {
         let watch = OpenWatch {
             selector,
             floor: start.unwrap_or(current),
+            created_at: current,
             is_muted: !puts && !deletes,
             notifies,
             was_active: false,
@@ -179,6 +183,12 @@ impl WatchService {
         stream.watches.insert(id, watch);
         Ok((id, current))
     }
+}
+
+fn every(period: Duration) -> Interval {
+    let mut interval = tokio::time::interval_at(clock::now() + period, period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
 }
 
 async fn changed(users: &mut Option<latest_value::Receiver<Users>>) {
@@ -215,6 +225,11 @@ impl WatchStream {
         }
     }
 
+    /// The store's revision when this watch was created.
+    pub(crate) fn created_at(&self, id: i64) -> Option<Revision> {
+        self.watches.get(&id).map(|watch| watch.created_at)
+    }
+
     /// Ends a watch, and returns whether it existed.
     pub(crate) fn cancel(&mut self, id: i64) -> bool {
         let existed = self.watches.remove(&id).is_some();
@@ -237,6 +252,7 @@ impl WatchStream {
             biased;
             () = changed(&mut self.users) => return self.end_unauthorized(),
             _ = self.ticks.tick() => return self.tick().map(|()| Vec::new()),
+            _ = self.checks.tick() => return self.check_caller().map(|()| Vec::new()),
             update = self.set.next(sync) => update,
         };
         self.updates(update)

@@ -2,11 +2,12 @@
 
 use super::{MirrorChange, MirrorProgress};
 use crate::state::command::{Command, Operation};
+use crate::state::level::Level;
 
 impl Command {
     /// Splits a mirror command with several steps into one command per step. Applied in order up to the first
     /// rejection, those commands give the same state as the original.
-    pub(crate) fn split_mirror_steps(&self) -> Option<Vec<Self>> {
+    pub(crate) fn split_mirror_steps(&self, level: Level) -> Option<Vec<Self>> {
         let Operation::Mirror(change) = &self.operation else { return None };
         let (MirrorChange::Take { name, was, .. } | MirrorChange::TakeLeased { name, was, .. }) = change else {
             return None;
@@ -31,7 +32,7 @@ impl Command {
             request: None,
             operation: Operation::Mirror(change),
         };
-        let is_split = changes.len() > 1 && self.operation.check_storable().is_ok();
+        let is_split = changes.len() > 1 && self.operation.check_storable(level).is_ok();
         is_split.then(|| changes.into_iter().map(command).collect())
     }
 }

@@ -17,8 +17,8 @@ use zstd::bulk::Compressor;
 
 use super::format::{
     BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BLOCK_TARGET_BYTES, BlockHead, FLAG_SKIPPABLE, FOOTER_BYTES, Footer,
-    HEADER_BYTES_MAX, PREAMBLE_BYTES, SECTION_END, SECTION_PADDING, SECTION_RECORDS, encode_preamble, put_record,
-    record_bytes_max, section_of,
+    HEADER_BYTES_MAX, PREAMBLE_BYTES, SECTION_END, SECTION_PADDING, SECTION_RECORDS, SHARED_BLOCK_BYTES_MAX,
+    encode_preamble, put_record, record_bytes_max, section_of,
 };
 use super::totals::{RecordOrder, RecordTotals};
 use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
@@ -137,7 +137,7 @@ impl Draft {
         if bytes > BLOCK_BYTES_MAX {
             return Err(WriteError::RecordTooLarge { key: record.key.clone(), revision: record.revision, bytes });
         }
-        let is_full = self.block.len() >= BLOCK_TARGET_BYTES || self.block.len() + bytes > BLOCK_BYTES_MAX;
+        let is_full = self.block.len() >= BLOCK_TARGET_BYTES || self.block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
         if self.items > 0 && (is_full || self.section != section_of(record)) {
             self.close_block().map_err(stream_failed)?;
         }

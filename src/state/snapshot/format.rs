@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::state::{Change, VersionedRecord};
-use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX};
+use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING};
 use crate::types::{Key, LeaseId, Revision};
 
 /// The newest format version, which is the one that is written.
@@ -35,11 +35,14 @@ pub const HEADER_BYTES_MAX: usize = 1024 * 1024;
 pub const BLOCK_TARGET_BYTES: usize = 256 * 1024;
 
 /// The largest block in bytes, before and after compression. A record can't be larger than the transaction that wrote
-/// it.
-pub const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// it. Below format level 10, no block exceeds 16 MiB.
+pub const BLOCK_BYTES_MAX: usize = 33 * 1024 * 1024;
+
+/// The largest block that releases up to 0.2.0 read. Only a block with a single record is larger.
+pub(in crate::state) const SHARED_BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 const _: () =
-    assert!(BLOCK_BYTES_MAX >= BLOCK_TARGET_BYTES + TXN_BYTES_MAX + KEY_BYTES_MAX + RECORD_OVERHEAD_BYTES_MAX);
+    assert!(BLOCK_BYTES_MAX >= BLOCK_TARGET_BYTES + REQUEST_BYTES_CEILING + KEY_BYTES_MAX + RECORD_OVERHEAD_BYTES_MAX);
 
 /// The first bytes. Like those of PNG, they reveal a transfer that stripped the high bit or changed line endings.
 pub(super) const MAGIC: [u8; 8] = *b"\x89QSN\r\n\x1a\n";

@@ -442,7 +442,7 @@ fn a_length_over_the_limit_is_rejected_before_it_is_used() {
             let head = BlockHead { section, flags, stored_len, plain_len, items: 1, body_crc: 0 };
             let bytes = [&header_bytes(&meta_of(&[]))[..], &head.encode()].concat();
             let (_, what) = corruption(verify_stream(bytes.chain(PanickingReader)));
-            assert!(what.contains("at most 16777216 are allowed"), "{what}");
+            assert!(what.contains("at most 34603008 are allowed"), "{what}");
         }
     }
     let preamble = encode_preamble(HEADER_BYTES_MAX as u32 + 1);

@@ -14,7 +14,7 @@ use zstd::zstd_safe;
 use super::format::{
     BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BLOCK_TARGET_BYTES, BlockHead, FLAG_ZSTD, FOOTER_BYTES, FORMAT_LEVELS,
     FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, PREAMBLE_BYTES, SECTION_END,
-    SECTION_RECORDS, encode_preamble, put_record, record_bytes_max, section_of,
+    SECTION_RECORDS, SHARED_BLOCK_BYTES_MAX, encode_preamble, put_record, record_bytes_max, section_of,
 };
 use super::totals::{RecordOrder, RecordTotals};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
@@ -124,7 +124,7 @@ pub(super) fn encode<W: Write, E>(
         if bytes > BLOCK_BYTES_MAX {
             return Err(WriteError::RecordTooLarge { key: record.key, revision: record.revision, bytes });
         }
-        let is_full = block.len() >= BLOCK_TARGET_BYTES || block.len() + bytes > BLOCK_BYTES_MAX;
+        let is_full = block.len() >= BLOCK_TARGET_BYTES || block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
         if items > 0 && (is_full || section != section_of(&record)) {
             encoder.block(section, 0, items, &block).map_err(stream_failed)?;
             block.clear();

@@ -1,6 +1,8 @@
 //! Authorization of commands: in `apply` at the newest level, and with the same results before proposing at levels 8
 //! and 9.
 
+mod etcd_rules;
+
 use bytes::Bytes;
 
 use super::super::authorize::CLAIM_VALUE_BYTES_MAX;

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::super::*;
 use super::harness::{Harness, command, key, operation, put, put_op};
 use crate::state::command::Operation;
+use crate::types::limits::{TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX};
 use crate::types::{LeaseId, Revision, Selector};
 
 fn at_extended_level() -> Harness {
@@ -91,4 +92,31 @@ fn bytes_read_for_ignore_value_puts_and_range_comparisons_are_limited() {
     let compares = |name| command(Txn { compares: vec![every_value_from(name)], ..Txn::default() });
     assert!(harness.run(compares("b")).is_ok());
     assert_eq!(harness.run(compares("a")), refused);
+}
+
+#[test]
+fn more_operations_are_applied_only_from_the_level_of_large_transactions_on() {
+    let mut harness = Harness::new();
+    // The keys of the second transaction exceed the usual limit of a response.
+    let put = put_op([b'k'; 100], "v");
+    for (level, max) in [(Level::CHECKED_APPLY, TXN_OPERATIONS_MAX), (Level::LARGE_TXNS, TXN_OPERATIONS_CEILING)] {
+        harness.done(operation(Operation::Raise(level)));
+        assert!(run_txn(&mut harness, vec![put.clone(); max]).is_ok());
+        assert!(matches!(run_txn(&mut harness, vec![put.clone(); max + 1]), Err(Rejection::Malformed(_))));
+    }
+}
+
+#[test]
+fn a_transaction_reads_a_large_value_a_limited_number_of_times() {
+    let mut harness = at_extended_level();
+    harness.done(put("a", vec![0; 9 * 1024 * 1024]));
+    let gets = |count| vec![TxnOp::Get { selector: Selector::Key(key("a")), limit: 1, keys_only: false }; count];
+    let differs = Compare { operator: CompareOperator::NotEqual, ..value_is("a", "") };
+    let compares = |count| command(Txn { compares: vec![differs.clone(); count], ..Txn::default() });
+    assert!(run_txn(&mut harness, gets(1)).is_err() && harness.run(compares(5)).is_ok());
+    harness.done(operation(Operation::Raise(Level::LARGE_TXNS)));
+    assert!(run_txn(&mut harness, gets(4)).is_ok() && harness.run(compares(4)).is_ok());
+    let limit_bytes = LARGE_REPLY_BYTES_MAX as u64;
+    assert_eq!(run_txn(&mut harness, gets(5)).err(), Some(Rejection::ReplyTooLarge { limit_bytes }));
+    assert_eq!(harness.run(compares(5)).err(), Some(Rejection::TooMuchRead { limit_bytes }));
 }

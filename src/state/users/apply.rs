@@ -24,7 +24,7 @@ pub(in crate::state) fn apply(
     change: &UserChange,
     at: WallTime,
 ) -> Result<Result<(), Rejection>, Error> {
-    let needed = if matches!(change, UserChange::Edit(_)) { Level::CHECKED_APPLY } else { Level::USERS };
+    let needed = if matches!(change, UserChange::Edit(_)) { change.required_level() } else { Level::USERS };
     if applied.level < needed {
         return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
     }

@@ -11,13 +11,16 @@ use crate::state::level::Level;
 use crate::state::permissions::{Permission, ScopedGrant};
 use crate::state::rejection::Denial;
 use crate::state::scopes::KeyScope;
-use crate::types::WallTime;
+use crate::types::{UserName, WallTime};
 
 /// The ids of session tokens begin with this. All sign-ins of one user through etcd's API share a session token.
 pub(crate) const SESSION_PREFIX: &str = "session-";
 
-/// The most session tokens of one user. A user normally has at most two; more occur only after a clock jump.
+/// The most session tokens of one user. A user normally has at most two that are valid.
 pub(super) const SESSIONS_MAX: usize = 4;
+
+/// An upper bound for an encoded expiry and the length of its token's id.
+const EXPIRY_BYTES: usize = 16;
 
 /// etcd's name for [`ADMIN_ROLE`].
 const ROOT_ROLE: &str = "root";
@@ -107,6 +110,14 @@ pub enum UserEdit {
         /// The id of the user's newest session token, as the proposer saw it.
         after: Option<String>,
     },
+    /// Postpones the expiry of session tokens that are in use. From format level 10 on.
+    ///
+    /// A revoked token no longer exists, and is skipped. An expired one is extended, because a member can't propose
+    /// this edit while the cluster has no quorum.
+    ExtendSessions {
+        /// The id of each token, with its new expiry.
+        expiries: Vec<(String, WallTime)>,
+    },
 }
 
 impl UserEdit {
@@ -127,6 +138,7 @@ impl UserEdit {
             Self::AddSession { id, token, after } => {
                 id.len() + token.user.len() + token.note.len() + token.digest.len() + optional(after)
             }
+            Self::ExtendSessions { expiries } => expiries.iter().map(|(id, _)| id.len() + EXPIRY_BYTES).sum(),
         }
     }
 }
@@ -172,32 +184,42 @@ impl UserTables {
         Ok(self.roles.get(role).ok_or_else(|| unknown("role", role))?.all_grants())
     }
 
-    pub(super) fn edit(&mut self, edit: &UserEdit, at: WallTime, changes: &mut InternalChanges) -> Result<(), Denial> {
-        const LEVEL: Level = Level::CHECKED_APPLY;
+    pub(super) fn edit(
+        &mut self,
+        edit: &UserEdit,
+        level: Level,
+        at: WallTime,
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
         match edit {
             UserEdit::Enable { .. } if self.is_on => Ok(()),
             UserEdit::Enable { user } => self.enable(user, changes),
             UserEdit::AddUser { name, .. } if self.users.contains_key(name) => Err(Denial::exists("user", name)),
             UserEdit::AddUser { name, password } => {
-                self.set_user(valid_user_name(name, LEVEL)?, None, password.as_ref(), LEVEL, changes)
+                let is_etcd_name = level >= Level::ETCD_AUTH && !UserName::is_claim_mapping(name);
+                let name = if is_etcd_name { valid_etcd_name("user", name)? } else { valid_user_name(name, level)? };
+                self.set_user(name, None, password.as_ref(), level, changes)
             }
             UserEdit::SetPassword { user, password } => {
                 self.existing_user(user)?;
-                self.set_user(user.clone(), None, Some(password), LEVEL, changes)
+                self.set_user(user.clone(), None, Some(password), level, changes)
             }
             UserEdit::GrantRole { user, role } => {
                 let others = self.existing_user(user)?.roles.iter().filter(|other| *other != role);
                 let roles = others.chain([role]).cloned().collect();
-                self.set_user(user.clone(), Some(&roles), None, LEVEL, changes)
+                self.set_user(user.clone(), Some(&roles), None, level, changes)
             }
             UserEdit::RevokeRole { user, role } => {
                 let mut roles = self.existing_user(user)?.roles.clone();
                 let index = roles.iter().position(|other| other == role);
                 roles.remove(index.ok_or_else(|| Denial::lacks_role(user, role))?);
-                self.set_user(user.clone(), Some(&roles), None, LEVEL, changes)
+                self.set_user(user.clone(), Some(&roles), None, level, changes)
             }
             UserEdit::AddRole { name } | UserEdit::Grant { role: name, .. } if name == ADMIN_ROLE => Ok(()),
             UserEdit::AddRole { name } if self.roles.contains_key(name) => Err(Denial::exists("role", name)),
+            UserEdit::AddRole { name } if level >= Level::ETCD_AUTH => {
+                self.store_role(valid_etcd_name("role", name)?, &[], changes)
+            }
             UserEdit::AddRole { name } => self.set_role(name, &[], changes),
             UserEdit::SetRole { name, grants } => self.set_role(name, grants, changes),
             UserEdit::Grant { role, scope, rights } => {
@@ -217,7 +239,22 @@ impl UserTables {
                     self.set_role(role, &grants, changes)
                 }
             }
-            UserEdit::AddSession { id, token, after } => self.add_session(id, token, after.as_deref(), at, changes),
+            UserEdit::AddSession { id, token, after } => {
+                self.add_session(id, token, after.as_deref(), level, at, changes)
+            }
+            UserEdit::ExtendSessions { expiries } => {
+                self.extend_sessions(expiries, changes);
+                Ok(())
+            }
+        }
+    }
+
+    fn extend_sessions(&mut self, expiries: &[(String, WallTime)], changes: &mut InternalChanges) {
+        for (id, expires) in expiries.iter().filter(|(id, _)| id.starts_with(SESSION_PREFIX)) {
+            if let Some(token) = self.tokens.get_mut(id).filter(|token| !token.is_valid_at(*expires)) {
+                token.expires = Some(*expires);
+                changes.put(InternalKey::Token(id), token);
+            }
         }
     }
 
@@ -237,6 +274,7 @@ impl UserTables {
         id: &str,
         token: &Token,
         after: Option<&str>,
+        level: Level,
         at: WallTime,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
@@ -252,8 +290,12 @@ impl UserTables {
         let surplus = (sessions.len() + 1).saturating_sub(SESSIONS_MAX);
         let oldest: Vec<String> = sessions[..surplus].iter().map(|(id, _)| (*id).to_owned()).collect();
         self.drop_tokens(changes, |id, _| oldest.iter().any(|old| old == id));
-        self.add_token(id, token, at, Level::CHECKED_APPLY, changes)
+        self.add_token(id, token, at, level, changes)
     }
+}
+
+fn valid_etcd_name(kind: &str, name: &str) -> Result<String, Denial> {
+    UserName::check_printable(kind, name).map(|()| name.to_owned()).map_err(|error| Denial::Invalid(error.to_string()))
 }
 
 /// The key of a role's permissions on single keys and ranges. Its permissions on prefixes are in [`InternalKey::Role`].

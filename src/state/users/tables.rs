@@ -22,6 +22,9 @@ const TOKENS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 /// The most tokens of one user.
 pub(super) const USER_TOKENS_MAX: usize = if cfg!(test) { 4 } else { 100 };
 
+/// How long an expired session token is kept. After an outage, a member extends the tokens that it saw in use.
+const EXPIRED_SESSION_KEPT_MS: u64 = 24 * 60 * 60 * 1_000;
+
 /// The most grants of a role, and roles of a user.
 const GRANTS_MAX: usize = 256;
 
@@ -67,7 +70,18 @@ impl UserTables {
                 format!("a role has at most {GRANTS_MAX} permissions, on prefixes of at most {KEY_BYTES_MAX} bytes");
             return Err(Denial::Invalid(why));
         }
-        let name = valid_name("role", name)?;
+        // A role from etcd's API may have a name that can't be created here.
+        let name = if self.roles.contains_key(name) { name.to_owned() } else { valid_name("role", name)? };
+        self.store_role(name, grants, changes)
+    }
+
+    /// Stores a role whose name and size have been checked.
+    pub(super) fn store_role(
+        &mut self,
+        name: String,
+        grants: &[ScopedGrant],
+        changes: &mut InternalChanges,
+    ) -> Result<(), Denial> {
         if !self.roles.contains_key(&name) {
             check_limit("roles", self.roles.len(), ROLES_MAX)?;
         }
@@ -147,7 +161,11 @@ impl UserTables {
         level: Level,
         changes: &mut InternalChanges,
     ) -> Result<(), Denial> {
-        self.drop_tokens(changes, |_, token| !token.is_valid_at(at));
+        let keeps_sessions = level >= Level::ETCD_AUTH && self.tokens.len() < TOKENS_MAX;
+        let kept_since = WallTime::new(at.get().saturating_sub(EXPIRED_SESSION_KEPT_MS));
+        self.drop_tokens(changes, |id, token| {
+            !token.is_valid_at(if keeps_sessions && is_session(id, level) { kept_since } else { at })
+        });
         let id = valid_name("token", id)?;
         if !self.users.contains_key(&token.user) {
             return Err(unknown("user", &token.user));

@@ -3,12 +3,17 @@
 use std::fs;
 use std::path::Path;
 
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier as _;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::tls::{CertificateAuthority, IssuedCertificate};
+use crate::tls::trust::TrustStore;
+use crate::tls::verifier::{UriRule, Verifier};
+use crate::tls::{CertificateAuthority, IssuedCertificate, pem};
 
 fn new_ca(cluster: &str) -> CertificateAuthority {
     CertificateAuthority::new(cluster.parse().unwrap(), 100).unwrap()
@@ -87,8 +92,8 @@ fn an_expired_certificate_is_refused_both_ways() {
     let dir = tempfile::tempdir().unwrap();
     let files = files(dir.path(), &[&ours], &issue(&ours, "n1", 10));
     let (chain, cas) = (pem::certificates(&files.certificate).unwrap(), pem::trusted_cas(&files.authority).unwrap());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MemberVerifier::new("prod".parse().unwrap(), Arc::new(cas), provider).unwrap();
+    let uri = UriRule::MemberOf("prod".parse().unwrap());
+    let verifier = Verifier { uri, ..Verifier::new(Some(TrustStore::new(cas))) };
     let any_name = ServerName::try_from("member").unwrap();
     for (days, is_accepted) in [(0, true), (9, true), (12, false)] {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 24 * 60 * 60));

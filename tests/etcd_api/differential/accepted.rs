@@ -16,7 +16,7 @@ pub(super) enum Handling {
     NotGenerated,
 }
 
-/// Each difference with its reason. "Later" means that etcd itself has changed since 3.4.23, and Quorate follows it.
+/// Each difference, under its reason. "Later" means that etcd itself has changed since 3.4.23, and Quorate follows it.
 pub(super) const ACCEPTED: &[(&str, Handling)] = &[
     ("later: an unknown sort option, a negative start revision and a grant on no keys are refused", NotGenerated),
     ("later: there is no progress notification while a watch starts in the future", NotGenerated),
@@ -30,14 +30,14 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
         }),
     ),
     ("later: an open-ended watch needs the permission for all its keys, not only the first", NotGenerated),
-    ("later: nested transactions, and prev_kv of a put in a transaction, need permissions too", NotGenerated),
+    ("later: nested transactions, prev_kv in one, keepalives and TimeToLive need permissions too", NotGenerated),
     (
         "later: Alarm has a header, and HashKV and Status have more fields",
         Ignore(|both| {
             let added: &[&str] = match both.step.method() {
                 "Alarm" => &["header"],
                 "HashKV" => &["hash_revision"],
-                "Status" => &["storageVersion", "dbSizeQuota"],
+                "Status" => &["storageVersion", "dbSizeQuota", "downgradeInfo"],
                 _ => return,
             };
             both.quorate.as_object_mut().unwrap().retain(|field, _| !added.contains(&field.as_str()));
@@ -53,21 +53,30 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // They are one atomic change, and arrive together. A client that applies them gets the same state in any order.
     (
         "the events of one revision are in key order",
         Ignore(|both| {
             both.edit_events(|events| events.sort_by_key(|event| event["kv"]["key"].as_str().map(str::to_owned)));
         }),
     ),
+    // etcd means to refuse this as a duplicate key, and misses it. The one event has the key's state after the
+    // transaction.
     ("a transaction that puts a key and deletes it through an open-ended range has one event for it", NotGenerated),
-    ("a watch that compaction has cancelled is gone; etcd confirms the client's cancel too", NotGenerated),
+    // In etcd, a user whose permission was revoked keeps receiving values for as long as the stream is open.
     ("an open watch is cancelled when its user loses the permission", NotGenerated),
-    ("leases have owners while authentication is enabled", NotGenerated),
+    // Taking a lock needs that lookup. It discloses no value, and every request that etcd allows still works.
     ("write includes lock, which may look up a missing key of the form `<name>/<hexadecimal>`", NotGenerated),
+    // Its outcome discloses whether the key exists. Only a user who may write a key, but not read it, is affected.
     ("ignore_value needs the permission to read", NotGenerated),
+    // Such a request reads and changes no key, whether it is allowed or denied.
     ("an empty range needs the permission for its first key; in etcd that depends on the other grants", NotGenerated),
+    // etcd means to replace it too. Where it keeps both, narrowing READWRITE to READ leaves the permission to write.
     ("a second grant on the same keys always replaces the first, also beside other grants from that key", NotGenerated),
+    // etcd's own rules differ between its versions. Here every user reads the status, and only root changes the
+    // cluster.
     ("Cluster and Maintenance follow Quorate's rules for callers other than root", NotGenerated),
+    // Nothing is parsed for an unauthenticated caller. A client authenticates again after the same error as in etcd.
     (
         "a missing or invalid token fails every call, also an invalid or empty one, and a whole watch stream",
         Ignore(|both| {
@@ -84,6 +93,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // It is the administrator role of the HTTP API too. Adding it succeeds, so etcd's setup steps work unchanged.
     (
         "the role root exists without being added",
         Ignore(|both| {
@@ -93,6 +103,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // A read at etcd's revision would return the old value.
     (
         "a campaign that changes the leader's value reports the revision of that change; etcd, the one before",
         Ignore(|both| {
@@ -102,6 +113,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // Both stores refuse the write and change nothing, and both errors are true.
     (
         "a write with several faults may report another of them",
         Ignore(|both| {
@@ -119,6 +131,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // etcd's answer is not the first keys in the requested order. With an explicit order, the answers are equal.
     (
         "a sort without an order sorts the whole range; etcd sorts only the first `limit` + 1 keys",
         Avoid(|_, range| {
@@ -128,6 +141,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // etcd's API documents it so, and etcd does so outside a transaction.
     (
         "a negative revision means the newest in a transaction too; etcd calls it compacted",
         Avoid(|name, range| {
@@ -136,6 +150,7 @@ pub(super) const ACCEPTED: &[(&str, Handling)] = &[
             }
         }),
     ),
+    // Neither store removes anything.
     (
         "compacting at revision 0 changes nothing; etcd refuses the second attempt",
         Avoid(|name, request| {

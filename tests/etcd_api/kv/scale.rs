@@ -20,7 +20,7 @@ fn name(number: i64) -> String {
     format!("k/{number:06}")
 }
 
-async fn fill(node: &TestNode, keys: i64, value: &str) {
+pub(super) async fn fill(node: &TestNode, keys: i64, value: &str) {
     let value = bytes(value);
     let put = |number| TxnOp::Put { key: Key::new(name(number)).unwrap(), value: value.clone(), lease: LeaseId::ZERO };
     for first in (0..keys).step_by(1_000) {

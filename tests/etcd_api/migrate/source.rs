@@ -116,6 +116,11 @@ impl Store {
 
     /// The file that `etcdctl snapshot save` writes.
     pub(super) fn snapshot(&self) -> Vec<u8> {
+        self.database(0, Vec::new())
+    }
+
+    /// The database of a member that has applied its log up to this index.
+    pub(super) fn database(&self, applied: u64, members: Elements) -> Vec<u8> {
         let name = |revision: i64, sub: usize| [&revision.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat();
         let version = |(sub, event): (usize, &Event)| {
             let kv = event.kv.clone().unwrap();
@@ -139,7 +144,14 @@ impl Store {
             ("authUsers", self.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec())).collect()),
             ("key", kept.enumerate().map(version).collect()),
             ("lease", self.leases.iter().map(lease).collect()),
-            ("meta", vec![(b"finishedCompactRev".into(), name(self.compacted, 0))]),
+            ("members", members),
+            (
+                "meta",
+                vec![
+                    (b"consistent_index".into(), applied.to_be_bytes().into()),
+                    (b"finishedCompactRev".into(), name(self.compacted, 0)),
+                ],
+            ),
         ])
     }
 }

@@ -64,7 +64,7 @@ fn key_requests(method: &str, secret: &Secret) -> Option<Vec<(Value, Needs)>> {
     let put = |flag: &str| (json!({"key": key, flag: true}), Needs::Read(secret.alone()));
     let leader = json!({"name": name, "key": key, "lease": lease, "rev": 1});
     Some(match method {
-        "Range" => {
+        "Range" | "RangeStream" => {
             ["count_only", "keys_only", "serializable"].iter().flat_map(|flag| reading(json!({*flag: true}))).collect()
         }
         "Put" => vec![put("prev_kv"), put("ignore_value"), (json!({"key": key, "ignore_lease": true}), Needs::Nothing)],
@@ -104,7 +104,6 @@ fn requests(method: &str) -> Vec<(Value, Needs)> {
         return requests.into_iter().flatten().collect();
     }
     let (request, needs) = match method {
-        "RangeStream" => (under("a").with(json!({})), Needs::Nothing),
         "LeaseGrant" => (json!({"ID": ROOTS_LEASE, "TTL": 600}), Needs::Nothing),
         "LeaseRevoke" | "LeaseKeepAlive" => (json!({"ID": ROOTS_LEASE}), Needs::Admin),
         "LeaseLeases" | "MemberList" | "Alarm" | "Status" | "AuthStatus" => (json!({}), Needs::Nothing),
@@ -229,7 +228,18 @@ async fn no_response_discloses_a_key_that_the_caller_may_not_read() {
     }
     // Show that the check works: it saw these methods return a secret to an authorized user. Lock and Campaign are
     // included because their error names the key that blocks the lock.
-    let expected =
-        ["Campaign", "DeleteRange", "Leader", "LeaseTimeToLive", "Lock", "Observe", "Put", "Range", "Txn", "Watch"];
+    let expected = [
+        "Campaign",
+        "DeleteRange",
+        "Leader",
+        "LeaseTimeToLive",
+        "Lock",
+        "Observe",
+        "Put",
+        "Range",
+        "RangeStream",
+        "Txn",
+        "Watch",
+    ];
     assert_eq!(Vec::from_iter(reading_methods), expected);
 }

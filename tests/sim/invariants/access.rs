@@ -5,13 +5,14 @@
 //! log. Below it, an admin request must be authorized at some point after its body was sent, and a write of keys needs
 //! its user's permission at its position and a token that was valid at some point after the body was sent. A read must
 //! be authorized at some point that is no older than its consistency level allows, and no older than the data that it
-//! returns. Leaves out: tokens, which the operator issues.
+//! returns. Only a session token that was used in time is extended. A user's command on a lease follows the rules that
+//! the command asks for. Leaves out: the creation of tokens, which the operator issues.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate::state::command::Operation;
-use quorate::state::{Level, MirrorChange, TxnOp, UserChange};
-use quorate::types::Selector;
+use quorate::state::command::{Command, Operation};
+use quorate::state::{self, Level, MirrorChange, Permission, TxnOp, UserChange, UserEdit};
+use quorate::types::{LeaseId, Selector};
 
 use super::Violation;
 use super::permissions::Permissions;
@@ -19,8 +20,8 @@ use super::reference::Accepted;
 use crate::jwt::GUEST;
 use crate::machine::WALL_BEGIN;
 use crate::network::MachineIndex;
-use crate::requests::{Effect, Need, PREFIXES, Request, SECRET};
-use crate::users::Received;
+use crate::requests::{Credential, Effect, Need, PREFIXES, Request, SECRET, USERS};
+use crate::users::{Received, TOKEN_TTL_MS, USER_LEASES};
 
 pub(crate) const NO_EFFECT: &str = "no effect without permission";
 pub(crate) const NO_DISCLOSURE: &str = "no disclosure without permission";
@@ -35,7 +36,7 @@ pub(crate) struct Moment {
     pub(crate) applied: u64,
 }
 
-/// Coverage counters for access control. All count requests, except `changes`.
+/// Coverage counters for access control. All count requests, except `changes` and `extended`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct AccessEvents {
     /// Effects and disclosures that were checked while authentication was enabled.
@@ -49,6 +50,17 @@ pub(crate) struct AccessEvents {
     pub(crate) changes: u64,
     /// Served while authentication was enabled, to a caller with claim mappings and no user.
     pub(crate) by_claims: u64,
+    /// Extensions of session tokens.
+    pub(crate) extended: u64,
+    /// Uses of another user's lease by a user who is not an administrator.
+    pub(crate) shared: u64,
+}
+
+/// A lease that a user has granted.
+#[derive(Debug, Default)]
+struct UserLease {
+    owner: Option<&'static str>,
+    keys: BTreeSet<String>,
 }
 
 /// A request whose outcome is not known yet, or never will be; or a watch.
@@ -77,6 +89,9 @@ pub(super) struct Access {
     /// For each machine: the step at which it last acknowledged `auth enable`, and a version in which that was in
     /// force.
     enabled_at: BTreeMap<MachineIndex, (u64, u64)>,
+    /// The tokens that a request has presented before they expired.
+    used_tokens: BTreeSet<String>,
+    leases: BTreeMap<LeaseId, UserLease>,
     pub(super) events: AccessEvents,
 }
 
@@ -88,6 +103,8 @@ impl Default for Access {
             revisions: BTreeMap::new(),
             values: BTreeMap::new(),
             enabled_at: BTreeMap::new(),
+            used_tokens: BTreeSet::new(),
+            leases: BTreeMap::new(),
             events: AccessEvents::default(),
         }
     }
@@ -99,11 +116,12 @@ fn effect(operation: &Operation) -> Option<Effect> {
     let of_users = |key: &[u8]| PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes())).then(|| text(key));
     match operation {
         Operation::Txn(txn) => match &txn.success[..] {
+            [TxnOp::Put { lease, .. }] if USER_LEASES.contains(&lease.get()) => None,
             [TxnOp::Put { key, value, .. }] => Some(Effect::Put { key: of_users(key.as_bytes())?, value: text(value) }),
             [TxnOp::Delete { selector: Selector::Key(key) }] => Some(Effect::Delete { key: of_users(key.as_bytes())? }),
             _ => None,
         },
-        Operation::Users(UserChange::AddToken { .. }) => None,
+        Operation::Users(UserChange::AddToken { .. } | UserChange::Edit(UserEdit::ExtendSessions { .. })) => None,
         Operation::Users(UserChange::TurnOn { .. }) => Some(Effect::EnableAuth),
         Operation::Users(change) => Some(Effect::Users(change.clone())),
         Operation::Mirror(MirrorChange::Pause { name, is_paused: true }) => {
@@ -139,6 +157,11 @@ impl Access {
         if let Some((_, entries)) = enabled.filter(|_| request.credential.is_none()) {
             head.applied = head.applied.max(*entries);
         }
+        if let Some(Credential { token, .. }) = &request.credential
+            && !self.permissions().has_expired(token, WALL_BEGIN + head.step)
+        {
+            self.used_tokens.insert(token.clone());
+        }
         self.open.insert(request.id, Open { request: request.clone(), head, body: None });
     }
 
@@ -170,10 +193,66 @@ impl Access {
         !now.is_enabled() || (was_accepted && now.allows_user(credential, &request.need))
     }
 
+    fn check_extension(&mut self, command: &Command) -> Result<(), Violation> {
+        let Operation::Users(UserChange::Edit(UserEdit::ExtendSessions { expiries })) = &command.operation else {
+            return Ok(());
+        };
+        // A command's timestamp may differ from a member's clock, by the error in measuring peer clocks.
+        let latest = command.proposed_at.get() + 2 * TOKEN_TTL_MS + 500;
+        for (id, expires) in expiries {
+            if !id.starts_with("session-") || !self.used_tokens.contains(id) || expires.get() > latest {
+                return Err(Violation::new(NO_EFFECT, format!("no use of the token {id} justifies {command:?}")));
+            }
+            self.events.extended += 1;
+        }
+        Ok(())
+    }
+
+    /// Checks an accepted command on one of [`USER_LEASES`], and follows it.
+    fn check_lease_use(&mut self, command: &Command) -> Result<(), Violation> {
+        let (principal, wall) = (&command.principal, command.proposed_at.get());
+        let (Operation::Txn(txn), Some(state::Credential::Token { id })) = (&command.operation, principal.credential())
+        else {
+            return Ok(());
+        };
+        let (lease_id, key) = match &txn.success[..] {
+            [TxnOp::Grant { lease, .. } | TxnOp::Revoke { lease }] => (*lease, None),
+            [TxnOp::Put { key, lease, .. }] => (*lease, Some(String::from_utf8_lossy(key.as_bytes()).into_owned())),
+            _ => return Ok(()),
+        };
+        if !USER_LEASES.contains(&lease_id.get()) {
+            return Ok(());
+        }
+        let user = USERS.into_iter().find(|user| principal.user() == Some(user)).unwrap_or("root");
+        let (credential, now) = (Credential { token: id.clone(), user, groups: None }, self.permissions().clone());
+        let may_write = |key: &String| now.allows_user(Some(&credential), &Need::Keys(Permission::Write, key.clone()));
+        let granted = UserLease { owner: now.is_enabled().then_some(user), keys: BTreeSet::new() };
+        let mut lease = self.leases.remove(&lease_id).unwrap_or(granted);
+        let is_foreign =
+            lease.owner.is_some_and(|owner| !now.allows_user(Some(&credential), &Need::OwnerOrAdmin(owner)));
+        let shares = principal.clone().sharing_leases(Level::NEWEST) == *principal;
+        let revokes = matches!(txn.success[0], TxnOp::Revoke { .. });
+        let is_allowed = now.accepts(Some(&credential), wall)
+            && key.iter().all(may_write)
+            && (shares || !is_foreign)
+            && (!(shares || revokes) || lease.keys.iter().all(may_write));
+        if !is_allowed {
+            return Err(Violation::new(NO_EFFECT, format!("{command:?} uses {lease:?} under {now:?}")));
+        }
+        self.events.shared += u64::from(is_foreign);
+        if !revokes {
+            lease.keys.extend(key);
+            self.leases.insert(lease_id, lease);
+        }
+        Ok(())
+    }
+
     /// The state machine has accepted a committed command.
     pub(super) fn accepted(&mut self, accepted: &Accepted) -> Result<(), Violation> {
         let Accepted { index, command, revision, level, .. } = accepted;
         let (entries, proposed_at) = (index + 1, command.proposed_at.get());
+        self.check_extension(command)?;
+        self.check_lease_use(command)?;
         let has_written = !self.revisions.contains_key(&revision.get());
         self.revisions.entry(revision.get()).or_insert((entries, proposed_at));
         let changes = |effect: &Effect| match effect {

@@ -36,6 +36,11 @@ impl Permissions {
             UserChange::Edit(UserEdit::SetRole { name, grants }) => {
                 self.roles.insert(name.clone(), grants.clone());
             }
+            UserChange::Edit(UserEdit::ExtendSessions { expiries }) => {
+                for (id, until) in expiries {
+                    self.tokens.entry(id.clone()).and_modify(|(_, expires)| *expires = until.get().max(*expires));
+                }
+            }
             UserChange::Edit(edit) => unreachable!("no HTTP request makes the edit {edit:?}"),
             UserChange::RemoveRole { name } => {
                 self.roles.remove(name);
@@ -60,6 +65,11 @@ impl Permissions {
     /// Whether a user exists and has no token that is valid at a wall time.
     pub(crate) fn needs_token(&self, name: &str, wall: u64) -> bool {
         self.users.contains_key(name) && !self.tokens.values().any(|(user, expires)| user == name && wall < *expires)
+    }
+
+    /// Whether a token exists and has expired at a wall time.
+    pub(super) fn has_expired(&self, id: &str, wall: u64) -> bool {
+        self.tokens.get(id).is_some_and(|(_, expires)| *expires <= wall)
     }
 
     pub(super) fn is_enabled(&self) -> bool {

@@ -13,13 +13,14 @@ use crate::clock;
 use crate::node::datadir::directory::{Identity, write_identity};
 use crate::node::datadir::files;
 use crate::node::datadir::swap::{self, Preparation};
+use crate::node::lifecycle::etcd_origin::EtcdMember;
 use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
-use crate::raft::{self, InitialMember, LogConfig, RevisionBump};
+use crate::raft::{self, InitialMember, RevisionBump};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::Draft;
 use crate::state::{Change, Level, Outcome, Principal, StateConfig, StateMachine};
 use crate::storage::{self, SledConfig};
-use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, Revision, Term};
+use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, NodeId, Revision, Term};
 
 /// Memory in bytes: for pages that were read, pages that were written, the overlay, and the newest values.
 const PAGE_CACHE_BYTES: usize = 32 << 20;
@@ -33,6 +34,9 @@ pub(crate) struct ClusterBuilder {
     draft: Draft,
     preparation: Preparation,
     directory: RestoreDirectory,
+    id: NodeId,
+    /// All members, and whether each votes. Empty if this member is the only one.
+    members: Vec<(NodeId, Member, bool)>,
 }
 
 impl ClusterBuilder {
@@ -48,10 +52,16 @@ impl ClusterBuilder {
             SledConfig { cache_bytes: PAGE_CACHE_BYTES, pinned_bytes: WRITTEN_PAGES_BYTES, ..SledConfig::default() };
         let engine = Arc::from(storage::open(&folder, &config)?);
         let machine = StateMachine::open(engine, StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES))?;
-        let mut builder = Self { machine, draft, preparation, directory };
+        let mut builder = Self { machine, draft, preparation, directory, id: FIRST_ID, members: Vec::new() };
         // Raising the level is never rejected.
         drop(builder.apply(Operation::Raise(Level::NEWEST))?);
         Ok(builder)
+    }
+
+    /// Builds the member `id` of a cluster with these members, instead of the only member.
+    pub(crate) fn set_members(&mut self, id: NodeId, members: &[EtcdMember]) {
+        self.id = id;
+        self.members = members.iter().map(|listed| (listed.id, listed.member.clone(), listed.votes)).collect();
     }
 
     /// A folder for temporary files. They are encrypted if the directory is, and removed at the end.
@@ -108,18 +118,13 @@ impl ClusterBuilder {
         bump: u64,
         member: Member,
     ) -> Result<NewCluster, RestoreError> {
-        let Self { mut machine, draft, preparation, directory } = self;
+        let Self { mut machine, draft, preparation, directory, id, members } = self;
         machine.finish_adoption(revision);
         let (member_dir, name) = (preparation.path(), member.name.clone());
-        let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id: FIRST_ID, member };
-        let made =
-            raft::create_cluster(machine, draft, &founder, RevisionBump::By(bump), &member_dir, LogConfig::default());
+        let founder = InitialMember { cluster: another_cluster(ClusterId::ZERO), id, member };
+        let made = raft::create_cluster_of(machine, draft, &founder, &members, RevisionBump::By(bump), &member_dir);
         let made = made.await?;
-        write_identity(
-            &member_dir,
-            &Identity { cluster: founder.cluster, id: FIRST_ID, name, has_log: true },
-            Level::FIRST,
-        )?;
+        write_identity(&member_dir, &Identity { cluster: founder.cluster, id, name, has_log: true }, Level::FIRST)?;
         directory.swap_in(&preparation.complete()?)?;
         Ok(NewCluster { founder, made: Some(made), aside: None })
     }

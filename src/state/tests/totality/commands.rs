@@ -128,7 +128,8 @@ impl Generator {
             2 => Principal::User(self.name()),
             3 if self.one_in(2) => Principal::setup(),
             3 => Principal::authenticated(self.name(), credential),
-            4 | 5 => Principal::authenticated(self.name(), credential).for_level(self.level),
+            4 => Principal::authenticated(self.name(), credential).for_level(self.level),
+            5 => Principal::authenticated(self.name(), credential).sharing_leases(self.level).for_level(self.level),
             _ => Principal::System,
         }
     }
@@ -267,7 +268,7 @@ impl Generator {
 
     fn user_edit(&mut self, name: String) -> UserEdit {
         let right = self.pick(&Permission::ALL);
-        match self.below(10) {
+        match self.below(11) {
             0 => UserEdit::Enable { user: name },
             1 => UserEdit::AddUser { name, password: self.maybe(Self::name) },
             2 => UserEdit::SetPassword { user: name, password: self.name() },
@@ -277,6 +278,9 @@ impl Generator {
             6 => UserEdit::SetRole { name, grants: self.several(3, |this| ScopedGrant { right, scope: this.scope() }) },
             7 => UserEdit::Grant { role: name, scope: self.scope(), rights: self.several(2, |_| right) },
             8 => UserEdit::Revoke { role: name, scope: self.scope() },
+            9 => UserEdit::ExtendSessions {
+                expiries: vec![(format!("{SESSION_PREFIX}{name}"), WallTime::new(self.number()))],
+            },
             _ => {
                 let after = self.maybe(|this| format!("{SESSION_PREFIX}{}", this.name()));
                 UserEdit::AddSession { id: format!("{SESSION_PREFIX}{name}"), token: self.token(), after }

@@ -8,7 +8,7 @@ use super::Generator;
 
 const USERS: [&str; 2] = ["ada", "bob"];
 const ROLES: [&str; 3] = ["r1", "r2", "r3"];
-const PASSWORD: &str = "long enough";
+const PASSWORD: &str = "short";
 
 impl Generator {
     pub(super) async fn with_authentication(&mut self) {
@@ -21,7 +21,7 @@ impl Generator {
             let caller = self.pick(&["ada", "ada", "ada", "bob", "bob", "bob", "root", FOREIGN_TOKEN, ""]);
             self.switch_to(Some(caller).filter(|caller| !caller.is_empty())).await;
             for _ in 0..if USERS.contains(&caller) { 10 } else { 4 } {
-                match self.random.random_range(0..20) {
+                match self.random.random_range(0..23) {
                     0..13 => self.key_value().await,
                     13..16 => {
                         self.create_watcher().await;
@@ -31,6 +31,7 @@ impl Generator {
                         }
                     }
                     16 if caller == "root" => self.maintenance().await,
+                    20.. if USERS.contains(&caller) => self.shared_lease().await,
                     _ => self.manage().await,
                 }
             }
@@ -49,6 +50,16 @@ impl Generator {
         self.switch_to(Some("root")).await;
         self.call("AuthDisable", json!({})).await;
         self.switch_to(None).await;
+    }
+
+    /// Uses a lease that another user may have granted, and attached keys to.
+    async fn shared_lease(&mut self) {
+        self.call("LeaseGrant", json!({"ID": 1, "TTL": 3_600})).await;
+        let key = self.key();
+        self.call("Put", json!({"key": key, "lease": 1})).await;
+        if self.percent(30) {
+            self.call("LeaseRevoke", json!({"ID": 1})).await;
+        }
     }
 
     /// Creates users and roles, and tries to enable authentication at each stage.

@@ -84,11 +84,10 @@ impl Generator {
             let id = reply["watch_id"].as_i64().unwrap_or(0);
             self.watchers.insert(id, start);
             if (1..self.compacted).contains(&start) {
-                // etcd keeps the id of a compacted watcher until the client cancels it. See `ACCEPTED` for its reply.
+                // etcd keeps the id of a compacted watcher until the client cancels it.
                 self.events().await;
                 self.watchers.remove(&id);
-                self.run(Action::WatchSilently(json!({"cancel_request": {"watch_id": id}}))).await;
-                self.etcd.run(&Action::Events, None).await;
+                self.run(Action::Watch(json!({"cancel_request": {"watch_id": id}}))).await;
             }
         }
     }

@@ -1,0 +1,143 @@
+"""A Kubernetes cluster that kubeadm creates: control plane nodes, each with a stacked etcd member."""
+
+import functools
+import ipaddress
+import secrets
+from pathlib import Path
+from typing import Any
+
+from etcdclients.install import Cache
+from helmtest.docker import docker
+
+from .images import CONTROL_PLANE, REGISTRY, Images
+from .machine import Machine
+
+API_VERSION = "kubeadm.k8s.io/v1beta4"
+ETCD_TAG = "3.5.16"
+# kubeadm chooses etcd's flags by the version in the tag.
+REPLACEMENT_TAG = "3.6.5-quorate"
+# The checks are about the host's kernel and the registry.
+REGISTRATION = {"imagePullPolicy": "Never", "ignorePreflightErrors": ["all"], "taints": []}
+KUBELET = {
+    "apiVersion": "kubelet.config.k8s.io/v1beta1",
+    "kind": "KubeletConfiguration",
+    "cgroupDriver": "cgroupfs",
+    "cgroupsPerQOS": False,
+    "enforceNodeAllocatable": [],
+    "failSwapOn": False,
+    "makeIPTablesUtilChains": False,
+    "imageGCHighThresholdPercent": 100,
+    "evictionHard": {"nodefs.available": "0%", "imagefs.available": "0%"},
+    # With this gate, the kubelet runs although it cannot change the kernel's settings.
+    "featureGates": {"KubeletInUserNamespace": True},
+}
+
+
+class Cluster:
+    """Every machine can read the folder `shared`. The first machine has the control plane's endpoint."""
+
+    def __init__(self, images: Images, cache: Cache, quorate: Path | None, shared: Path, logs: Path) -> None:
+        self.images, self.cache, self.quorate, self.shared, self.logs = images, cache, quorate, shared, logs
+        self.machines: list[Machine] = []
+        self.booted = 0
+        # The commands that give a machine its images.
+        self.imports: list[str] = []
+        self.certificate_key = secrets.token_hex(32)
+        self.token = f"{secrets.token_hex(3)}.{secrets.token_hex(8)}"
+        self.has_quorate = False
+
+    @property
+    def first(self) -> Machine:
+        return self.machines[0]
+
+    @functools.cached_property
+    def version(self) -> str:
+        return self.first.run("kubeadm version --output short").split("-")[0]
+
+    def boot(self) -> Machine:
+        self.booted += 1
+        machine = Machine(self.images.engine, f"cp{self.booted}", self.logs)
+        self.machines.append(machine)
+        machine.boot(self.images.base, self.cache.folder, self.shared)
+        machine.run("\n".join(self.imports))
+        return machine
+
+    def distribute(self, names: dict[str, str]) -> None:
+        """Loads images into all present and future machines. `names` maps each name there to a Docker image."""
+        archive = f"images-{len(self.imports)}.tar"
+        docker("save", "--output", self.shared / archive, *set(names.values()))
+        tags = (f"ctr images tag --force docker.io/library/{image} {REGISTRY}/{name}" for name, image in names.items())
+        self.imports.append("\n".join([f"ctr images import /opt/shared/{archive}", *tags]))
+        for machine in self.machines:
+            machine.run(self.imports[-1])
+
+    def install_quorate(self) -> None:
+        if self.quorate and not self.has_quorate:
+            image, replacement = self.images.quorate(self.quorate)
+            self.distribute({"quorate:test": image, f"etcd:{REPLACEMENT_TAG}": replacement})
+            for machine in self.machines:
+                docker("cp", self.quorate, f"{machine.container}:/usr/local/bin/quorate")
+            self.has_quorate = True
+
+    def init(self) -> None:
+        machine = self.boot()
+        names = ["pause:test", f"etcd:{ETCD_TAG}", *(f"{name}:{self.version}" for name in CONTROL_PLANE)]
+        self.distribute(dict.fromkeys(names, self.images.kubernetes(self.cache)))
+        node = {
+            "apiVersion": API_VERSION,
+            "kind": "InitConfiguration",
+            "nodeRegistration": REGISTRATION,
+            "bootstrapTokens": [{"token": self.token}],
+            "certificateKey": self.certificate_key,
+        }
+        cluster = {
+            "apiVersion": API_VERSION,
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": self.version,
+            "controlPlaneEndpoint": machine.address,
+            "imageRepository": REGISTRY,
+            "etcd": {"local": {"imageTag": ETCD_TAG}},
+            "dns": {"disabled": True},
+            "proxy": {"disabled": True},
+        }
+        machine.write("kubeadm.yaml", node, cluster, KUBELET | {"clusterDNS": [machine.address]})
+        machine.run("kubeadm init --config kubeadm.yaml --upload-certs")
+
+    def join(self) -> Machine:
+        machine = self.boot()
+        discovery = {"apiServerEndpoint": f"{self.first.address}:6443", "token": self.token, "unsafeSkipCAVerification": True}
+        node = {
+            "apiVersion": API_VERSION,
+            "kind": "JoinConfiguration",
+            "nodeRegistration": REGISTRATION,
+            "discovery": {"bootstrapToken": discovery},
+            "controlPlane": {"certificateKey": self.certificate_key},
+        }
+        machine.write("kubeadm.yaml", node)
+        machine.run("kubeadm join --config kubeadm.yaml")
+        return machine
+
+    def discard(self, machine: Machine) -> None:
+        machine.save_logs()
+        docker("rm", "--force", "--volumes", machine.container)
+        self.machines.remove(machine)
+        self.first.eventually(f"kubectl delete node {machine.name} --ignore-not-found")
+
+    def connect_pods(self) -> None:
+        """Gives each machine a range for its pods. The ranges are in Docker's subnet, because Docker drops other packets."""
+        subnet = docker("network", "inspect", "--format", "{{(index .IPAM.Config 0).Subnet}}", self.images.engine.name)
+        ranges = dict(zip(self.machines, list(ipaddress.ip_network(subnet).subnets(prefixlen_diff=3))[1:], strict=False))
+        for machine, own in ranges.items():
+            addresses = {"type": "host-local", "subnet": str(own), "routes": [{"dst": "0.0.0.0/0"}]}
+            network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
+            machine.write("/etc/cni/net.d/pods.conflist", network)
+            machine.run("\n".join(f"ip route replace {pods} via {other.address}" for other, pods in ranges.items() if other != machine))
+
+    def containers(self, selection: str) -> dict[str, Any]:
+        """The status of each selected pod's container, by the pod's name."""
+        pods = self.first.json(f"kubectl get pods --output json {selection}")["items"]
+        return {pod["metadata"]["name"]: status for pod in pods for status in pod["status"].get("containerStatuses", [])}
+
+    def save_logs(self) -> None:
+        for machine in self.machines:
+            machine.save_logs()

@@ -1,0 +1,106 @@
+//! `etcd`: runs one node with etcd's flags, variables or YAML file.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::{Args as _, FromArgMatches as _};
+
+use super::environment::{self, Variables};
+use super::output::Format;
+use super::{Failure, Output, etcd_data, failure, run_server, serve, version};
+use crate::config::etcd::{Arguments, Translation};
+use crate::config::{NodeSettings, ResolvedConfig};
+
+/// Run one node with etcd's flags, variables or YAML file
+///
+/// The program does the same when its name is 'etcd'. It takes the flags and ETCD_* variables of etcd 3.4 to 3.7, or
+/// --config-file, and has etcd's defaults. Flags that have no effect are listed in the log. A data directory of etcd must
+/// be migrated first: see 'quorate migrate'.
+///
+/// --quorate-set 'KEY = VALUE' adds one line of Quorate's configuration, and --quorate-config FILE a whole file. These
+/// and the QUORATE_* variables override etcd's flags. --print-config prints the equivalent file for 'quorate serve', and
+/// exits.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  \
+    quorate etcd --name n1 --data-dir /var/lib/etcd \\\n    \
+    --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379")]
+pub(super) struct Etcd {
+    /// etcd's flags
+    #[arg(value_name = "FLAGS", allow_hyphen_values = true, trailing_var_arg = true)]
+    flags: Vec<String>,
+}
+
+/// Selects this command if the program is named `etcd`, and hides etcd's flags from clap, since they have Go's syntax.
+pub(super) fn command_line(mut words: Vec<OsString>) -> Vec<OsString> {
+    if words.first().is_some_and(|program| Path::new(program).ends_with("etcd")) {
+        words[0] = "quorate".into();
+        words.insert(1, "etcd".into());
+    }
+    if words.get(1).is_some_and(|command| command == "etcd") {
+        let for_clap = words.iter().find(|word| matches!(word.to_str(), Some("-h" | "--help" | "-V")));
+        let first = for_clap.cloned().unwrap_or_else(|| "--".into());
+        words.insert(2, first);
+    }
+    words
+}
+
+impl Etcd {
+    /// `unknown` are the unrecognized `QUORATE_*` variables.
+    pub(super) fn run(self, variables: &Variables, unknown: &[String]) -> Result<(), Failure> {
+        let arguments = Arguments::parse(&self.flags)?;
+        if arguments.prints_version {
+            // Installers read the first line.
+            return print(&format!(
+                "etcd Version: {}\nQuorate Version: {}\n",
+                crate::etcd::VERSION,
+                version::of_this_program()
+            ));
+        }
+        let prints_config = arguments.prints_config;
+        let translation = Translation::new(arguments, variables)?;
+        let own = settings_in(variables)?.or(translation.own_settings()?);
+        let has_own_peer_addr = own.advertise_peer_addr.is_some();
+        let mut settings = own.or(translation.settings()?);
+        let given_dir = settings.data_dir.clone();
+        match etcd_data::adjust_settings(&mut settings, translation.wal_dir.as_deref()) {
+            Err(error) if prints_config => failure::note(&format!("warning: {error}")),
+            result => result?,
+        }
+        let mut config = ResolvedConfig::resolve(settings.clone())?;
+        if prints_config {
+            translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
+            return print(&translation.into_toml(&settings));
+        }
+        let has_data = settings.data_dir != given_dir || config.data_dir.join("identity").exists();
+        if !has_data && config.initial_cluster.is_none() && config.join.is_none() {
+            return Err(Failure::usage(format!(
+                "{} has no data, and no other member is known; list all members in --initial-cluster (discovery is not \
+                 supported)",
+                config.data_dir.display()
+            )));
+        }
+        // etcd reads its peer URL from the flags only once, so they may be stale after `etcdctl member update`.
+        if !has_own_peer_addr {
+            config.advertised.peer_addr = None;
+        }
+        serve::require_secret_files(&config)?;
+        run_server::run(config, unknown, &translation.warnings, &translation.ignored)
+    }
+}
+
+/// The settings in `QUORATE_*` variables.
+fn settings_in(variables: &Variables) -> Result<NodeSettings, Failure> {
+    let definition = environment::normalized(NodeSettings::augment_args(clap::Command::new("etcd")), variables);
+    let settings =
+        definition.try_get_matches_from(["etcd"]).and_then(|matches| NodeSettings::from_arg_matches(&matches));
+    settings.map_err(|error| {
+        let line = failure::parser_line(&error.to_string(), "quorate serve");
+        Failure::usage(format!("in a QUORATE_* variable: {line}"))
+    })
+}
+
+fn print(text: &str) -> Result<(), Failure> {
+    let mut out = Output::new(Format::Text);
+    out.text(text)?;
+    out.finish()
+}

@@ -1,0 +1,110 @@
+//! What a node does if its `--data-dir` is etcd's: it uses the migrated data there, or refuses to start.
+//!
+//! Nothing here changes the disk.
+
+use std::path::Path;
+
+use super::Failure;
+use crate::config::{Addresses, InvalidValue, NodeSettings};
+use crate::migrate::cluster::EtcdDirectory;
+use crate::node::EtcdOrigin;
+
+/// In etcd mode: points the settings to the migrated data, if there is any. `wal_dir` is etcd's flag.
+pub(super) fn adjust_settings(settings: &mut NodeSettings, wal_dir: Option<&Path>) -> Result<(), Failure> {
+    let Some(data_dir) = settings.data_dir.clone() else { return Ok(()) };
+    let directory = EtcdDirectory(&data_dir);
+    let (origin, migrated) = (directory.origin()?, directory.migrated());
+    check_etcd_data(directory, origin.as_ref(), wal_dir)?;
+    if has_node(&data_dir) || !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
+        return Ok(());
+    }
+    settings.data_dir = Some(migrated);
+    // These flags date from when the member was added to etcd. kubeadm's first member lists only itself, and would
+    // bootstrap a second cluster if it lost its data.
+    let listed = settings.initial_cluster.take();
+    let mut others: Vec<String> = settings.join.iter().flat_map(Addresses::all).map(ToString::to_string).collect();
+    let invalid = |error: InvalidValue| Failure::usage(format!("the members in {}: {error}", data_dir.display()));
+    if let Some(origin) = &origin {
+        others.extend(origin.others().map(|other| other.member.peer_addr.clone()));
+        // The migration has replaced a name that is invalid or not unique.
+        if origin.me.member.name == format!("{:x}", origin.me.etcd_id) {
+            settings.name = Some(origin.me.member.name.parse().map_err(invalid)?);
+        }
+    }
+    if let Some(listed) = &listed {
+        let members = listed.members().iter().filter(|member| Some(&member.name) != settings.name.as_ref());
+        let members = members.filter(|member| Some(&member.peer_addr) != settings.advertise_peer_addr.as_ref());
+        others.extend(members.map(|member| member.peer_addr.to_string()));
+    }
+    others.sort();
+    others.dedup();
+    if !others.is_empty() {
+        settings.join = Some(others.join(",").parse().map_err(invalid)?);
+    }
+    // The node then joins only if the cluster lists it, and in the listed role.
+    settings.learner = None;
+    settings.replaces = settings.name.clone().filter(|_| settings.join.is_some());
+    Ok(())
+}
+
+/// For `serve`: refuses etcd's directory, and migrated data that etcd has outdated.
+pub(super) fn refuse_etcd_directory(data_dir: &Path) -> Result<(), Failure> {
+    if let Some(parent) = data_dir.parent().map(EtcdDirectory).filter(|parent| parent.migrated() == data_dir)
+        && let Some(origin) = parent.origin()?
+    {
+        return check_etcd_data(parent, Some(&origin), None);
+    }
+    let directory = EtcdDirectory(data_dir);
+    if has_node(data_dir) {
+        return Ok(());
+    }
+    if directory.origin()?.is_some() {
+        return Err(Failure::usage(format!(
+            "{} was migrated from etcd; start 'quorate etcd' with etcd's flags, or give --data-dir {}",
+            data_dir.display(),
+            quoted(&directory.migrated())
+        )));
+    }
+    check_etcd_data(directory, None, None)
+}
+
+fn has_node(dir: &Path) -> bool {
+    dir.join("identity").exists()
+}
+
+/// Fails if etcd has data in the directory that the migration did not see.
+fn check_etcd_data(
+    directory: EtcdDirectory<'_>,
+    origin: Option<&EtcdOrigin>,
+    wal_dir: Option<&Path>,
+) -> Result<(), Failure> {
+    if !directory.has_etcd_data() {
+        return Ok(());
+    }
+    let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {}", quoted(dir))).unwrap_or_default();
+    let migrate = format!(
+        "stop etcd on all members, and run this on each of them: quorate migrate --from {}{wal_flag}",
+        quoted(directory.0)
+    );
+    let (dir, etcd, ours) = (directory.0.display(), quoted(&directory.etcd_files()), quoted(&directory.migrated()));
+    Err(Failure::usage(match origin {
+        _ if has_node(directory.0) || (origin.is_none() && has_node(&directory.migrated())) => {
+            format!("{dir} has data of both etcd and Quorate; to continue with Quorate's data, move {etcd} away")
+        }
+        None => format!("{dir} is a data directory of etcd, and was not changed; {migrate}"),
+        Some(origin) if !directory.has_changed_since(origin)? => return Ok(()),
+        Some(origin) if origin.choice.is_none() => format!("etcd has run in {dir} since the migration; {migrate}"),
+        Some(_) => format!(
+            "etcd has run in {dir} since the migration, so etcd and Quorate may each have writes that the other lacks. \
+             To continue with Quorate's data, move {etcd} away. To continue with etcd's data, move {ours} away on all \
+             members, {migrate}"
+        ),
+    }))
+}
+
+/// A path as one word for a shell.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}

@@ -1,0 +1,105 @@
+//! Translates etcd's limits, timers and compaction, and selects etcd's behaviour where Quorate's default differs.
+
+use std::time::Duration;
+
+use super::flags::{Flag, Flags};
+use super::table::Table;
+use crate::config::error::ConfigError;
+use crate::config::values::Span;
+use crate::config::{ETCD_DURATION_MAX, PROGRESS_INTERVAL_MIN, RTT_MAX};
+use crate::service::TIMEOUT_MAX;
+use crate::types::limits::{REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING};
+
+/// etcd limits connections only by the open file limit, and not per address.
+const CONNECTIONS: u64 = 16_384;
+
+// etcd's defaults.
+const ELECTION_TIMEOUT_MILLIS: u64 = 1_000;
+const TOKEN_TTL: Duration = Duration::from_secs(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Returns warnings about limits that were lowered.
+pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<String>, ConfigError> {
+    for key in [
+        "etcd_short_passwords",
+        "etcd_shared_leases",
+        "etcd_watch_store_revision",
+        "etcd_health_checks",
+        "etcd_metrics",
+        "exit_when_removed",
+    ] {
+        table.set(key, true);
+    }
+    table.set("connections_max", CONNECTIONS);
+    table.set("connections_per_ip_max", CONNECTIONS);
+    table.set("history", history(flags)?);
+    let format = flags.take_or("log-format", "json");
+    match format.value.as_str() {
+        "json" => table.set("log_format", "json"),
+        "console" => table.set("log_format", "text"),
+        other => return Err(format.error(format!("'{other}' is neither json nor console"))),
+    }
+    timers(flags, table)?;
+    let mut warnings = Vec::new();
+    for (name, key, most) in [
+        ("max-txn-ops", "txn_ops_max", TXN_OPERATIONS_CEILING as u64),
+        ("max-request-bytes", "etcd_request_bytes_max", REQUEST_BYTES_CEILING as u64),
+        ("quota-backend-bytes", "etcd_quota_bytes", u64::MAX),
+    ] {
+        let flag = flags.take_or(name, "0");
+        let Some(limit) = positive(&flag)? else { continue };
+        table.set(key, limit.min(most));
+        warnings.extend((limit > most).then(|| format!("{} is {limit}; using the maximum, {most}", flag.source)));
+    }
+    Ok(warnings)
+}
+
+fn timers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
+    let mut set = |key: &'static str, duration: Duration| table.set(key, Span(duration).to_string());
+    // The election timeout is ten round trips. Only a raised one says something about the network.
+    let election = flags.get("election-timeout").map(positive).transpose()?.flatten();
+    if let Some(millis) = election.filter(|millis| *millis > ELECTION_TIMEOUT_MILLIS) {
+        flags.take("election-timeout");
+        set("rtt", Duration::from_millis(millis / 10).min(RTT_MAX));
+    }
+    let progress = duration(&flags.take_or("watch-progress-notify-interval", "0"))?.unwrap_or(PROGRESS_INTERVAL);
+    set("etcd_progress_interval", progress.clamp(PROGRESS_INTERVAL_MIN, ETCD_DURATION_MAX));
+    if let Some(threshold) = duration(&flags.take_or("warning-unary-request-duration", "0"))? {
+        set("slow_request_threshold", threshold.min(TIMEOUT_MAX));
+    }
+    let of_jwt = flags.get("auth-token").and_then(|flag| {
+        let ttl = flag.value.split(',').find_map(|option| option.strip_prefix("ttl="))?;
+        Some(Flag { value: ttl.to_owned(), source: flag.source.clone() })
+    });
+    let ttl = match of_jwt {
+        Some(flag) => duration(&flag)?,
+        None => positive(&flags.take_or("auth-token-ttl", "0"))?.map(Duration::from_secs),
+    };
+    set("etcd_token_ttl", ttl.unwrap_or(TOKEN_TTL).clamp(Duration::from_secs(1), ETCD_DURATION_MAX));
+    Ok(())
+}
+
+fn history(flags: &mut Flags) -> Result<String, ConfigError> {
+    let (mode, retention) =
+        (flags.take_or("auto-compaction-mode", "periodic"), flags.take_or("auto-compaction-retention", "0"));
+    let history = match (mode.value.as_str(), retention.value.parse::<u32>()) {
+        (_, Ok(0)) => None,
+        ("periodic", Ok(hours)) => Some(format!("{hours}h")),
+        ("periodic", Err(_)) => duration(&retention)?.map(|age| format!("{}s", age.as_secs().max(1))),
+        ("revision", _) => positive(&retention)?.map(|count| count.to_string()),
+        (other, _) => return Err(mode.error(format!("'{other}' is neither periodic nor revision"))),
+    };
+    Ok(history.unwrap_or_else(|| "all".to_owned()))
+}
+
+fn positive(flag: &Flag) -> Result<Option<u64>, ConfigError> {
+    Ok(u64::try_from(flag.number()?).ok().filter(|number| *number > 0))
+}
+
+/// A duration, or `None` for zero.
+fn duration(flag: &Flag) -> Result<Option<Duration>, ConfigError> {
+    if flag.value == "0" {
+        return Ok(None);
+    }
+    Ok(Some(flag.parse::<Span>(&flag.value)?.0).filter(|duration| !duration.is_zero()))
+}

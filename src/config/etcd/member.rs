@@ -1,0 +1,123 @@
+//! Translates etcd's flags for a member's name, directory, URLs and first start.
+
+use std::path::PathBuf;
+
+use super::flags::{Flag, Flags};
+use super::table::Table;
+use crate::config::error::ConfigError;
+use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
+use crate::types::ListenUrl;
+
+/// What the translation of TLS needs to know about the member.
+pub(super) struct Member {
+    pub(super) data_dir: PathBuf,
+    pub(super) has_client_tls: bool,
+    pub(super) has_peer_tls: bool,
+}
+
+pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Member, ConfigError> {
+    let name = flags.take_or("name", "default").value;
+    let directory = flags.take_or("data-dir", &format!("{name}.etcd"));
+    let (name, data_dir) = (valid_name(&name), PathBuf::from(&directory.value));
+    table.set("name", name.as_str());
+    table.copy("data_dir", Some(directory))?;
+    Ok(Member { data_dir, has_client_tls: clients(flags, table)?, has_peer_tls: peers(&name, flags, table)? })
+}
+
+/// etcd allows any name.
+fn valid_name(name: &str) -> String {
+    let valid =
+        |character: char| if character.is_ascii_alphanumeric() || "._".contains(character) { character } else { '-' };
+    name.trim().chars().map(valid).take(NAME_CHARS_MAX).collect()
+}
+
+fn urls(flag: &Flag) -> Result<Vec<ListenUrl>, ConfigError> {
+    Ok(flag.parse::<ListenUrls>(&flag.value)?.0)
+}
+
+/// The `host:port` at which a URL is reached. Go connects to this machine if it is given a wildcard address.
+fn dial_address(url: &ListenUrl) -> Option<String> {
+    let address = url.host_port()?;
+    Some(if address.is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() })
+}
+
+/// A member advertises one address, so prefer one that other machines can reach.
+fn preferred(urls: &[ListenUrl]) -> Option<(String, bool)> {
+    let addresses = urls.iter().filter_map(|url| Some((dial_address(url)?, url.uses_tls())));
+    addresses.min_by_key(|(address, _)| ["127.", "localhost:", "[::1]"].iter().any(|local| address.starts_with(local)))
+}
+
+/// Returns whether any URL for clients or metrics uses TLS.
+fn clients(flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
+    let mut listen = urls(&flags.take_or("listen-client-urls", "http://localhost:2379"))?;
+    let has_gateway = flags.get("enable-grpc-gateway").map_or(Ok(true), Flag::is_on)?;
+    let mut optional = |name: &str| flags.take(name).as_ref().map_or(Ok(Vec::new()), urls);
+    let (mut metrics, advertised) = (optional("listen-metrics-urls")?, optional("advertise-client-urls")?);
+    // Without the gateway, etcd's HTTP-only URLs give no access to keys.
+    let http_only = if has_gateway { &mut listen } else { &mut metrics };
+    http_only.extend(optional("listen-client-http-urls")?);
+    if let Some((address, uses_tls)) = preferred(&advertised).or_else(|| preferred(&listen)) {
+        table.set("advertise_client_url", format!("{}://{address}", if uses_tls { "https" } else { "http" }));
+    }
+    for (key, urls) in [("client_listen", &listen), ("metrics_listen", &metrics)] {
+        if !urls.is_empty() {
+            table.set(key, urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+        }
+    }
+    Ok(listen.iter().chain(&metrics).any(ListenUrl::uses_tls))
+}
+
+/// Returns whether members use TLS between each other.
+fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, ConfigError> {
+    let listen = flags.take_or("listen-peer-urls", "http://localhost:2380");
+    let advertised = flags.take("initial-advertise-peer-urls").unwrap_or_else(|| listen.clone());
+    let (own, has_tls) = preferred(&urls(&advertised)?).ok_or_else(|| advertised.error(NEEDS_TCP))?;
+    if !has_tls && urls(&listen)?.iter().any(ListenUrl::uses_tls) {
+        return Err(advertised.error("the URL is plaintext, but a peer listener uses TLS; advertise the https URL"));
+    }
+    table.copy("peer_listen", Some(listen))?;
+
+    let discovers = ["discovery", "discovery-srv", "discovery-endpoints"].iter().any(|flag| flags.get(flag).is_some());
+    let list = flags.take_or("initial-cluster", "");
+    let members = if list.value.is_empty() && !discovers {
+        vec![(name.to_owned(), own.clone())]
+    } else {
+        initial_members(&list)?
+    };
+    // etcd accepts another spelling of the same address in the list, and the other members know only that one.
+    let own = members.iter().find(|member| member.0 == name).map_or(own, |member| member.1.clone());
+    let state = flags.take_or("initial-cluster-state", "new");
+    let (key, entries): (_, Vec<_>) = match state.value.as_str() {
+        "new" => ("initial_cluster", members.iter().map(|(name, address)| format!("{name}={address}")).collect()),
+        "existing" => ("join", members.into_iter().map(|member| member.1).filter(|address| *address != own).collect()),
+        other => return Err(state.error(format!("'{other}' is neither new nor existing"))),
+    };
+    table.set("advertise_peer_addr", own);
+    if !entries.is_empty() {
+        table.copy(key, Some(Flag { value: entries.join(","), ..list }))?;
+        // The node then joins only if it was added, so a removed member does not come back after a restart.
+        if key == "join" {
+            table.set("replaces", name);
+        }
+    }
+    Ok(has_tls)
+}
+
+const NEEDS_TCP: &str = "members can't call each other over a Unix socket; give an http or https URL";
+
+/// The names and addresses in `--initial-cluster`. A name is repeated for each URL of its member.
+fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
+    let mut members: Vec<(String, Vec<ListenUrl>)> = Vec::new();
+    for entry in list.value.split(',').filter(|entry| !entry.trim().is_empty()) {
+        let (name, url) = entry.split_once('=').ok_or_else(|| list.error(format!("'{entry}' is not NAME=URL")))?;
+        let (name, url) = (valid_name(name), list.parse(url)?);
+        match members.iter_mut().find(|member| member.0 == name) {
+            Some(member) => member.1.push(url),
+            None => members.push((name, vec![url])),
+        }
+    }
+    members
+        .into_iter()
+        .map(|(name, urls)| Ok((name, preferred(&urls).ok_or_else(|| list.error(NEEDS_TCP))?.0)))
+        .collect()
+}

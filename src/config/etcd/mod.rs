@@ -1,0 +1,107 @@
+//! Translates etcd's flags, variables and YAML file into the text of a `quorate.toml`.
+//!
+//! The node runs from that text, so `--print-config` shows what it uses. Each step takes the flags that it translates,
+//! and the rest are listed as ignored.
+
+mod behaviour;
+mod flags;
+mod member;
+mod table;
+mod tls;
+mod yaml;
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+pub(crate) use flags::{Arguments, is_only_for_etcd};
+
+use self::flags::Flags;
+use self::table::Table;
+use super::error::ConfigError;
+use super::file::read_text;
+use super::paths::unquote_unless_exists;
+use super::settings::NodeSettings;
+
+/// etcd's configuration in Quorate's terms.
+#[derive(Debug)]
+pub(crate) struct Translation {
+    table: Table,
+    /// The TOML of `--quorate-set` and `--quorate-config`.
+    own: String,
+    /// The flags, variables and keys that have no effect.
+    pub(crate) ignored: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    /// etcd's `--wal-dir`, which a migration must read.
+    pub(crate) wal_dir: Option<PathBuf>,
+}
+
+impl Translation {
+    pub(crate) fn new(arguments: Arguments, variables: &BTreeMap<OsString, OsString>) -> Result<Self, ConfigError> {
+        let Arguments { mut flags, own_lines, own_file, .. } = arguments;
+        flags.add_variables(variables)?;
+        // As in etcd, a file replaces all flags and variables.
+        if let Some(file) = flags.take("config-file") {
+            let replaced = std::mem::replace(&mut flags, yaml::read(Path::new(&file.value))?);
+            flags.ignored.extend(replaced.into_ignored());
+        }
+        refuse_unsupported(&mut flags)?;
+        let mut table = Table::default();
+        let member = member::translate(&mut flags, &mut table)?;
+        tls::translate(&member, &mut flags, &mut table)?;
+        let warnings = behaviour::translate(&mut flags, &mut table)?;
+        let wal_dir = flags.get("wal-dir").map(|flag| PathBuf::from(&flag.value));
+
+        let mut own: String = own_lines.iter().map(|line| format!("{line}\n")).collect();
+        let variable = variables.get(OsStr::new("QUORATE_CONFIG")).map(|file| file.to_string_lossy().into_owned());
+        if let Some(file) = own_file.or(variable).as_deref().map(unquote_unless_exists).filter(|file| !file.is_empty())
+        {
+            let text = read_text(Path::new(file))?;
+            // Parse the file alone first, so that an error has its name and line.
+            NodeSettings::from_toml(&text, Path::new(file))?;
+            own += &text;
+        }
+        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir })
+    }
+
+    /// The settings that follow from etcd's.
+    pub(crate) fn settings(&self) -> Result<NodeSettings, ConfigError> {
+        NodeSettings::from_toml(&self.table.to_toml(), Path::new("etcd's flags"))
+    }
+
+    /// The settings of `--quorate-set` and `--quorate-config`.
+    pub(crate) fn own_settings(&self) -> Result<NodeSettings, ConfigError> {
+        NodeSettings::from_toml(&self.own, Path::new("--quorate-set"))
+    }
+
+    /// The equivalent file for `quorate serve`. The settings that a migrated directory changes come from `adjusted`.
+    pub(crate) fn into_toml(mut self, adjusted: &NodeSettings) -> String {
+        let join = adjusted.join.as_ref().map(|join| join.all().iter().map(ToString::to_string).collect::<Vec<_>>());
+        self.table.set("join", join.map(|addresses| addresses.join(",")));
+        self.table.set("name", adjusted.name.as_ref().map(ToString::to_string));
+        self.table.set("data_dir", adjusted.data_dir.as_ref().map(|dir| dir.display().to_string()));
+        self.table.set("initial_cluster", adjusted.initial_cluster.as_ref().map(ToString::to_string));
+        self.table.set("replaces", adjusted.replaces.as_ref().map(ToString::to_string));
+        let own: toml::Table = self.own.parse().unwrap_or_default();
+        self.table.0.retain(|key, value| !value.is_null() && !own.contains_key(*key));
+        let ignored: String = self.ignored.iter().map(|source| format!("# No effect: {source}\n")).collect();
+        ignored + &self.table.to_toml() + &self.own
+    }
+}
+
+/// Fails for flags that it would be unsafe to ignore.
+fn refuse_unsupported(flags: &mut Flags) -> Result<(), ConfigError> {
+    if let Some(flag) = flags.take_switch("force-new-cluster")? {
+        return Err(flag.error("not supported; to recover from a lost quorum, see 'quorate recover --help'"));
+    }
+    if let Some(flag) = flags.take("proxy").filter(|flag| flag.value != "off") {
+        return Err(flag.error("etcd's v2 proxy is not supported; give clients the members' URLs"));
+    }
+    if let Some(flag) = flags.take("host-whitelist").filter(|flag| !flag.value.split(',').any(|host| host == "*")) {
+        return Err(flag.error("not supported, and ignoring it would admit other hosts; use TLS, and remove it"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,174 @@
+//! Tests of the translation from etcd's flags, variables and YAML file.
+
+use std::time::Duration;
+
+use super::*;
+use crate::config::ResolvedConfig;
+use crate::node::History;
+use crate::tls::PeerIdentity;
+
+fn translate(line: &str, variables: &[(&str, &str)]) -> Result<Translation, ConfigError> {
+    let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+    let variables = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    Translation::new(Arguments::parse(&words)?, &variables)
+}
+
+fn merged(translation: &Translation) -> NodeSettings {
+    translation.own_settings().unwrap().or(translation.settings().unwrap())
+}
+
+fn resolve(line: &str) -> ResolvedConfig {
+    ResolvedConfig::resolve(merged(&translate(line, &[]).unwrap())).unwrap()
+}
+
+fn from_yaml(bytes: &[u8]) -> Result<ResolvedConfig, ConfigError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, bytes).unwrap();
+    let variables = [("ETCD_CONFIG_FILE", file.path().to_str().unwrap()), ("ETCD_MAX_TXN_OPS", "9")];
+    ResolvedConfig::resolve(merged(&translate("--name replaced", &variables)?))
+}
+
+const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.2:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
+    --data-dir=/data --experimental-initial-corrupt-check=true --experimental-watch-progress-notify-interval=5s \
+    --initial-advertise-peer-urls=https://10.0.0.2:2380 --initial-cluster-state=existing \
+    --initial-cluster=cp1=https://10.0.0.1:2380,cp2=https://10.0.0.2:2380 --key-file=/pki/server.key \
+    --listen-client-urls=https://127.0.0.1:2379,https://10.0.0.2:2379 --listen-metrics-urls=http://127.0.0.1:2381 \
+    --listen-peer-urls=https://10.0.0.2:2380 --name=cp2 --peer-cert-file=/pki/peer.crt --peer-client-cert-auth=true \
+    --peer-key-file=/pki/peer.key --peer-trusted-ca-file=/pki/peer-ca.crt --snapshot-count=10000 \
+    --trusted-ca-file=/pki/ca.crt";
+
+const KUBEADM_YAML: &str = "\
+name: cp2
+data-dir: /data
+wal-dir:
+listen-client-urls: https://127.0.0.1:2379,https://10.0.0.2:2379
+listen-metrics-urls: http://127.0.0.1:2381
+listen-peer-urls: https://10.0.0.2:2380
+initial-cluster: cp1=https://10.0.0.1:2380,cp2=https://10.0.0.2:2380
+initial-cluster-state: 'existing'
+watch-progress-notify-interval: 5000000000
+log-outputs: [stderr]
+client-transport-security:
+  cert-file: /pki/server.crt
+  key-file: /pki/server.key
+  client-cert-auth: yes
+  trusted-ca-file: /pki/ca.crt
+peer-transport-security:
+  cert-file: /pki/peer.crt
+  key-file: /pki/peer.key
+  trusted-ca-file: /pki/peer-ca.crt
+  allowed-cn: [a, b]
+";
+
+#[test]
+fn without_flags_a_node_has_etcds_name_directory_and_ports() {
+    let config = resolve("");
+    assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("default", Some("default.etcd")));
+    assert_eq!(config.advertise_client_url.as_str(), "http://localhost:2379");
+    assert_eq!(config.initial_cluster.unwrap().to_string(), "default=localhost:2380");
+    assert_eq!((config.history, config.etcd.token_ttl), (History::All, Some(Duration::from_secs(300))));
+}
+
+#[test]
+fn kubeadms_flags_make_a_node_that_joins_with_separate_certificates() {
+    let config = resolve(KUBEADM);
+    assert_eq!((config.join, config.initial_cluster), ("10.0.0.1:2380".parse().ok(), None));
+    assert_eq!(config.replaces, Some(config.name));
+    assert_eq!((config.tls.client_ca, config.tls.ca), (Some("/pki/ca.crt".into()), Some("/pki/peer-ca.crt".into())));
+    assert_eq!((config.tls.peer_identity, config.tls.client_common_name), (PeerIdentity::Address, true));
+    assert_eq!((config.listen.clients.len(), config.etcd.progress_interval), (2, Some(Duration::from_secs(5))));
+    assert_eq!(translate(KUBEADM, &[]).unwrap().ignored, ["--experimental-initial-corrupt-check", "--snapshot-count"]);
+}
+
+#[test]
+fn a_yaml_file_replaces_flags_and_variables_in_any_encoding() {
+    let expected = Ok(resolve(&format!("{KUBEADM} -peer-cert-allowed-cn a,b")));
+    let windows = format!("\u{feff}{}", KUBEADM_YAML.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [KUBEADM_YAML.as_bytes(), windows.as_bytes(), &utf16] {
+        assert_eq!(from_yaml(bytes), expected);
+    }
+}
+
+#[test]
+fn a_certificate_check_that_lost_its_indentation_is_refused_with_its_line() {
+    for (indentation, reason) in [("", ":15: trusted-ca-file would have no effect"), ("\u{a0} ", ":15: the key")] {
+        let text = KUBEADM_YAML.replacen("  trusted-ca", &format!("{indentation}trusted-ca"), 1);
+        let error = from_yaml(text.as_bytes()).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn flags_override_variables_and_unused_variables_are_listed_without_values() {
+    let variables = [("ETCD_NAME", "b"), ("ETCD_DATA_DIR", "\"/data\"\r"), ("ETCD_ROOT_PASSWORD", "hunter2")];
+    let translation = translate("--name a", &variables).unwrap();
+    let settings = merged(&translation);
+    assert_eq!((settings.name, settings.data_dir), ("a".parse().ok(), Some("/data".into())));
+    assert_eq!(translation.ignored, ["ETCD_NAME", "ETCD_ROOT_PASSWORD"]);
+}
+
+#[test]
+fn the_printed_file_gives_the_same_configuration_including_quorates_own_settings() {
+    let line = format!("{KUBEADM} --quorate-set history='7d' --quorate-set backup=[{{name='a',url='file:///srv/a'}}]");
+    let translation = translate(&line, &[]).unwrap();
+    let settings = merged(&translation);
+    let printed = NodeSettings::from_toml(&translation.into_toml(&settings), Path::new("printed")).unwrap();
+    let config = ResolvedConfig::resolve(printed).unwrap();
+    assert_eq!(config, resolve(&line));
+    assert_eq!((config.history, config.archive.places.len()), (History::Age(Duration::from_secs(7 * 86_400)), 1));
+}
+
+#[test]
+fn retention_timers_and_limits_keep_etcds_units() {
+    let minutes = |count: u64| History::Age(Duration::from_secs(60 * count));
+    for (value, history) in [
+        ("8", minutes(480)),
+        ("1h30m", minutes(90)),
+        ("0s", History::All),
+        ("8 --auto-compaction-mode revision", History::Revisions(8)),
+    ] {
+        assert_eq!(resolve(&format!("--auto-compaction-retention {value}")).history, history, "{value}");
+    }
+    let line = "--election-timeout 5000 --max-txn-ops 999999 --quota-backend-bytes -1 --auth-token jwt,ttl=10m";
+    let ResolvedConfig { rtt, etcd, .. } = resolve(line);
+    assert_eq!((rtt, etcd.token_ttl), (Duration::from_millis(500), Some(Duration::from_secs(600))));
+    assert_eq!((etcd.txn_ops_max, etcd.quota_bytes), (Some(65_536), None));
+    assert_eq!(translate(line, &[]).unwrap().warnings, ["--max-txn-ops is 999999; using the maximum, 65536"]);
+}
+
+#[test]
+fn a_node_with_discovery_or_an_existing_cluster_never_bootstraps_alone() {
+    for line in ["--discovery-srv example.com", "--initial-cluster-state existing"] {
+        assert_eq!(resolve(line).initial_cluster, None, "{line}");
+    }
+}
+
+#[test]
+fn without_the_gateway_an_http_only_url_serves_no_keys() {
+    for (gateway, counts) in [(true, (2, 0)), (false, (1, 1))] {
+        let listen = resolve(&format!("--listen-client-http-urls http://h:1 --enable-grpc-gateway={gateway}")).listen;
+        assert_eq!((listen.clients.len(), listen.metrics.len()), counts);
+    }
+}
+
+#[test]
+fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
+    for (line, start) in [
+        ("--client-cert-auht", "--client-cert-auht is not a flag"),
+        ("--client-cert-auth false", "'false' is not a flag"),
+        ("--name", "--name needs a value"),
+        ("--force-new-cluster", "--force-new-cluster: not supported"),
+        ("--host-whitelist a", "--host-whitelist: not supported"),
+        ("--max-txn-ops many", "--max-txn-ops: 'many'"),
+        ("--listen-client-urls 10.0.0.1:2379", "--listen-client-urls: "),
+        ("--listen-client-urls https://h:1", "a URL for clients or metrics uses TLS"),
+        ("--listen-client-urls https://h:1 --auto-tls --client-cert-auth", "--client-cert-auth: this check needs"),
+        ("--listen-peer-urls https://h:1 --peer-auto-tls --peer-cert-allowed-cn a", "--peer-cert-allowed-cn: this"),
+        ("--listen-peer-urls http://h:1,https://h:2 --peer-auto-tls", "--listen-peer-urls: the URL is plaintext"),
+        ("--initial-cluster-state old", "--initial-cluster-state: 'old'"),
+    ] {
+        let error = translate(line, &[]).unwrap_err().to_string();
+        assert!(error.starts_with(start), "{line}: {error}");
+    }
+}

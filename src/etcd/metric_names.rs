@@ -1,0 +1,218 @@
+//! The metrics that etcd's standard alerts and dashboard use, under etcd's names.
+//!
+//! They are derived from the text of Quorate's own series at each scrape. So they cost a request nothing, and the two
+//! names of a value never disagree. An unknown value is omitted.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::VERSION;
+use super::methods::Handler;
+use super::table;
+use crate::node::Role;
+use crate::service::Service;
+
+const EOF: &str = "# EOF\n";
+const COUNTER: &str = "counter";
+const GAUGE: &str = "gauge";
+const HISTOGRAM: &str = "histogram";
+
+/// The methods whose requests are a stream too. The descriptors know that, but take long to load.
+const BIDIRECTIONAL: [&str; 3] = ["etcdserverpb.Watch/Watch", "/LeaseKeepAlive", "/ServerReflectionInfo"];
+
+/// The labels of one of etcd's families. Samples that get the same labels are added up.
+#[derive(Clone, Copy)]
+enum Labels {
+    None,
+    /// The member id under this name. It is 0 for the peer listener, which does not count by member.
+    Peer(&'static str),
+    /// `To`, for the heartbeat channel only.
+    Heartbeat,
+    /// The type, service and name of the method, and the status code.
+    Grpc,
+}
+
+/// etcd's name, type and labels of a family, and the families that it is the sum of, without `quorate_`.
+const FAMILIES: &[(&str, &str, Labels, &[&str])] = &[
+    ("etcd_server_leader_changes_seen", COUNTER, Labels::None, &["raft_leader_changes"]),
+    ("etcd_server_proposals_committed", COUNTER, Labels::None, &["raft_committed_index"]),
+    ("etcd_server_proposals_applied", COUNTER, Labels::None, &["raft_applied_index"]),
+    ("etcd_server_proposals_pending", GAUGE, Labels::None, &["propose_pending_commands"]),
+    ("etcd_server_proposals_failed", COUNTER, Labels::None, &["propose_failed_commands"]),
+    ("etcd_disk_wal_fsync_duration_seconds", HISTOGRAM, Labels::None, &["raft_log_flush_seconds"]),
+    ("etcd_disk_backend_commit_duration_seconds", HISTOGRAM, Labels::None, &["checkpoint_seconds"]),
+    ("etcd_debugging_mvcc_current_revision", GAUGE, Labels::None, &["store_revision"]),
+    ("etcd_network_client_grpc_received_bytes", COUNTER, Labels::None, &["grpc_received_bytes"]),
+    ("etcd_network_client_grpc_sent_bytes", COUNTER, Labels::None, &["grpc_sent_bytes"]),
+    ("etcd_network_peer_sent_bytes", COUNTER, Labels::Peer("To"), &["peer_sent_bytes", "peer_listener_sent_bytes"]),
+    (
+        "etcd_network_peer_received_bytes",
+        COUNTER,
+        Labels::Peer("From"),
+        &["peer_received_bytes", "peer_listener_received_bytes"],
+    ),
+    ("etcd_network_peer_sent_failures", COUNTER, Labels::Peer("To"), &["peer_call_errors"]),
+    ("etcd_network_peer_round_trip_time_seconds", HISTOGRAM, Labels::Heartbeat, &["peer_call_duration_seconds"]),
+    ("grpc_server_started", COUNTER, Labels::Grpc, &["grpc_requests_started"]),
+    ("grpc_server_handled", COUNTER, Labels::Grpc, &["grpc_requests"]),
+    ("grpc_server_handling_seconds", HISTOGRAM, Labels::Grpc, &["grpc_request_duration_seconds"]),
+];
+
+/// One line of Quorate's metrics.
+struct Sample<'a> {
+    /// Without `quorate_`.
+    name: &'a str,
+    labels: &'a str,
+    value: f64,
+}
+
+impl<'a> Sample<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (series, value) = line.strip_prefix("quorate_")?.rsplit_once(' ')?;
+        let (name, labels) = series.trim_end_matches('}').split_once('{').unwrap_or((series, ""));
+        Some(Self { name, labels, value: value.parse().ok()? })
+    }
+
+    /// The labels that are read here have no commas or escapes.
+    fn label(&self, name: &str) -> Option<&'a str> {
+        self.labels.split(',').find_map(|label| label.strip_prefix(name)?.strip_prefix("=\"")?.strip_suffix('"'))
+    }
+
+    /// The end of its name, if it belongs to this family.
+    fn suffix_in(&self, family: &str) -> Option<&'a str> {
+        self.name.strip_prefix(family).filter(|suffix| ["", "_total", "_sum", "_count", "_bucket"].contains(suffix))
+    }
+
+    /// Its labels as etcd has them. `None` omits the sample, as for an unknown method or a former member.
+    fn relabel(&self, labels: Labels, members: &BTreeMap<String, u64>) -> Option<String> {
+        let member = || self.label("peer").map_or(Some(0), |address| members.get(address).copied());
+        let mut pairs = match labels {
+            Labels::None => Vec::new(),
+            Labels::Peer(name) => vec![format!("{name}=\"{:x}\"", member()?)],
+            Labels::Heartbeat if self.label("channel") != Some("heartbeat") => return None,
+            Labels::Heartbeat => vec![format!("To=\"{:x}\"", member()?)],
+            Labels::Grpc => {
+                let code = self.label("code").map(|code| format!("grpc_code=\"{code}\""));
+                code.into_iter().chain([method_labels(self.label("method")?)?]).collect()
+            }
+        };
+        pairs.extend(self.label("le").map(|bound| format!("le=\"{bound}\"")));
+        Some(if pairs.is_empty() { String::new() } else { format!("{{{}}}", pairs.join(",")) })
+    }
+}
+
+fn method_labels(name: &str) -> Option<String> {
+    let kind = match table::find(&format!("/{name}"))?.handler {
+        Handler::Unary(_) => "unary",
+        _ if BIDIRECTIONAL.iter().any(|end| name.ends_with(end)) => "bidi_stream",
+        _ => "server_stream",
+    };
+    let (service, method) = name.split_once('/')?;
+    Some(format!("grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\""))
+}
+
+/// The text of [`FAMILIES`]. `members` has the member ids by peer address.
+fn derived_families(samples: &[Sample<'_>], members: &BTreeMap<String, u64>) -> String {
+    let mut text = String::new();
+    for &(name, kind, labels, sources) in FAMILIES {
+        // Buckets must keep their order.
+        let mut sums: Vec<(String, f64)> = Vec::new();
+        for sample in samples {
+            let Some(suffix) = sources.iter().find_map(|source| sample.suffix_in(source)) else { continue };
+            let Some(labels) = sample.relabel(labels, members) else { continue };
+            let series = format!("{}{labels}", if kind == COUNTER { "_total" } else { suffix });
+            match sums.iter_mut().find(|(known, _)| *known == series) {
+                Some((_, sum)) => *sum += sample.value,
+                None => sums.push((series, sample.value)),
+            }
+        }
+        write_family(&mut text, (name, kind), &format!("From quorate_{}", sources.join(" and quorate_")), &sums);
+    }
+    text
+}
+
+/// Each of `series` has the text that follows the family's name, and a value.
+fn write_family(text: &mut String, (name, kind): (&str, &str), help: &str, series: &[(String, f64)]) {
+    // Writing to a string can't fail.
+    let _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} {kind}");
+    for (rest, value) in series {
+        let _ = writeln!(text, "{name}{rest} {value}");
+    }
+}
+
+/// The size of the store and its limit. etcd's alerts divide them, so both must measure the same: keys and values if
+/// the store has a quota, and otherwise disk space.
+fn store_usage(samples: &[Sample<'_>], quota: Option<u64>) -> Option<(f64, f64)> {
+    let value = |name: &str, labels: &str| {
+        samples.iter().find(|sample| sample.name == name && sample.labels == labels).map(|sample| sample.value)
+    };
+    if let Some(quota) = quota {
+        return Some((value("quota_used_bytes", "prefix=\"(all)\"")?, quota as f64));
+    }
+    let size = value("store_engine_bytes", "")? + value("store_overlay_bytes", "")?;
+    Some((size, size + value("disk_free_bytes", "")?))
+}
+
+/// Adds etcd's series to the OpenMetrics text of a member.
+pub(crate) fn with_etcd_names(text: String, service: &Service) -> String {
+    let Some(own) = text.strip_suffix(EOF) else { return text };
+    let samples: Vec<_> = own.lines().filter_map(Sample::parse).collect();
+    let monitoring = &service.monitoring;
+    let mut added = derived_families(&samples, &monitoring.member_ids());
+    let mut gauge =
+        |name, help, labels: String, value| write_family(&mut added, (name, GAUGE), help, &[(labels, value)]);
+    // These exist from the start, so that a member that never finds a leader raises an alert.
+    let role = monitoring.role();
+    for (name, help, is_true) in [
+        ("etcd_server_has_leader", "Whether this member has a leader", monitoring.has_leader()),
+        ("etcd_server_is_leader", "Whether this member is the leader", role == Role::Leader),
+        ("etcd_server_is_learner", "Whether this member is a learner", role == Role::Learner),
+    ] {
+        gauge(name, help, String::new(), f64::from(u8::from(is_true)));
+    }
+    let (_, id, _) = monitoring.responder();
+    gauge("etcd_server_id", "The member id", format!("{{server_id=\"{id:x}\"}}"), 1.0);
+    gauge("etcd_server_version", "The reported version of etcd", format!("{{server_version=\"{VERSION}\"}}"), 1.0);
+    if let Some((size, limit)) = store_usage(&samples, service.quotas.store_limit()) {
+        gauge("etcd_server_quota_backend_bytes", "The size to which the store can grow", String::new(), limit);
+        for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"] {
+            gauge(name, "The size of the store that counts against its limit", String::new(), size);
+        }
+    }
+    [own, added.as_str(), EOF].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::json;
+    use super::*;
+
+    #[test]
+    fn peer_series_are_summed_by_member_id_and_former_members_are_omitted() {
+        let own = r#"
+quorate_peer_call_errors_total{peer="a:1",channel="append",error="unreachable"} 2
+quorate_peer_call_errors_total{peer="gone:1",channel="append",error="unreachable"} 9
+quorate_peer_call_errors_total{peer="a:1",channel="heartbeat",error="no_answer"} 3
+quorate_peer_call_duration_seconds_bucket{le="0.5",peer="a:1",channel="heartbeat"} 4
+quorate_peer_call_duration_seconds_bucket{le="0.5",peer="a:1",channel="snapshot"} 1
+quorate_peer_listener_received_bytes_total 70
+"#;
+        let samples: Vec<_> = own.lines().filter_map(Sample::parse).collect();
+        let text = derived_families(&samples, &BTreeMap::from([("a:1".to_owned(), 26)]));
+        let expected = [
+            r#"etcd_network_peer_received_bytes_total{From="0"} 70"#,
+            r#"etcd_network_peer_sent_failures_total{To="1a"} 5"#,
+            r#"etcd_network_peer_round_trip_time_seconds_bucket{To="1a",le="0.5"} 4"#,
+        ];
+        assert_eq!(text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn the_grpc_type_of_each_method_matches_its_descriptor() {
+        for method in table::all() {
+            let (labels, descriptor) = (method_labels(method.name()).unwrap(), json::descriptor(method.path).unwrap());
+            assert_eq!(labels.contains("bidi_stream"), descriptor.is_client_streaming(), "{labels}");
+            assert_eq!(labels.contains("_stream"), descriptor.is_server_streaming(), "{labels}");
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Migrates the data directory of a stopped etcd member into a folder inside it, so that `--data-dir` stays the same.
+//!
+//! ```text
+//! member/        etcd's files, which are only read
+//! quorate.tmp/   while the migration runs
+//! quorate/       the node's data directory, with an `EtcdOrigin`
+//! quorate.done   an empty file, which shows that there was a node even if its directory is lost
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::wal::Wal;
+use super::{Migrated, Migration, snapshot};
+use crate::migrate::Error;
+use crate::migrate::etcd_snapshot::Database;
+use crate::migrate::formats::excerpt;
+use crate::node::{EtcdMember, EtcdOrigin, is_directory_in_use};
+use crate::types::{ClusterId, HostPort, Member, Name, NodeId};
+
+const LOCAL_HOSTS: [&str; 4] = ["//127.", "//localhost:", "//[::1]", "//0.0.0.0:"];
+
+/// The paths in etcd's `--data-dir`.
+#[derive(Clone, Copy)]
+pub(crate) struct EtcdDirectory<'a>(pub(crate) &'a Path);
+
+/// A record of etcd's bucket `members`.
+#[derive(Deserialize)]
+struct StoredMember {
+    id: u64,
+    #[serde(default)]
+    name: String,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Option<Vec<String>>,
+    #[serde(rename = "clientURLs")]
+    client_urls: Option<Vec<String>>,
+}
+
+/// The directory of a stopped member. etcd can't start on it until this is dropped.
+pub(crate) struct StoppedMember<'a> {
+    directory: EtcdDirectory<'a>,
+    file: File,
+    pub(crate) origin: EtcdOrigin,
+    warnings: Vec<String>,
+}
+
+fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
+    Error::invalid(format!("can't {action} {}: {error}", path.display()))
+}
+
+fn applied_index(database: &Database<'_>) -> Result<u64, Error> {
+    let mut index = 0;
+    database.visit("meta", |name, value| {
+        if name == "consistent_index" {
+            index = value.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        }
+        Ok(())
+    })?;
+    Ok(index)
+}
+
+impl EtcdDirectory<'_> {
+    pub(crate) fn etcd_files(self) -> PathBuf {
+        self.0.join("member")
+    }
+
+    pub(crate) fn migrated(self) -> PathBuf {
+        self.0.join("quorate")
+    }
+
+    pub(crate) fn marker(self) -> PathBuf {
+        self.0.join("quorate.done")
+    }
+
+    fn unfinished(self) -> PathBuf {
+        self.0.join("quorate.tmp")
+    }
+
+    fn database_path(self) -> PathBuf {
+        self.0.join("member/snap/db")
+    }
+
+    /// Whether etcd has data here. A folder that this user can't read counts as data.
+    pub(crate) fn has_etcd_data(self) -> bool {
+        let may_exist = |name| self.etcd_files().join(name).try_exists().unwrap_or(true);
+        self.etcd_files().is_dir() && ["snap/db", "wal"].into_iter().any(may_exist)
+    }
+
+    /// The record of the migration, if one was completed.
+    pub(crate) fn origin(self) -> Result<Option<EtcdOrigin>, Error> {
+        EtcdOrigin::read(&self.migrated()).map_err(|error| Error::invalid(error.to_string()))
+    }
+
+    /// Whether etcd has run here after this migration. Fails if it still runs.
+    pub(crate) fn has_changed_since(self, origin: &EtcdOrigin) -> Result<bool, Error> {
+        let file = self.lock(File::try_lock_shared)?;
+        let database = self.database(&file)?;
+        Ok((database.transaction(), applied_index(&database)?) != (origin.transaction, origin.applied))
+    }
+
+    /// Opens the database for reading, and takes the lock that a running etcd holds.
+    fn lock(self, lock: fn(&File) -> Result<(), TryLockError>) -> Result<File, Error> {
+        let path = self.database_path();
+        let file = File::open(&path).map_err(|error| failed("read", &path, &error))?;
+        match lock(&file) {
+            Ok(()) => Ok(file),
+            Err(TryLockError::Error(error)) => Err(failed("lock", &path, &error)),
+            Err(TryLockError::WouldBlock) => Err(Error::invalid(format!(
+                "{} is in use by etcd or by a migration; stop etcd first. To check a running etcd, use 'quorate \
+                 migrate --check --from URL'",
+                path.display()
+            ))),
+        }
+    }
+
+    fn database(self, file: &File) -> Result<Database<'_>, Error> {
+        let path = self.database_path();
+        let len = file.metadata().map_err(|error| failed("read", &path, &error))?.len();
+        Database::open_file(file, len).map_err(|error| error.with(&format!("the file is {}", path.display())))
+    }
+}
+
+impl<'a> StoppedMember<'a> {
+    /// Reads the member's position in etcd's log, and its cluster's members.
+    pub(crate) fn open(directory: EtcdDirectory<'a>, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        let (file, mut warnings) = (directory.lock(File::try_lock)?, Vec::new());
+        let wal_dir = wal_dir.map_or_else(|| directory.etcd_files().join("wal"), Path::to_owned);
+        if !wal_dir.is_dir() {
+            return Err(Error::invalid(format!("{} is not a folder; give etcd's --wal-dir", wal_dir.display())));
+        }
+        let origin = read_origin(directory, &directory.database(&file)?, &wal_dir, &mut warnings)?;
+        // With several voters, another one may have applied these writes. The first start finds that out.
+        if origin.unapplied_write > 0 && origin.others().all(|other| !other.votes) {
+            return Err(Error::conflict(format!(
+                "etcd's database is at index {}, and writes up to index {} are only in its write-ahead log; {}",
+                origin.applied,
+                origin.unapplied_write,
+                EtcdOrigin::REPAIR
+            )));
+        }
+        Ok(Self { directory, file, origin, warnings })
+    }
+
+    /// Removes an earlier migration that has never served. Returns the folder in which to build the new one.
+    pub(crate) fn prepare(&self) -> Result<PathBuf, Error> {
+        let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
+        let marker = self.directory.marker();
+        let remove = || fs::remove_dir_all(&unfinished).map_err(|error| failed("remove", &unfinished, &error));
+        if unfinished.exists() {
+            remove()?;
+        }
+        if fs::read_dir(&migrated).is_ok_and(|mut entries| entries.next().is_some()) {
+            if is_directory_in_use(&migrated) || self.directory.origin()?.is_none_or(|old| old.choice.is_some()) {
+                return Err(Error::invalid(format!(
+                    "{} belongs to a node that has started, and may hold writes that etcd lacks; to migrate again \
+                     without them, stop the node, and move that folder away",
+                    migrated.display()
+                )));
+            }
+            // A marker that stays only makes the next attempt ask the operator.
+            let _ = fs::remove_file(&marker);
+            fs::rename(&migrated, &unfinished).map_err(|error| failed("rename", &migrated, &error))?;
+            remove()?;
+        } else if marker.exists() && self.origin.others().next().is_none() {
+            // No other member could report at the first start that the cluster has moved on.
+            return Err(Error::invalid(format!(
+                "this directory was migrated before, and another migration would start a second cluster with etcd's old \
+                 data. If the cluster has other members now, use 'etcdctl member remove' and 'member add', empty the \
+                 directory, and start with the flags that 'member add' prints. To start again from etcd's data, delete {}",
+                marker.display()
+            )));
+        }
+        Ok(unfinished)
+    }
+
+    /// Builds this member's copy, with all of etcd's members.
+    pub(crate) async fn migrate(&mut self, mut migration: Migration) -> Result<Migrated, Error> {
+        self.origin.with_users = migration.with_users;
+        // The first start proves that no later revision was served.
+        migration.bump = Some(0);
+        migration.builder.set_members(self.origin.me.id, &self.origin.members);
+        let mut migrated = snapshot::read_database(&self.directory.database(&self.file)?, migration, b"").await?;
+        self.origin.copy = migrated.cluster.founder.cluster;
+        self.origin.revision = migrated.cluster.made.as_ref().map_or(0, |made| made.revision.get());
+        migrated.warnings.append(&mut self.warnings);
+        Ok(migrated)
+    }
+
+    /// Moves the complete copy into place.
+    pub(crate) fn install(self) -> Result<(), Error> {
+        let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
+        self.origin.write(&unfinished).map_err(|error| Error::invalid(error.to_string()))?;
+        let install = || {
+            // root usually migrates, and the service runs as etcd's user.
+            if rustix::process::geteuid().is_root() {
+                set_owner(&unfinished, &self.file.metadata()?)?;
+            }
+            fs::rename(&unfinished, &migrated)?;
+            if !self.directory.marker().exists() {
+                File::create_new(self.directory.marker())?;
+            }
+            File::open(self.directory.0)?.sync_all()
+        };
+        install().map_err(|error| failed("create", &migrated, &error))
+    }
+}
+
+fn set_owner(path: &Path, like: &fs::Metadata) -> io::Result<()> {
+    if path.symlink_metadata()?.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| set_owner(&entry?.path(), like))?;
+    }
+    lchown(path, Some(like.uid()), Some(like.gid()))
+}
+
+fn read_origin(
+    directory: EtcdDirectory<'_>,
+    database: &Database<'_>,
+    wal_dir: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<EtcdOrigin, Error> {
+    let (applied, repair) = (applied_index(database)?, EtcdOrigin::REPAIR);
+    let mut stored = BTreeMap::new();
+    database.visit("members", |_, value| {
+        let member: StoredMember = serde_json::from_slice(&value)
+            .map_err(|error| Error::Corrupt(format!("a member in etcd's database is corrupt: {error}")))?;
+        stored.insert(member.id, member);
+        Ok(())
+    })?;
+    let unreadable = |error: io::Error| {
+        Error::Corrupt(format!("can't read etcd's write-ahead log in {}: {error}; {repair}", wal_dir.display()))
+    };
+    let wal = Wal::read(wal_dir, applied).map_err(unreadable)?;
+    let roles = wal.members(&directory.etcd_files().join("snap"), |id| stored.contains_key(&id)).map_err(unreadable)?;
+    stored.retain(|id, _| roles.contains_key(id));
+    let mut members = Vec::new();
+    for ((etcd_id, votes), id) in roles.into_iter().zip((1..).map(NodeId::new)) {
+        let Some(record) = stored.get(&etcd_id).filter(|record| !record.name.is_empty()) else {
+            return Err(Error::conflict(format!(
+                "etcd's member {etcd_id:x} has never started; start etcd again, and start that member or remove it \
+                 with 'etcdctl member remove {etcd_id:x}'"
+            )));
+        };
+        let is_unique = stored.values().filter(|other| other.name == record.name).count() == 1;
+        members.push(EtcdMember { etcd_id, id, member: record.to_member(is_unique, warnings)?, votes });
+    }
+    let Some(me) = members.iter().find(|member| member.etcd_id == wal.ids.member).cloned() else {
+        return Err(Error::conflict(format!(
+            "etcd's member {:x} was removed from its cluster, or has not caught up; migrate the current members",
+            wal.ids.member
+        )));
+    };
+    Ok(EtcdOrigin {
+        etcd_cluster: wal.ids.cluster,
+        me,
+        members,
+        transaction: database.transaction(),
+        applied,
+        unapplied_write: wal.unapplied_write(),
+        revision: 0,
+        with_users: true,
+        copy: ClusterId::ZERO,
+        choice: None,
+    })
+}
+
+impl StoredMember {
+    fn to_member(&self, has_unique_name: bool, warnings: &mut Vec<String>) -> Result<Member, Error> {
+        let mut name = self.name.clone();
+        if !has_unique_name || name.parse::<Name>().is_err() {
+            name = format!("{:x}", self.id);
+            warnings.push(format!(
+                "the member name '{}' is invalid or not unique, and becomes {name}",
+                excerpt(&self.name)
+            ));
+        }
+        let [peer_url, client_url] = [&self.peer_urls, &self.client_urls].map(|urls| {
+            // As in etcd mode, prefer a URL that other machines can reach.
+            let is_local = |url: &&String| LOCAL_HOSTS.iter().any(|host| url.contains(host));
+            let kept = urls.iter().flatten().filter(|url| url.starts_with("http")).min_by_key(is_local);
+            let others = urls.iter().flatten().filter(|url| Some(*url) != kept);
+            warnings.extend(others.map(|url| format!("the member {name} no longer advertises {}", excerpt(url))));
+            kept.cloned().unwrap_or_default()
+        });
+        let Some(address) = peer_url.split_once("://").and_then(|(_, address)| address.parse::<HostPort>().ok()) else {
+            return Err(Error::conflict(format!(
+                "etcd's member {name} has no peer URL with a host and a port; set one with 'etcdctl member update'"
+            )));
+        };
+        Ok(Member { name, peer_addr: address.to_string(), client_url, ..Member::default() })
+    }
+}

@@ -1,0 +1,278 @@
+//! Reads the write-ahead log (WAL) of a stopped etcd: its ids, its voters, and the writes that its database lacks.
+//!
+//! A WAL file is a series of frames: a length of 8 bytes, a protobuf record, and padding. The records of all files form
+//! one CRC-32C chain. No entry is applied here.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+/// The types of records.
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
+const CHECKSUM: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+/// The type of an entry that changes the membership, and the types of such changes.
+const CONF_CHANGE: i32 = 1;
+const ADD_VOTER: i32 = 0;
+const REMOVE: i32 = 1;
+const ADD_LEARNER: i32 = 3;
+
+/// The fields of etcd's `InternalRaftRequest` that come before the request: its id and its header.
+const ENVELOPE_FIELDS: [u32; 2] = [1, 100];
+
+/// The requests that change no key, lease or user: v2, range, compaction, alarm, lease checkpoint, authentication, reads
+/// of users and roles, and versions and attributes of members. An unknown request counts as a write.
+const NON_WRITE_FIELDS: [u32; 14] = [2, 3, 7, 10, 11, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+pub(super) struct EtcdIds {
+    #[prost(uint64, tag = "1")]
+    pub(super) member: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) cluster: u64,
+}
+
+#[derive(Message)]
+struct Entry {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct HardState {
+    #[prost(uint64, tag = "3")]
+    commit: u64,
+}
+
+#[derive(Message)]
+struct ConfChange {
+    #[prost(int32, tag = "2")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    member: u64,
+}
+
+#[derive(Clone, Message)]
+struct ConfState {
+    #[prost(uint64, repeated, tag = "1")]
+    voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    learners: Vec<u64>,
+}
+
+#[derive(Message)]
+struct SnapshotMarker {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    /// etcd 3.4 has this only in the `.snap` file.
+    #[prost(message, optional, tag = "3")]
+    members: Option<ConfState>,
+}
+
+/// A `.snap` file, or the Raft snapshot in it. Each has the next level in its second field.
+#[derive(Message)]
+struct SnapEnvelope {
+    #[prost(bytes = "bytes", tag = "2")]
+    inner: Bytes,
+}
+
+#[derive(Message)]
+struct SnapMetadata {
+    #[prost(message, optional, tag = "1")]
+    members: Option<ConfState>,
+}
+
+/// A summary of a WAL.
+#[derive(Default)]
+pub(super) struct Wal {
+    pub(super) ids: EtcdIds,
+    /// The index of the last entry that the database includes.
+    applied: u64,
+    commit: u64,
+    last_index: u64,
+    /// The indexes of the writes after `applied`, in order.
+    writes: Vec<u64>,
+    changes: Vec<(u64, ConfChange)>,
+    snapshots: Vec<SnapshotMarker>,
+    crc: Option<u32>,
+}
+
+fn is_write(mut request: Bytes) -> io::Result<bool> {
+    while !request.is_empty() {
+        let (field, wire_type) = decode_key(&mut request)?;
+        if !ENVELOPE_FIELDS.contains(&field) {
+            return Ok(!NON_WRITE_FIELDS.contains(&field));
+        }
+        skip_field(wire_type, field, &mut request, DecodeContext::default())?;
+    }
+    Ok(false)
+}
+
+fn in_file(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::other(format!("{}: {error}", path.display()))
+}
+
+impl Wal {
+    /// Reads all files in a folder. A torn last record is an error too: etcd repairs it at its next start.
+    pub(super) fn read(dir: &Path, applied: u64) -> io::Result<Self> {
+        let mut files = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        files.sort();
+        let mut wal = Self { applied, commit: applied, ..Self::default() };
+        for path in &files {
+            wal.read_file(path).map_err(|error| in_file(path, &error))?;
+        }
+        let last = wal.last_index.max(wal.snapshot()?.index);
+        if last < applied {
+            return Err(io::Error::other(format!("it ends at index {last}, but the database is at {applied}")));
+        }
+        Ok(wal)
+    }
+
+    fn read_file(&mut self, path: &Path) -> io::Result<()> {
+        let mut file = BufReader::new(File::open(path)?);
+        while !file.fill_buf()?.is_empty() {
+            let mut frame = [0; 8];
+            file.read_exact(&mut frame)?;
+            // The highest byte has the length of the padding. Zeros are preallocated space.
+            let padding = std::mem::take(&mut frame[7]) & 7;
+            let len = u64::from_le_bytes(frame);
+            if len == 0 {
+                break;
+            }
+            let mut bytes = Vec::new();
+            if file.by_ref().take(len).read_to_end(&mut bytes)? as u64 != len {
+                return Err(io::Error::other("the last record is incomplete"));
+            }
+            file.seek_relative(padding.into())?;
+            self.add(Record::decode(Bytes::from(bytes))?)?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, Record { kind, crc, data }: Record) -> io::Result<()> {
+        // The first record continues the chain of files that etcd has deleted.
+        if self.crc.replace(crc).is_some_and(|before| crc32c::crc32c_append(before, &data) != crc) {
+            return Err(io::Error::other("a record does not match its checksum"));
+        }
+        match kind {
+            METADATA => self.ids = EtcdIds::decode(data)?,
+            ENTRY => self.add_entry(Entry::decode(data)?)?,
+            HARD_STATE => self.commit = self.commit.max(HardState::decode(data)?.commit),
+            SNAPSHOT => self.snapshots.push(SnapshotMarker::decode(data)?),
+            CHECKSUM => {}
+            _ => return Err(io::Error::other(format!("a record has the unknown type {kind}"))),
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, Entry { kind, index, data }: Entry) -> io::Result<()> {
+        // An entry replaces the earlier one with its index, and all that followed it.
+        self.writes.truncate(self.writes.partition_point(|earlier| *earlier < index));
+        self.changes.truncate(self.changes.partition_point(|(earlier, _)| *earlier < index));
+        self.last_index = index;
+        if kind == CONF_CHANGE {
+            self.changes.push((index, ConfChange::decode(data)?));
+        } else if index > self.applied && is_write(data)? {
+            self.writes.push(index);
+        }
+        Ok(())
+    }
+
+    /// The newest committed snapshot. A new WAL begins with an empty one.
+    fn snapshot(&self) -> io::Result<&SnapshotMarker> {
+        let committed = self.snapshots.iter().filter(|snapshot| snapshot.index <= self.commit);
+        committed.max_by_key(|snapshot| snapshot.index).ok_or_else(|| io::Error::other("its first file is missing"))
+    }
+
+    /// The index of the last write that the database lacks, or 0. A snapshot from the leader may hold any write.
+    pub(super) fn unapplied_write(&self) -> u64 {
+        let received = self.snapshots.iter().map(|snapshot| snapshot.index).filter(|index| *index > self.applied);
+        received.chain(self.writes.last().copied()).max().unwrap_or(0)
+    }
+
+    /// Raft's members, and whether each votes. The database can't say that: before 3.5.20 it keeps a promoted member as
+    /// a learner, and it can list removed ones. `is_stored` says whether the database has a member.
+    pub(super) fn members(&self, snap_dir: &Path, is_stored: impl Fn(u64) -> bool) -> io::Result<BTreeMap<u64, bool>> {
+        let snapshot = self.snapshot()?;
+        let mut initial = snapshot.members.clone();
+        if initial.is_none() && snapshot.index > 0 {
+            let path = snap_dir.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
+            let file = SnapEnvelope::decode(Bytes::from(fs::read(&path).map_err(|error| in_file(&path, &error))?))?;
+            initial = SnapMetadata::decode(SnapEnvelope::decode(file.inner)?.inner)?.members;
+        }
+        let ConfState { voters, learners } = initial.unwrap_or_default();
+        let mut members: BTreeMap<u64, bool> = learners.into_iter().map(|id| (id, false)).collect();
+        members.extend(voters.into_iter().map(|id| (id, true)));
+        for (index, change) in self.changes.iter().filter(|(index, _)| snapshot.index < *index && *index <= self.commit)
+        {
+            // The log also has the additions that etcd rejected when it applied them.
+            let is_rejected = *index <= self.applied && !is_stored(change.member);
+            if change.kind == REMOVE {
+                members.remove(&change.member);
+            } else if [ADD_VOTER, ADD_LEARNER].contains(&change.kind) && !is_rejected {
+                *members.entry(change.member).or_default() |= change.kind == ADD_VOTER;
+            }
+        }
+        Ok(members)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A put and a compaction, each after an id.
+    const PUT: &[u8] = &[1 << 3, 9, 4 << 3 | 2, 0];
+    const COMPACTION: &[u8] = &[1 << 3, 9, 7 << 3 | 2, 0];
+
+    #[test]
+    fn only_writes_after_the_applied_index_that_were_not_overwritten_are_unapplied() {
+        let mut wal = Wal { applied: 1, ..Wal::default() };
+        for (index, data, expected) in [(1, PUT, 0), (2, COMPACTION, 0), (3, PUT, 3), (4, PUT, 4), (4, &[][..], 3)] {
+            wal.add_entry(Entry { kind: 0, index, data: Bytes::from_static(data) }).unwrap();
+            assert_eq!(wal.unapplied_write(), expected);
+        }
+        wal.snapshots.push(SnapshotMarker { index: 9, term: 1, members: None });
+        assert_eq!(wal.unapplied_write(), 9);
+    }
+
+    #[test]
+    fn the_voters_follow_from_the_snapshot_and_the_committed_changes_that_etcd_accepted() {
+        let members = Some(ConfState { voters: vec![1, 2], learners: vec![3] });
+        let changes = [(ADD_VOTER, 9), (ADD_VOTER, 3), (REMOVE, 2), (ADD_LEARNER, 4), (ADD_VOTER, 5), (REMOVE, 1)];
+        let wal = Wal {
+            applied: 5,
+            commit: 5,
+            snapshots: vec![SnapshotMarker { index: 1, term: 1, members }],
+            changes: (1..).zip(changes.map(|(kind, member)| ConfChange { kind, member })).collect(),
+            ..Wal::default()
+        };
+        let expected = BTreeMap::from([(1, true), (3, true), (4, false)]);
+        assert_eq!(wal.members(Path::new(""), |id| id != 5).unwrap(), expected);
+    }
+}

@@ -1,0 +1,33 @@
+//! The methods of [`Node`] for the quota of the whole store, and for etcd's alarm `NOSPACE`.
+
+use std::collections::BTreeSet;
+
+use crate::node::kv::quotas::label;
+use crate::node::{Alarm, Node, ReadError};
+use crate::types::NodeId;
+
+/// Whether writes to all keys are, or are about to be, refused. One tenant's full prefix is no fault of a member.
+fn is_store_full(alarm: &Alarm) -> bool {
+    alarm.name == "disk_nearly_full" || (alarm.name == "quota_full" && alarm.subject == label(b""))
+}
+
+impl Node {
+    /// Sets the quota of the whole store in the background. Call it once, after [`Self::start`].
+    pub(crate) fn declare_store_quota(&self, limit_bytes: u64) {
+        self.0.quotas.spawn_declaration(self.1.clone(), limit_bytes);
+    }
+
+    /// Whether `NOSPACE` is active on this member.
+    pub(crate) fn has_no_space(&self) -> bool {
+        self.0.context.no_space.is_active(&self.local_quotas()) || self.local_alarms().iter().any(is_store_full)
+    }
+
+    /// The reachable members on which `NOSPACE` is active.
+    pub(crate) async fn members_without_space(&self) -> Result<BTreeSet<NodeId>, ReadError> {
+        let queries = self.peer_queries()?;
+        let (mut members, alarms) = futures::join!(queries.space_refusals(None, false), self.alarms());
+        let (alarms, _silent) = alarms.map_err(|error| ReadError::NotReady(error.to_string()))?;
+        members.extend(alarms.iter().filter(|(_, alarm)| is_store_full(alarm)).map(|(member, _)| *member));
+        Ok(members)
+    }
+}

@@ -1,0 +1,31 @@
+//! The settings for clients and tools that depend on etcd's behaviour. `quorate etcd` gives them etcd's defaults.
+
+use std::time::Duration;
+
+/// Where a member behaves as etcd does. The default is Quorate's own behaviour.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EtcdConfig {
+    /// `--txn-ops-max`: the most comparisons, and operations in a branch, of a transaction.
+    pub txn_ops_max: Option<usize>,
+    /// `--etcd-request-bytes-max`: the largest write request of etcd's API.
+    pub request_bytes_max: Option<usize>,
+    /// `--etcd-progress-interval`: the time between the progress notifications of an idle watch.
+    pub progress_interval: Option<Duration>,
+    /// `--etcd-quota-bytes`: the size of the store above which writes are refused with `NOSPACE`.
+    pub quota_bytes: Option<u64>,
+    /// `--etcd-token-ttl`: how long a token from `Authenticate` stays valid after its last use.
+    pub token_ttl: Option<Duration>,
+    /// `--etcd-short-passwords`: whether etcd's API accepts passwords of any length.
+    pub short_passwords: bool,
+    /// `--etcd-shared-leases`: whether a user of etcd's API may use another user's lease.
+    pub shared_leases: bool,
+    /// `--etcd-watch-store-revision`: whether watch responses carry the store's revision during catch-up.
+    pub watch_store_revision: bool,
+    /// `--etcd-health-checks`: whether alarms fail `/health` on the client port, and `/readyz` responds as etcd's does.
+    pub health_checks: bool,
+    /// `--etcd-metrics`: whether `/metrics` also has etcd's names, and needs no token.
+    pub metrics: bool,
+    /// `--exit-when-removed`: whether the process exits once the member has been removed from its cluster.
+    pub exit_when_removed: bool,
+}

@@ -1,0 +1,34 @@
+//! Directed runs with transactions of more than 1,024 operations. The invariants compare each replica and each response
+//! with the reference.
+
+use quorate::state::Level;
+use quorate::types::limits::TXN_OPERATIONS_MAX;
+
+use super::{READY, Scenario};
+use crate::plan::{Access, Fault, Plan};
+use crate::run_through;
+
+const OPERATIONS: usize = TXN_OPERATIONS_MAX + 1;
+
+#[test]
+fn large_transactions_are_applied_once_across_a_snapshot_and_a_power_cut_of_the_leader() {
+    let (cut, end) = (READY + 100, READY + 2_000);
+    let faults =
+        vec![(READY, Fault::Snapshot { place: 0 }), (cut, Fault::PowerCut { place: 0, kept: 500, back_after: 1_500 })];
+    let plan = Scenario::far(3, &[1], &[2]).without_leases().plan(end, faults);
+    let measures = run_through(&Plan { writer_operations: OPERATIONS, ..plan }).measures;
+    assert!(measures.elections_in(cut..end) > 0);
+    assert!(measures.writes.iter().any(|write| write.answered < cut));
+    assert!(measures.writes.iter().any(|write| write.sent > cut));
+}
+
+#[test]
+fn no_large_transaction_is_applied_at_format_level_9() {
+    let writes = |writer_operations| {
+        let access = Some(Access { level: Level::CHECKED_APPLY, upgrade_at: None });
+        let plan = Scenario::far(3, &[1], &[]).plan(READY + 100, Vec::new());
+        run_through(&Plan { access, writer_operations, ..plan }).measures.writes.len()
+    };
+    assert!(writes(TXN_OPERATIONS_MAX) > 0);
+    assert_eq!(writes(OPERATIONS), 0);
+}

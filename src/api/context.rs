@@ -7,8 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::ApiConfig;
 use super::metrics::ApiMetrics;
 use super::origin::AllowedOrigins;
-use crate::node::Node;
-use crate::service::{Admission, EtcdConfig, EventThrottle, Service, ServiceOptions};
+use crate::service::{Admission, EventThrottle, Service};
 
 /// The HTTP front end of one node. Cloning it is cheap.
 #[derive(Clone)]
@@ -26,14 +25,6 @@ struct ApiState {
 }
 
 impl Api {
-    /// The HTTP front end of a simulated node, which has no listeners.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_simulation(node: Node, etcd: EtcdConfig, metrics: ApiMetrics) -> Self {
-        let (config, options) = (ApiConfig::default(), ServiceOptions { etcd, ..ServiceOptions::default() });
-        Self::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
-    }
-
     /// The HTTP front end of `service`. The console may call it from `origins`.
     /// `metrics_text` returns the body of `/metrics`.
     pub(crate) fn with_service(

@@ -210,6 +210,14 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
     Api::with_service(service, config.api.clone(), &origins, api_metrics, metrics_text)
 }
 
+/// The HTTP front end of a simulated node, which has no listeners.
+#[doc(hidden)]
+#[must_use]
+pub fn simulated_api(node: Node, etcd: EtcdConfig, metrics: ApiMetrics) -> Api {
+    let (config, options) = (ApiConfig::default(), ServiceOptions { etcd, ..ServiceOptions::default() });
+    Api::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
+}
+
 impl Server {
     /// Binds all sockets and opens the data directory. The member responds "not ready" until [`Self::start`] returns.
     ///

@@ -343,6 +343,4 @@ async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
 }
 
 #[cfg(test)]
-mod etcd_tests;
-#[cfg(test)]
 mod tests;

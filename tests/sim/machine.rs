@@ -15,7 +15,7 @@ use std::time::Duration;
 use axum::Router;
 use object_store::ObjectStore;
 use parking_lot::Mutex;
-use quorate::api::{self, Api, ApiMetrics};
+use quorate::api::{self, ApiMetrics};
 use quorate::backup::care::MaintenanceSettings;
 use quorate::backup::credentials::Credentials;
 use quorate::backup::seal::Recipients;
@@ -315,7 +315,7 @@ impl Machine {
         let handler = Arc::new(Advertising { handler: node.peer_handler(), level: Arc::clone(&self.level) });
         let router = (self.outside.is_some() || self.is_mirrored).then(|| {
             let metrics = Metrics::new().register(ApiMetrics::register);
-            let api = Api::for_simulation(node.clone(), crate::users::etcd_config(self.place), metrics);
+            let api = quorate::server::simulated_api(node.clone(), crate::users::etcd_config(self.place), metrics);
             api.set_jwt_keys(crate::jwt::keys());
             api::router(api)
         });

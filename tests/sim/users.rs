@@ -124,6 +124,9 @@ impl World {
         }
         if active && self.now.is_multiple_of(LEASE_INTERVAL) && self.checks.level() >= Level::NEWEST {
             self.use_lease();
+            if self.now.is_multiple_of(3 * LEASE_INTERVAL) {
+                self.share_lease();
+            }
         }
         let now = self.now;
         let due: Vec<_> = self.users.bodies.extract_if(.., |(at, ..)| *at <= now).collect();
@@ -179,6 +182,34 @@ impl World {
         self.machines[random.random_range(0..MACHINES)].within(|node, runtime| {
             let (node, txn) = (node.clone(), Txn { success: vec![op], ..Txn::default() });
             runtime.spawn(async move { drop(node.write(txn, principal, None, Node::deadline_in(TIMEOUT)).await) });
+        });
+    }
+
+    /// Root grants a lease anew, and an ordinary user attaches a key and revokes it. Random requests rarely get that far.
+    fn share_lease(&self) {
+        let (tokens, permissions) = (&self.users.tokens, self.checks.permissions());
+        let user = tokens.iter().rfind(|token| permissions.is_ordinary_user(token, WALL_BEGIN + self.now));
+        let (Some(user), Some(machine)) = (user, self.machines.iter().find(|machine| machine.runs())) else { return };
+        let [root, user] = [&tokens[0], user].map(|credential| {
+            let token = state::Credential::Token { id: credential.token.clone() };
+            Principal::authenticated(credential.user, token).sharing_leases(Level::NEWEST)
+        });
+        let lease = LeaseId::new(USER_LEASES.start);
+        let key = Key::new(format!("{}leased-{lease}", PREFIXES[0])).expect("a valid key");
+        let steps = vec![
+            (root.clone(), TxnOp::Revoke { lease }),
+            (root, TxnOp::Grant { lease, ttl_ms: USER_LEASE_MS }),
+            (user.clone(), TxnOp::Put { key, value: Bytes::new(), lease }),
+            (user, TxnOp::Revoke { lease }),
+        ];
+        machine.within(|node, runtime| {
+            let node = node.clone();
+            runtime.spawn(async move {
+                let deadline = Node::deadline_in(TIMEOUT);
+                for (principal, op) in steps {
+                    drop(node.write(Txn { success: vec![op], ..Txn::default() }, principal, None, deadline).await);
+                }
+            });
         });
     }
 

@@ -29,9 +29,10 @@ const LOCAL_HOSTS: [&str; 4] = ["//127.", "//localhost:", "//[::1]", "//0.0.0.0:
 #[derive(Clone, Copy)]
 pub(crate) struct EtcdDirectory<'a>(pub(crate) &'a Path);
 
-/// A record of etcd's bucket `members`.
+/// A record of etcd's bucket `members`, or an update of some of its fields.
 #[derive(Deserialize)]
 struct StoredMember {
+    #[serde(default)]
     id: u64,
     #[serde(default)]
     name: String,
@@ -224,7 +225,7 @@ fn read_origin(
     warnings: &mut Vec<String>,
 ) -> Result<EtcdOrigin, Error> {
     let (applied, repair) = (applied_index(database)?, EtcdOrigin::REPAIR);
-    let mut stored = BTreeMap::new();
+    let mut stored: BTreeMap<u64, StoredMember> = BTreeMap::new();
     database.visit("members", |_, value| {
         let member: StoredMember = serde_json::from_slice(&value)
             .map_err(|error| Error::Corrupt(format!("a member in etcd's database is corrupt: {error}")))?;
@@ -237,6 +238,17 @@ fn read_origin(
     let wal = Wal::read(wal_dir, applied).map_err(unreadable)?;
     let roles = wal.members(&directory.etcd_files().join("snap"), |id| stored.contains_key(&id)).map_err(unreadable)?;
     stored.retain(|id, _| roles.contains_key(id));
+    for (id, fields) in wal.member_updates(&directory.etcd_files().join("snap")).map_err(unreadable)? {
+        let update: StoredMember = serde_json::from_value(fields).map_err(|error| unreadable(error.into()))?;
+        // etcd logs, and then rejects, a move to the peer URLs of another member.
+        let is_free = stored.values().all(|other| other.peer_urls != update.peer_urls);
+        let Some(member) = stored.get_mut(&id) else { continue };
+        if !update.name.is_empty() {
+            (member.name, member.client_urls) = (update.name, update.client_urls);
+        } else if is_free && update.peer_urls.is_some() {
+            member.peer_urls = update.peer_urls;
+        }
+    }
     let mut members = Vec::new();
     for ((etcd_id, votes), id) in roles.into_iter().zip((1..).map(NodeId::new)) {
         let Some(record) = stored.get(&etcd_id).filter(|record| !record.name.is_empty()) else {

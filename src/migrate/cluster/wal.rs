@@ -11,6 +11,7 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
+use serde_json::{Value, json};
 
 /// The types of records.
 const METADATA: i64 = 1;
@@ -23,6 +24,7 @@ const SNAPSHOT: i64 = 5;
 const CONF_CHANGE: i32 = 1;
 const ADD_VOTER: i32 = 0;
 const REMOVE: i32 = 1;
+const UPDATE: i32 = 2;
 const ADD_LEARNER: i32 = 3;
 
 /// The fields of etcd's `InternalRaftRequest` that come before the request: its id and its header.
@@ -72,7 +74,42 @@ struct ConfChange {
     kind: i32,
     #[prost(uint64, tag = "3")]
     member: u64,
+    /// The member, in JSON.
+    #[prost(bytes = "bytes", tag = "4")]
+    context: Bytes,
 }
+
+/// The request with which a member publishes its name and client URLs: a v2 put before etcd 3.6.
+#[derive(Message)]
+struct Publish {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    value: Bytes,
+    #[prost(message, optional, tag = "1301")]
+    v3: Option<PublishV3>,
+}
+
+#[derive(Message)]
+struct PublishV3 {
+    #[prost(uint64, tag = "1")]
+    member: u64,
+    #[prost(message, optional, tag = "2")]
+    attributes: Option<Attributes>,
+}
+
+#[derive(Message)]
+struct Attributes {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, repeated, tag = "2")]
+    client_urls: Vec<String>,
+}
+
+/// A member's id, and some fields of its JSON record.
+type MemberUpdate = (u64, Value);
 
 #[derive(Clone, Message)]
 struct ConfState {
@@ -93,11 +130,20 @@ struct SnapshotMarker {
     members: Option<ConfState>,
 }
 
-/// A `.snap` file, or the Raft snapshot in it. Each has the next level in its second field.
+/// A `.snap` file.
 #[derive(Message)]
-struct SnapEnvelope {
-    #[prost(bytes = "bytes", tag = "2")]
-    inner: Bytes,
+struct SnapFile {
+    #[prost(message, optional, tag = "2")]
+    snapshot: Option<RaftSnapshot>,
+}
+
+#[derive(Message)]
+struct RaftSnapshot {
+    /// The v2 store, in JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    store: Bytes,
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<SnapMetadata>,
 }
 
 #[derive(Message)]
@@ -117,6 +163,7 @@ pub(super) struct Wal {
     /// The indexes of the writes after `applied`, in order.
     writes: Vec<u64>,
     changes: Vec<(u64, ConfChange)>,
+    updates: Vec<(u64, MemberUpdate)>,
     snapshots: Vec<SnapshotMarker>,
     crc: Option<u32>,
 }
@@ -130,6 +177,28 @@ fn is_write(mut request: Bytes) -> io::Result<bool> {
         skip_field(wire_type, field, &mut request, DecodeContext::default())?;
     }
     Ok(false)
+}
+
+fn published(request: Bytes) -> Option<MemberUpdate> {
+    let Publish { method, path, value, v3 } = Publish::decode(request).ok()?;
+    if let Some(PublishV3 { member, attributes: Some(Attributes { name, client_urls }) }) = v3 {
+        return Some((member, json!({ "name": name, "clientURLs": client_urls })));
+    }
+    let path = std::str::from_utf8(&path).ok().filter(|_| method == "PUT")?;
+    let id = path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
+    u64::from_str_radix(id, 16).ok().zip(serde_json::from_slice(&value).ok())
+}
+
+impl SnapshotMarker {
+    /// Reads the `.snap` file. Only etcd 3.4 must have one.
+    fn load(&self, snap_dir: &Path) -> io::Result<RaftSnapshot> {
+        let path = snap_dir.join(format!("{:016x}-{:016x}.snap", self.term, self.index));
+        if self.index == 0 || (self.members.is_some() && !path.exists()) {
+            return Ok(RaftSnapshot::default());
+        }
+        let bytes = fs::read(&path).map_err(|error| in_file(&path, &error))?;
+        Ok(SnapFile::decode(Bytes::from(bytes))?.snapshot.unwrap_or_default())
+    }
 }
 
 fn in_file(path: &Path, error: &io::Error) -> io::Error {
@@ -194,9 +263,17 @@ impl Wal {
         // An entry replaces the earlier one with its index, and all that followed it.
         self.writes.truncate(self.writes.partition_point(|earlier| *earlier < index));
         self.changes.truncate(self.changes.partition_point(|(earlier, _)| *earlier < index));
+        self.updates.truncate(self.updates.partition_point(|(earlier, _)| *earlier < index));
         self.last_index = index;
         if kind == CONF_CHANGE {
-            self.changes.push((index, ConfChange::decode(data)?));
+            let change = ConfChange::decode(data)?;
+            if change.kind == UPDATE {
+                let member: Value = serde_json::from_slice(&change.context)?;
+                self.updates.push((index, (change.member, json!({ "peerURLs": member["peerURLs"] }))));
+            }
+            self.changes.push((index, change));
+        } else if let Some(update) = published(data.clone()) {
+            self.updates.push((index, update));
         } else if index > self.applied && is_write(data)? {
             self.writes.push(index);
         }
@@ -215,16 +292,30 @@ impl Wal {
         received.chain(self.writes.last().copied()).max().unwrap_or(0)
     }
 
+    /// The names and URLs of members, oldest first. Before 3.5.20, etcd 3.5 keeps them current only in its v2 store.
+    pub(super) fn member_updates(&self, snap_dir: &Path) -> io::Result<Vec<MemberUpdate>> {
+        let (snapshot, mut updates) = (self.snapshot()?, Vec::new());
+        let store = snapshot.load(snap_dir)?.store;
+        let store: Value = if store.is_empty() { Value::Null } else { serde_json::from_slice(&store)? };
+        let members = store.pointer("/Root/Children/0/Children/members/Children").and_then(Value::as_object);
+        for (id, node) in members.into_iter().flatten() {
+            for part in ["raftAttributes", "attributes"] {
+                if let (Ok(id), Some(text)) = (u64::from_str_radix(id, 16), node["Children"][part]["Value"].as_str()) {
+                    updates.push((id, serde_json::from_str::<Value>(text)?));
+                }
+            }
+        }
+        let later = self.updates.iter().filter(|(index, _)| snapshot.index < *index && *index <= self.commit);
+        updates.extend(later.map(|(_, update)| update.clone()));
+        Ok(updates)
+    }
+
     /// Raft's members, and whether each votes. The database can't say that: before 3.5.20 it keeps a promoted member as
     /// a learner, and it can list removed ones. `is_stored` says whether the database has a member.
     pub(super) fn members(&self, snap_dir: &Path, is_stored: impl Fn(u64) -> bool) -> io::Result<BTreeMap<u64, bool>> {
         let snapshot = self.snapshot()?;
-        let mut initial = snapshot.members.clone();
-        if initial.is_none() && snapshot.index > 0 {
-            let path = snap_dir.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
-            let file = SnapEnvelope::decode(Bytes::from(fs::read(&path).map_err(|error| in_file(&path, &error))?))?;
-            initial = SnapMetadata::decode(SnapEnvelope::decode(file.inner)?.inner)?.members;
-        }
+        let in_snap_file = snapshot.load(snap_dir)?.metadata.and_then(|metadata| metadata.members);
+        let initial = snapshot.members.clone().or(in_snap_file);
         let ConfState { voters, learners } = initial.unwrap_or_default();
         let mut members: BTreeMap<u64, bool> = learners.into_iter().map(|id| (id, false)).collect();
         members.extend(voters.into_iter().map(|id| (id, true)));
@@ -269,7 +360,9 @@ mod tests {
             applied: 5,
             commit: 5,
             snapshots: vec![SnapshotMarker { index: 1, term: 1, members }],
-            changes: (1..).zip(changes.map(|(kind, member)| ConfChange { kind, member })).collect(),
+            changes: (1..)
+                .zip(changes.map(|(kind, member)| ConfChange { kind, member, context: Bytes::new() }))
+                .collect(),
             ..Wal::default()
         };
         let expected = BTreeMap::from([(1, true), (3, true), (4, false)]);

@@ -36,6 +36,8 @@ const ATTEMPTS_MAX: u32 = 120;
 /// The errors after which a new token may be accepted.
 const TOKEN_EXPIRED: [&str; 3] = ["invalid auth token", "revision of auth store is old", "user name is empty"];
 
+const GIVE_CERTIFICATE: &str = "give a certificate that etcd trusts with --source-cert and --source-cert-key";
+
 /// How to reach an etcd, and which of its keys to read.
 #[derive(Clone)]
 pub(crate) struct SourceOptions {
@@ -180,11 +182,22 @@ impl Connection {
         let cause = std::iter::successors(std::error::Error::source(status), |&cause| cause.source()).last();
         let describe = |cause| tls::describe(cause).unwrap_or_else(|| root_cause(cause));
         let message = cause.map_or_else(|| status.message().to_owned(), describe);
+        // After the first response, etcd may only be rotating its certificates.
+        let is_first = self.0.cluster_id.get().is_none();
         if let Some(advice) = cause.and_then(certificate_advice) {
             let message = format!("{message}; {advice}");
-            // After the first response, etcd may only be rotating its certificates.
-            let is_first = self.0.cluster_id.get().is_none();
             return if is_first { SourceError::Certificate(self.describe(message)) } else { self.fail(message) };
+        }
+        // With TLS 1.3, etcd rejects a client after the handshake. HTTP/2 then reports only the text of the alert, or
+        // that the connection is closed.
+        if is_first && self.0.tls.is_some() {
+            if message.contains("received fatal alert") {
+                let message = format!("the client certificate is missing or was rejected; {GIVE_CERTIFICATE}");
+                return SourceError::Certificate(self.describe(message));
+            }
+            if ["closed", "reset", "pipe"].iter().any(|word| message.contains(word)) {
+                return self.fail(format!("{message}; if etcd requires a client certificate, {GIVE_CERTIFICATE}"));
+            }
         }
         match status.code() {
             _ if message.contains("has been compacted") => SourceError::Compacted(self.describe(message)),
@@ -292,8 +305,7 @@ fn certificate_advice(cause: &(dyn std::error::Error + 'static)) -> Option<&'sta
              --source-insecure-skip-tls-verify accepts any certificate",
         );
     }
-    tls::certificate_rejection(cause)
-        .map(|_| "give a certificate that etcd trusts with --source-cert and --source-cert-key")
+    tls::certificate_rejection(cause).map(|_| GIVE_CERTIFICATE)
 }
 
 async fn connect((host, port): (String, u16), tls: Option<ClientTls>) -> io::Result<TokioIo<Stream>> {

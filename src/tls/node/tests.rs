@@ -1,5 +1,7 @@
 //! Tests of member authentication, invalid certificate files, and certificate reloading.
 
+mod etcd;
+
 use std::fs;
 use std::path::Path;
 

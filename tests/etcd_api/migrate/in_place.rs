@@ -41,6 +41,14 @@ fn wal(me: u64, members: u64, puts: u64) -> Vec<u8> {
     let change = |index, kind, id| entry(1, index, &[number(2, kind), number(3, id)].concat());
     let mut records = vec![(4, vec![]), (1, [number(1, me), number(2, 77)].concat()), (5, vec![])];
     records.extend((1..=members).flat_map(|id| [change(2 * id - 1, 3, id), change(2 * id, 0, id)]));
+    records.extend((1..=members).map(|id| {
+        let (path, value) = (format!("/0/members/{id}/attributes"), json!({"name": format!("m{id}")}).to_string());
+        entry(
+            0,
+            2 * members + id,
+            &[nested(2, b"PUT"), nested(3, path.as_bytes()), nested(4, value.as_bytes())].concat(),
+        )
+    }));
     records.extend((1..=puts).map(|put| entry(0, FIRST_PUT + put, &nested(4, &[]))));
     let (mut file, mut crc) = (Vec::new(), 0);
     for (kind, data) in records {
@@ -81,9 +89,9 @@ impl Machine {
     /// Writes the files of an etcd that has logged and applied this many puts.
     fn stop_etcd(&self, all: &[Self], logged: u64, applied: u64) {
         let stored = |machine: &Self| {
-            let ([client, peer], id) = (machine.urls(), machine.id);
-            // Before 3.5.20, a promotion does not reach the database.
-            let member = json!({"id": id, "name": format!("m{id}"), "peerURLs": [peer], "clientURLs": [client], "isLearner": true});
+            let ([_, peer], id) = (machine.urls(), machine.id);
+            // Before 3.5.20, neither a name nor a promotion reaches the database.
+            let member = json!({"id": id, "peerURLs": [peer], "isLearner": true});
             (id.to_string().into_bytes(), member.to_string().into_bytes())
         };
         for folder in ["member/snap", "member/wal"] {

@@ -72,6 +72,11 @@ impl Permissions {
         self.tokens.get(id).is_some_and(|(_, expires)| *expires <= wall)
     }
 
+    /// Whether a credential is valid, and its user is not authorized to do everything.
+    pub(crate) fn is_ordinary_user(&self, credential: &Credential, wall: u64) -> bool {
+        self.accepts(Some(credential), wall) && !self.allows_user(Some(credential), &Need::Admin)
+    }
+
     pub(super) fn is_enabled(&self) -> bool {
         self.is_enabled
     }

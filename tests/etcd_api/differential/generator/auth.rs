@@ -46,6 +46,7 @@ impl Generator {
         for user in USERS {
             self.switch_to(Some(user)).await;
             self.call("Range", json!({"key": "a"})).await;
+            self.call("DeleteRange", json!({"key": "a"})).await;
         }
         self.switch_to(Some("root")).await;
         self.call("AuthDisable", json!({})).await;

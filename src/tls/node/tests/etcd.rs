@@ -8,7 +8,7 @@ use rustls::{CertificateError, CipherSuite};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-use super::*;
+use super::super::*;
 use crate::tls::leaf::Purpose;
 use crate::tls::trust::TrustStore;
 use crate::tls::{CertificateAuthority, ClientTls, TlsVersion, pem};

@@ -1,6 +1,7 @@
 """The Helm chart under the kubelets, with local volumes and CoreDNS. The commands are those of the manual."""
 
 import json
+from typing import Any
 
 from cluster import say
 from etcdclients.checks import expect_equal
@@ -19,7 +20,7 @@ COREFILE = """cluster.local {{
     cache 30
 }}
 """
-VALUES = TEST_VALUES | {
+VALUES: dict[str, Any] = TEST_VALUES | {
     "image": {"repository": f"{REGISTRY}/quorate", "tag": "test", "pullPolicy": "Never"},
     "persistence": {"storageClass": "local"},
     "spread": {"nodes": "required"},

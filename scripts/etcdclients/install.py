@@ -11,7 +11,6 @@ from cluster import ROOT, Failure, run, say
 CONDA_FORGE = {
     "kubernetes": ("kubernetes-server=1.34", "kubernetes-client=1.34"),
     "kubelet": ("kubernetes-node=1.34",),
-    "etcd-3.5": ("etcd=3.5.16",),
     "helm": ("kubernetes-helm=4.2",),
     "vault": ("vault=2.0",),
     "postgresql": ("postgresql=18",),
@@ -20,7 +19,7 @@ CONDA_FORGE = {
 }
 PYPI = ("patroni[etcd3]==4.1.*", "psycopg2-binary==2.9.*", "aetcd==1.0.*", "etcd3gw==2.8.*")
 DEBIAN = ("etcd-server", "etcd-client")
-PROGRAM_FOLDERS = {"etcd": "usr/bin", "rust": "debug/examples"}
+PROGRAM_FOLDERS = {"etcd": "usr/bin", "etcd-3.5": "usr/bin", "rust": "debug/examples"}
 INSTALL_SECONDS_MAX = 1800
 
 
@@ -45,6 +44,7 @@ class Cache:
             **{name: " ".join(specs) for name, specs in CONDA_FORGE.items()},
             "python": " ".join(PYPI),
             "etcd": " ".join(DEBIAN),
+            "etcd-3.5": " ".join(DEBIAN),
             "rust": (sources / "Cargo.lock").read_text() + (sources / "src" / "main.rs").read_text(),
         }[package]
         marker = folder / "installed.txt"
@@ -78,6 +78,12 @@ class Cache:
             subprocess.run([required("apt-get"), "download", *DEBIAN], cwd=folder, check=True, timeout=INSTALL_SECONDS_MAX)
             for archive in folder.glob("*.deb"):
                 run([required("dpkg"), "--extract", archive, folder], timeout=INSTALL_SECONDS_MAX)
+        elif package == "etcd-3.5":
+            # From Debian 13, because conda-forge and Debian 12 have only 3.4.
+            folder.mkdir(parents=True)
+            mirror = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
+            options = ("--quiet", "--variant=extract", "--mode=chrootless", f"--include={','.join(DEBIAN)}")
+            run([required("mmdebstrap"), *options, "trixie", folder, mirror], timeout=INSTALL_SECONDS_MAX)
         else:
             command = [
                 required("micromamba"),

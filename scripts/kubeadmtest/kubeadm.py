@@ -23,7 +23,7 @@ KUBELET = {
     "kind": "KubeletConfiguration",
     "cgroupDriver": "cgroupfs",
     "cgroupsPerQOS": False,
-    "enforceNodeAllocatable": [],
+    "enforceNodeAllocatable": ["none"],
     "failSwapOn": False,
     "makeIPTablesUtilChains": False,
     "imageGCHighThresholdPercent": 100,

@@ -7,13 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from cluster import ROOT, Failure
+from etcdclients.install import Cache
 from helmtest.docker import Docker, docker
 from waiting import Waiter
 
 PACKAGES = ("kubernetes", "kubelet", "etcd-3.5", "helm", "coredns")
 COMMAND_SECONDS_MAX = 900
 ENVIRONMENT = {
-    "PATH": ":".join(["/usr/local/bin:/usr/sbin:/usr/bin", *(f"/opt/cache/{package}/bin" for package in PACKAGES)]),
+    "PATH": ":".join(["/usr/local/bin:/usr/sbin:/usr/bin", *(str(Cache(Path("/opt/cache")).program(package, "")) for package in PACKAGES)]),
     "KUBECONFIG": "/etc/kubernetes/admin.conf",
     "CONTAINERD_NAMESPACE": "k8s.io",
     "ETCDCTL_ENDPOINTS": "https://127.0.0.1:2379",

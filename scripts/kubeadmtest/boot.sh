@@ -13,6 +13,14 @@ fi
 # The network's settings belong to this container. The others stay read-only, because the kubelet would change the host's.
 mount --bind /proc/sys/net /proc/sys/net
 mount -o remount,bind,rw /proc/sys/net
+# The kubelet insists on these values and on the kernel's log. It gets plain files, so that the host stays as it is.
+for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+    kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+    file=$(mktemp --tmpdir=/run)
+    echo "${setting#*=}" >"$file"
+    mount --bind "$file" "/proc/sys/${setting%=*}"
+done
+touch /dev/kmsg
 mount --make-rshared /
 # Kubernetes finds a machine's interface by its default route. This one leads nowhere.
 ip route replace default via "$(hostname -i)"

@@ -28,8 +28,6 @@ KUBELET = {
     "makeIPTablesUtilChains": False,
     "imageGCHighThresholdPercent": 100,
     "evictionHard": {"nodefs.available": "0%", "imagefs.available": "0%"},
-    # With this gate, the kubelet runs although it cannot change the kernel's settings.
-    "featureGates": {"KubeletInUserNamespace": True},
 }
 
 

@@ -43,7 +43,6 @@ def add_volume(machine: Machine, name: str) -> None:
 
 def prepare(cluster: Cluster) -> None:
     first = cluster.first
-    cluster.install_quorate()
     cluster.connect_pods()
     first.run("cat >Corefile; coredns >/var/log/coredns.log 2>&1 &", COREFILE.format(address=first.address))
     first.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")

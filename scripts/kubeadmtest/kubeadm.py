@@ -15,7 +15,8 @@ from .machine import Machine
 API_VERSION = "kubeadm.k8s.io/v1beta4"
 ETCD_TAG = "3.5.16"
 # kubeadm chooses etcd's flags by the version in the tag.
-REPLACEMENT_TAG = "3.6.5-quorate"
+REPLACEMENT_TAG = "3.6.5-quorate.1"
+UPGRADE_TAG = "3.6.5-quorate.2"
 # The checks are about the host's kernel and the registry.
 REGISTRATION = {"imagePullPolicy": "Never", "ignorePreflightErrors": ["all"], "taints": []}
 KUBELET = {
@@ -38,11 +39,8 @@ class Cluster:
         self.images, self.cache, self.quorate, self.shared, self.logs = images, cache, quorate, shared, logs
         self.machines: list[Machine] = []
         self.booted = 0
-        # The commands that give a machine its images.
-        self.imports: list[str] = []
         self.certificate_key = secrets.token_hex(32)
         self.token = f"{secrets.token_hex(3)}.{secrets.token_hex(8)}"
-        self.has_quorate = False
 
     @property
     def first(self) -> Machine:
@@ -52,35 +50,30 @@ class Cluster:
     def version(self) -> str:
         return self.first.run("kubeadm version --output short").split("-")[0]
 
+    @functools.cached_property
+    def archived_images(self) -> dict[str, str]:
+        """Saves the images in the shared folder. Maps each name on a machine to its Docker image."""
+        names = ["pause:test", f"etcd:{ETCD_TAG}", *(f"{name}:{self.version}" for name in CONTROL_PLANE)]
+        images = dict.fromkeys(names, self.images.kubernetes(self.cache))
+        if self.quorate:
+            image, replacement = self.images.quorate(self.quorate)
+            images |= {"quorate:test": image, f"quorate/etcd:{REPLACEMENT_TAG}": replacement, f"quorate/etcd:{UPGRADE_TAG}": replacement}
+        docker("save", "--output", self.shared / "images.tar", *set(images.values()))
+        return images
+
     def boot(self) -> Machine:
+        """Starts a machine that has all images and Quorate's command line."""
         self.booted += 1
         machine = Machine(self.images.engine, f"cp{self.booted}", self.logs)
         self.machines.append(machine)
         machine.boot(self.images.base, self.cache.folder, self.shared)
-        machine.run("\n".join(self.imports))
+        tags = [f"ctr images tag docker.io/library/{image} {REGISTRY}/{name}" for name, image in self.archived_images.items()]
+        machine.run("\n".join(["ctr images import /opt/shared/images.tar", *tags]))
+        if self.quorate:
+            docker("cp", "--follow-link", self.quorate, f"{machine.container}:/usr/local/bin/quorate")
         return machine
 
-    def distribute(self, names: dict[str, str]) -> None:
-        """Loads images into all present and future machines. `names` maps each name there to a Docker image."""
-        archive = f"images-{len(self.imports)}.tar"
-        docker("save", "--output", self.shared / archive, *set(names.values()))
-        tags = (f"ctr images tag --force docker.io/library/{image} {REGISTRY}/{name}" for name, image in names.items())
-        self.imports.append("\n".join([f"ctr images import /opt/shared/{archive}", *tags]))
-        for machine in self.machines:
-            machine.run(self.imports[-1])
-
-    def install_quorate(self) -> None:
-        if self.quorate and not self.has_quorate:
-            image, replacement = self.images.quorate(self.quorate)
-            self.distribute({"quorate:test": image, f"etcd:{REPLACEMENT_TAG}": replacement})
-            for machine in self.machines:
-                docker("cp", self.quorate, f"{machine.container}:/usr/local/bin/quorate")
-            self.has_quorate = True
-
-    def init(self) -> None:
-        machine = self.boot()
-        names = ["pause:test", f"etcd:{ETCD_TAG}", *(f"{name}:{self.version}" for name in CONTROL_PLANE)]
-        self.distribute(dict.fromkeys(names, self.images.kubernetes(self.cache)))
+    def init(self, machine: Machine) -> None:
         node = {
             "apiVersion": API_VERSION,
             "kind": "InitConfiguration",
@@ -101,8 +94,7 @@ class Cluster:
         machine.write("kubeadm.yaml", node, cluster, KUBELET | {"clusterDNS": [machine.address]})
         machine.run("kubeadm init --config kubeadm.yaml --upload-certs")
 
-    def join(self) -> Machine:
-        machine = self.boot()
+    def join(self, machine: Machine) -> None:
         discovery = {"apiServerEndpoint": f"{self.first.address}:6443", "token": self.token, "unsafeSkipCAVerification": True}
         node = {
             "apiVersion": API_VERSION,
@@ -113,7 +105,6 @@ class Cluster:
         }
         machine.write("kubeadm.yaml", node)
         machine.run("kubeadm join --config kubeadm.yaml")
-        return machine
 
     def discard(self, machine: Machine) -> None:
         machine.save_logs()

@@ -3,6 +3,7 @@
 import functools
 import json
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +65,7 @@ class Machine:
         command = ["docker", "exec", "--interactive", self.container, "bash", "-euo", "pipefail", "-c", script]
         done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False)
         with open(self.logs / "commands.log", "a") as log:
-            log.write(f"{self.name}$ {script}\n{done.stdout[-8000:]}{done.stderr[-8000:]}\n")
+            log.write(f"{time.strftime('%X')} {self.name}$ {script}\n{done.stdout[-8000:]}{done.stderr[-8000:]}\n")
         if done.returncode != 0:
             raise CommandFailed(f"on {self.name}: {script}\nexited with {done.returncode}: {done.stdout[-1000:]}{done.stderr[-2000:]}")
         return done.stdout.strip()

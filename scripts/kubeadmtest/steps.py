@@ -3,6 +3,7 @@
 import difflib
 import json
 import re
+import shlex
 from typing import Any
 
 from cluster import ROOT, say
@@ -14,7 +15,6 @@ from .machine import Machine, wait_until
 
 MANUAL = ROOT / "docs" / "start" / "install.md"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
-ETCD_PODS = "--namespace kube-system --selector component=etcd"
 ETCD_FILES = "find /var/lib/etcd/member -type f -exec sha256sum {} + | sort"
 
 
@@ -41,18 +41,31 @@ def write(machine: Machine, phase: str) -> None:
     machine.eventually(f"{create} | {kubectl(machine)} --namespace shop apply --validate=false --filename -")
 
 
-def expect_healthy(cluster: Cluster, phase: str) -> None:
-    def pods_are_ready() -> bool:
-        containers = cluster.containers(ETCD_PODS)
-        statuses = {machine: containers.get(f"etcd-{machine.name}", {}) for machine in cluster.machines}
-        # A status can still describe an earlier container.
-        return all(
-            status.get("ready") and status["containerID"].removeprefix("containerd://") in machine.run("ctr tasks list --quiet")
-            for machine, status in statuses.items()
-        )
+def ready_container(machine: Machine) -> Any:
+    """Waits until the member's pod passes the kubelet's probes. Returns the status of its container."""
 
-    wait_until("all etcd pods pass the kubelet's probes", pods_are_ready)
+    def status() -> Any:
+        pod = machine.json(f"kubectl --namespace kube-system get pod etcd-{machine.name} --output json")
+        found = pod["status"].get("containerStatuses", [{}])[0]
+        # The API can still have the pod of an earlier manifest, or the status of an earlier container.
+        if found.get("ready") and pod["spec"]["containers"][0]["image"] == image(machine):
+            return found if container_id(found) in machine.run("ctr tasks list --quiet") else None
+        return None
+
+    return wait_until(f"the pod etcd-{machine.name} is ready", status)
+
+
+def container_id(status: Any) -> str:
+    return str(status["containerID"]).removeprefix("containerd://")
+
+
+def image(machine: Machine) -> str:
+    return machine.run(f"sed -n 's/ *image: //p' {MANIFEST}")
+
+
+def expect_healthy(cluster: Cluster, phase: str) -> None:
     for machine in cluster.machines:
+        ready_container(machine)
         machine.eventually(f"{kubectl(machine)} get --raw /readyz")
         # A failing liveness probe would take minutes to show.
         machine.eventually("curl --fail --silent --show-error http://127.0.0.1:2381/livez")
@@ -84,11 +97,18 @@ def runs_quorate(machine: Machine) -> bool:
     return "quorate_raft_is_leader" in metrics(machine)
 
 
+def edit_configuration(cluster: Cluster, sed_script: str) -> None:
+    editor = shlex.quote(f"sed -E -i '{sed_script}'")
+    cluster.first.run(f"KUBE_EDITOR={editor} kubectl --namespace kube-system edit configmap kubeadm-config | grep edited")
+
+
 def etcd(cluster: Cluster) -> None:
     """`kubeadm init` and `kubeadm join` create three control plane nodes with etcd; always runs"""
-    cluster.init()
-    for _ in range(2):
-        say(f"    {cluster.join().name} has joined")
+    first, *others = (cluster.boot() for _ in range(3))
+    cluster.init(first)
+    for machine in others:
+        cluster.join(machine)
+        say(f"    {machine.name} has joined")
     cluster.first.run("kubectl create namespace shop")
     event = {"apiVersion": "v1", "kind": "Event", "metadata": {"name": "note"}, "involvedObject": {"namespace": "shop"}}
     cluster.first.run("kubectl --namespace shop create --filename -", json.dumps(event))
@@ -97,7 +117,6 @@ def etcd(cluster: Cluster) -> None:
 
 def migrate(cluster: Cluster) -> None:
     """the manual's commands migrate each member, and change only the image in etcd.yaml"""
-    cluster.install_quorate()
     before = records(cluster.first)
     expect(before[-1].get("lease"), "the Event has no lease")
     manifests = {machine: machine.run(f"cat {MANIFEST}") for machine in cluster.machines}
@@ -106,7 +125,7 @@ def migrate(cluster: Cluster) -> None:
         machine.run(manual_block("while pgrep"))
     etcd_files = {machine: machine.run(ETCD_FILES) for machine in cluster.machines}
     for machine in cluster.machines:
-        machine.run(f"IMAGE={REGISTRY}/etcd:{REPLACEMENT_TAG}\n{manual_block('image: $IMAGE')}")
+        machine.run(f"IMAGE={REGISTRY}/quorate/etcd:{REPLACEMENT_TAG}\n{manual_block('image: $IMAGE')}")
     expect_healthy(cluster, "migrate")
     expect_kept(cluster, before)
     expect(cluster.first.json(f"etcdctl lease timetolive {before[-1]['lease']:x} --write-out json")["ttl"] > 0, "the Event's lease is lost")
@@ -115,9 +134,8 @@ def migrate(cluster: Cluster) -> None:
         expect_equal(machine.run(ETCD_FILES), etcd_files[machine], f"etcd's files on {machine.name}")
         changes = difflib.ndiff(manifests[machine].splitlines(), machine.run(f"cat {MANIFEST}").splitlines())
         expect_equal([line.split()[1] for line in changes if line[0] in "+-"], ["image:"] * 2, f"the changes to {MANIFEST}")
-    expect_equal([status["restartCount"] for status in cluster.containers(ETCD_PODS).values()], [0] * 3, "the restarts of the pods")
-    editor = f"sed -i 's/imageTag: {ETCD_TAG}/imageTag: {REPLACEMENT_TAG}/'"
-    cluster.first.run(f'KUBE_EDITOR="{editor}" kubectl --namespace kube-system edit configmap kubeadm-config')
+        expect_equal(ready_container(machine)["restartCount"], 0, f"the restarts on {machine.name}")
+    edit_configuration(cluster, rf"s|( +)imageTag: {ETCD_TAG}|\1imageRepository: {REGISTRY}/quorate\n\1imageTag: {REPLACEMENT_TAG}|")
 
 
 def failover(cluster: Cluster) -> None:
@@ -125,8 +143,7 @@ def failover(cluster: Cluster) -> None:
     before = records(cluster.first)
     leader = wait_until("a member leads", lambda: [one for one in cluster.machines if metric(metrics(one), "etcd_server_is_leader")])[0]
     leader.run("kubeadm certs renew etcd-server; kubeadm certs renew etcd-peer")
-    container = cluster.containers(ETCD_PODS)[f"etcd-{leader.name}"]["containerID"].removeprefix("containerd://")
-    leader.run(f"ctr tasks kill --signal SIGKILL {container}")
+    leader.run(f"ctr tasks kill --signal SIGKILL {container_id(ready_container(leader))}")
     for machine in cluster.machines:
         if machine != leader:
             write(machine, "election")
@@ -142,7 +159,8 @@ def replace(cluster: Cluster) -> None:
     expect(old.name not in cluster.first.run("etcdctl member list"), f"kubeadm has not removed {old.name}")
     cluster.discard(old)
     write(cluster.first, "removed")
-    new = cluster.join()
+    new = cluster.boot()
+    cluster.join(new)
     expect_healthy(cluster, "replace")
     expect_kept(cluster, before)
     expect_equal(runs_quorate(new), runs_quorate(cluster.first), f"whether {new.name} runs Quorate")

@@ -69,7 +69,13 @@ impl Startup<'_> {
         if self.context.local.identity().is_some() {
             return Ok(None);
         }
-        match &config.origin {
+        let origin = match &config.origin {
+            Origin::FirstMembers(first) if first.len() == 1 && !self.context.local.bootstraps_alone() => {
+                &Origin::Directory
+            }
+            origin => origin,
+        };
+        match origin {
             // Only the file with the other members' addresses is left.
             Origin::Directory => {
                 let cluster = LastMembers::read(&config.data_dir).map_or(ClusterId::ZERO, |last| last.cluster);
@@ -102,8 +108,10 @@ impl Startup<'_> {
             transport: self.context.transport.clone(),
         };
         let (config, metrics, fatal) = (self.config.raft.fitted_to_disk(), metrics.clone(), self.context.fatal.clone());
+        let serving = self.raft_runtime.map(|_| tokio::runtime::Handle::current());
         // Raft's tasks run on the runtime that opens it.
-        let opening = Box::pin(async move { RaftNode::open(&config, raft_identity, &metrics, fatal).await });
+        let opening =
+            Box::pin(async move { RaftNode::open_for(serving, &config, raft_identity, &metrics, fatal).await });
         let ended = || OpenError::Io(io::Error::other("Raft's thread failed during the start; see the log"));
         let raft = match self.raft_runtime {
             Some(runtime) => run_on(runtime, opening).await.ok_or_else(ended)??,

@@ -25,6 +25,7 @@ pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
+use super::batching::ServingRuntime;
 use super::early_commit::Origin;
 use super::leader_probe::LeaderProbe;
 use super::leadership::{Leader, Leadership};
@@ -183,6 +184,7 @@ impl Proposer {
         source: &ReadIndexSource,
         log: &LogStore,
         metrics: ProposerMetrics,
+        serving: ServingRuntime,
         shutdown: CancellationToken,
     ) -> (Self, ProposerLoop) {
         let ReadIndexSource { raft, peers, leadership, timers, early_commit, .. } = source.clone();
@@ -197,6 +199,7 @@ impl Proposer {
             metrics: metrics.clone(),
             log: log.clone(),
             early_commit,
+            serving,
         };
         let queue_end = Queue::new(waiting, queued.clone());
         let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, shutdown);

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::sender::{RoundSender, refuse, refuse_forwarded};
 use super::{ProposalGroup, ProposeError};
 use crate::clock::{self, Instant};
-use crate::raft::batching::let_batch_fill;
+use crate::raft::batching::BatchFiller;
 use crate::raft::config::Timers;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
@@ -289,6 +289,7 @@ pub(in crate::raft) struct ProposerLoop {
     silence: Duration,
     queue: Queue,
     in_flight: InFlight,
+    filler: BatchFiller,
     /// No round starts before this time, unless the leadership changes.
     pause: Option<Instant>,
     shutdown: CancellationToken,
@@ -304,7 +305,8 @@ impl ProposerLoop {
     ) -> Self {
         let silence = in_flight.0.leader_silence();
         let in_flight = InFlight::new(in_flight.0, in_flight.1);
-        Self { sender, leadership, silence, queue, in_flight, pause: None, shutdown }
+        let filler = BatchFiller::new(sender.serving.clone());
+        Self { sender, leadership, silence, queue, in_flight, filler, pause: None, shutdown }
     }
 
     pub(in crate::raft) async fn run(mut self) {
@@ -347,7 +349,7 @@ impl ProposerLoop {
                 biased;
                 unproposed = self.in_flight.end() => {
                     self.try_again(unproposed);
-                    let_batch_fill(self.in_flight.last).await;
+                    self.filler.fill(self.in_flight.last).await;
                 }
                 () = changes.changed() => self.pause = None,
                 () = pause_end(self.pause), if paused => self.pause = None,

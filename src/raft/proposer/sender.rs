@@ -10,6 +10,7 @@ use openraft::error::{ClientWriteError, RaftError};
 
 use super::{ProposalGroup, ProposeError, RoundProgress};
 use crate::clock::{self, Instant};
+use crate::raft::batching::ServingRuntime;
 use crate::raft::early_commit::outcomes::EarlyOutcomes;
 use crate::raft::early_commit::{EarlyCommit, ForwardedCommands};
 use crate::raft::leader_probe::LeaderProbe;
@@ -40,6 +41,7 @@ pub(super) struct RoundSender {
     pub(super) metrics: ProposerMetrics,
     pub(super) log: Arc<LogProgress>,
     pub(super) early_commit: EarlyCommit,
+    pub(super) serving: ServingRuntime,
 }
 
 impl RoundSender {
@@ -80,7 +82,7 @@ impl RoundSender {
             Ok(response) => {
                 let times = self.log.stage_times(Some(response.log_id.index), started, ended);
                 set_progress(&groups, RoundProgress::Ended(times));
-                answer(groups, response.data.0.into_iter().map(Some));
+                answer(&self.serving, groups, response.data.0.into_iter().map(Some));
                 Vec::new()
             }
             // Not appended: this node no longer leads, or has lost its quorum.
@@ -121,7 +123,7 @@ impl RoundSender {
             early = self.early_commit.outcomes(ticket) => {
                 self.metrics.round_seconds.observe(started.elapsed().as_secs_f64());
                 set_progress(&groups, RoundProgress::Ended(early_times(&self.log, started, &early)));
-                answer(groups, early.outcomes.into_iter().map(Some));
+                answer(&self.serving, groups, early.outcomes.into_iter().map(Some));
                 // Cancelling the call would close its connection.
                 let _ = call.await;
                 return Vec::new();
@@ -134,7 +136,7 @@ impl RoundSender {
         set_progress(&groups, RoundProgress::Ended(forwarded_times(took, at_leader)));
         let unknown = match result.map(|(response, _)| response) {
             Ok(Response::Forward(Ok(outcomes))) if outcomes.len() == commands.len() => {
-                answer(groups, outcomes);
+                answer(&self.serving, groups, outcomes);
                 return Vec::new();
             }
             // Another attempt in the little time that is left would only risk an unknown outcome.
@@ -194,8 +196,8 @@ fn bytes_of(groups: &[ProposalGroup]) -> usize {
 }
 
 /// Sends each group its outcomes. A group with a missing outcome gets "unknown", which does not affect the others.
-fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
-    let mut outcomes = outcomes.into_iter();
+fn answer(serving: &ServingRuntime, groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<Outcome>>) {
+    let (mut outcomes, mut local) = (outcomes.into_iter(), Vec::with_capacity(groups.len()));
     for group in groups {
         let share: Vec<Outcome> = outcomes.by_ref().take(group.commands.len()).flatten().collect();
         let whole = share.len() == group.commands.len();
@@ -205,9 +207,14 @@ fn answer(groups: Vec<ProposalGroup>, outcomes: impl IntoIterator<Item = Option<
             )
         };
         let result = if whole { Ok(share) } else { Err(missing()) };
-        // A caller that has stopped waiting has already got "unknown".
-        let _ = group.reply.send(result);
+        if group.may_forward {
+            local.push((group.reply, result));
+        } else {
+            // A follower's call waits on Raft's thread, and must not depend on the serving threads.
+            let _ = group.reply.send(result);
+        }
     }
+    serving.send_all(local);
 }
 
 /// Sends `error` to the groups that match, and returns the others.
@@ -259,7 +266,7 @@ mod tests {
             .unzip();
         let outcome = |limit| Err(Rejection::TooManyKeys { limit });
         let outcomes = [Some(1), Some(2), None, Some(4), Some(5), Some(6)].map(|limit| limit.map(outcome));
-        answer(groups, outcomes);
+        answer(&ServingRuntime::default(), groups, outcomes);
         let mut next = || answers.remove(0).try_recv().unwrap();
         assert_eq!(next(), Ok(vec![outcome(1), outcome(2)]));
         assert!(matches!(next(), Err(ProposeError::Unknown(_))));

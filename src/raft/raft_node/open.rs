@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{Inner, RaftNode};
 use crate::host;
+use crate::raft::batching::ServingRuntime;
 use crate::raft::collector::RaftCollector;
 use crate::raft::config::{RaftConfig, Timers};
 use crate::raft::early_commit::EarlyCommit;
@@ -116,6 +117,17 @@ impl RaftNode {
         metrics: &Metrics,
         fatal: Fatal,
     ) -> Result<Self, OpenError> {
+        Self::open_for(None, config, identity, metrics, fatal).await
+    }
+
+    /// As [`Self::open`]. `serving` is the runtime that requests come from, if it is not the current one.
+    pub(crate) async fn open_for(
+        serving: Option<tokio::runtime::Handle>,
+        config: &RaftConfig,
+        identity: RaftIdentity,
+        metrics: &Metrics,
+        fatal: Fatal,
+    ) -> Result<Self, OpenError> {
         let (cluster, me, timers, mut log) = (identity.cluster, identity.me, config.timers, open_log(config).await?);
         let (store, state) = open_state(config, cluster, &mut log, metrics, &fatal).await?;
 
@@ -127,12 +139,12 @@ impl RaftNode {
         let acknowledged = network.acknowledged.clone();
         let raft = start_openraft(config, network, log.clone(), store).await?;
 
-        let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let (shutdown, tasks, serving) = (CancellationToken::new(), TaskTracker::new(), ServingRuntime::new(serving));
         let leadership = Leadership::new(me, raft.server_metrics());
         let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
-        let (proposer, proposer_loop) =
-            Proposer::new(&source, &log, metrics.register(ProposerMetrics::register), shutdown.clone());
-        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), shutdown.clone());
+        let proposals = metrics.register(ProposerMetrics::register);
+        let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
+        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), state.applied(), serving, shutdown.clone());
         let server = Arc::new(PeerServer {
             cluster,
             me,

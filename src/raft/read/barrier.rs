@@ -29,7 +29,7 @@ use super::confirmation::Witnesses;
 use super::lease::ReadLease;
 use crate::clock::{self, Instant};
 use crate::latest_value;
-use crate::raft::batching::let_batch_fill;
+use crate::raft::batching::{BatchFiller, ServingRuntime};
 use crate::raft::config::Timers;
 use crate::raft::early_commit::EarlyCommit;
 use crate::raft::leadership::{Leader, Leadership};
@@ -120,11 +120,12 @@ impl ReadBarrier {
     pub(in crate::raft) fn new(
         source: ReadIndexSource,
         applied: latest_value::Receiver<AppliedTo>,
+        serving: ServingRuntime,
         shutdown: CancellationToken,
     ) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let (leadership, silence) = (source.leadership.clone(), source.timers.election_min);
-        let driver = BarrierLoop { source, waiting, shutdown };
+        let driver = BarrierLoop { source, waiting, serving, shutdown };
         (Self { queue, applied, leadership, freshness: Freshness::new(), silence }, driver)
     }
 
@@ -286,6 +287,7 @@ impl ReadIndexSource {
 pub(in crate::raft) struct BarrierLoop {
     source: ReadIndexSource,
     waiting: mpsc::Receiver<oneshot::Sender<Round>>,
+    serving: ServingRuntime,
     shutdown: CancellationToken,
 }
 
@@ -296,7 +298,7 @@ impl BarrierLoop {
             let far = self.source.timers.far();
             let (rounds_max, pause) =
                 if far { (FAR_ROUNDS as usize, self.source.timers.rtt / FAR_ROUNDS) } else { (1, Duration::ZERO) };
-            let mut rounds = FuturesUnordered::new();
+            let (mut rounds, mut filler) = (FuturesUnordered::new(), BatchFiller::new(self.serving.clone()));
             let (mut next_at, mut served) = (clock::now(), 0);
             loop {
                 let is_paused = !rounds.is_empty() && clock::now() < next_at;
@@ -306,13 +308,13 @@ impl BarrierLoop {
                     () = tokio::time::sleep_until(next_at), if is_paused => {}
                     first = self.waiting.recv(), if !is_paused && rounds.len() < rounds_max => {
                         let Some(first) = first else { return };
-                        let_batch_fill(served).await;
+                        filler.fill(served).await;
                         let mut readers = vec![first];
                         while let Ok(reader) = self.waiting.try_recv() {
                             readers.push(reader);
                         }
                         (next_at, served) = (clock::now() + pause, readers.len());
-                        rounds.push(round(&self.source, readers));
+                        rounds.push(round(&self.source, &self.serving, readers));
                     }
                 }
             }
@@ -326,7 +328,7 @@ impl BarrierLoop {
 }
 
 /// Runs one round for the readers that were waiting when it started.
-async fn round(source: &ReadIndexSource, readers: Vec<oneshot::Sender<Round>>) {
+async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<oneshot::Sender<Round>>) {
     let (sent_at, leader) = (clock::now(), source.leadership.vote().leader_id.node_id);
     // `obtain` has a shorter timeout of its own. This one also covers the steps that do not check it.
     let obtained = tokio::select! {
@@ -336,8 +338,5 @@ async fn round(source: &ReadIndexSource, readers: Vec<oneshot::Sender<Round>>) {
         () = source.leadership.detector().abandoned(leader) => Ok(Err(BarrierError::NoLeader)),
     };
     let round = obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|index| Barrier { index, sent_at });
-    for reader in readers {
-        // The reader may have stopped waiting.
-        let _ = reader.send(round.clone());
-    }
+    serving.send_all(readers.into_iter().map(|reader| (reader, round.clone())).collect());
 }

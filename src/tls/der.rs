@@ -21,6 +21,7 @@ pub(super) const SUBJECT_KEY_ID: &[u8] = b"\x55\x1D\x0E";
 const KEY_USAGE: &[u8] = b"\x55\x1D\x0F";
 pub(super) const ALTERNATIVE_NAMES: &[u8] = b"\x55\x1D\x11";
 pub(super) const BASIC_CONSTRAINTS: &[u8] = b"\x55\x1D\x13";
+pub(super) const EXTENDED_KEY_USAGE: &[u8] = b"\x55\x1D\x25";
 
 /// The bit of the key usage that allows signing certificates.
 const KEY_CERT_SIGN: u8 = 0x04;
@@ -42,7 +43,16 @@ pub(super) fn public_key_info(certificate: &[u8]) -> Option<&[u8]> {
 
 /// The `notAfter` field of a certificate (RFC 5280, 4.1). webpki does not expose it, and does not read it from roots.
 pub(super) fn not_after(certificate: &[u8]) -> Option<u64> {
-    let (tag, time) = elements(validity(certificate)?).nth(1)?;
+    validity_time(certificate, 1)
+}
+
+/// The `notBefore` field; `None` if it is before 1970.
+pub(super) fn not_before(certificate: &[u8]) -> Option<u64> {
+    validity_time(certificate, 0)
+}
+
+fn validity_time(certificate: &[u8], position: usize) -> Option<u64> {
+    let (tag, time) = elements(validity(certificate)?).nth(position)?;
     let century = match (tag, time.first()?) {
         (UTC_TIME, b'5'..) => "19",
         (UTC_TIME, _) => "20",

@@ -28,8 +28,19 @@ pub(super) enum Purpose {
 
 impl ExtendedKeyUsageValidator for Purpose {
     fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        let id = if *self == Self::Server { SERVER_AUTH } else { CLIENT_AUTH };
-        let usages = usages.collect::<Result<Vec<_>, _>>()?;
+        self.check_usages(&usages.collect::<Result<Vec<_>, _>>()?)
+    }
+}
+
+impl Purpose {
+    /// Checks the extended key usage of a root, which webpki does not read.
+    pub(super) fn check_root(self, root: &[u8]) -> Result<(), webpki::Error> {
+        let usages = der::elements(der::extension(root, der::EXTENDED_KEY_USAGE).unwrap_or_default());
+        self.check_usages(&usages.map(|(_, id)| KeyPurposeId::new(id)).collect::<Vec<_>>())
+    }
+
+    fn check_usages(self, usages: &[KeyPurposeId<'_>]) -> Result<(), webpki::Error> {
+        let id = if self == Self::Server { SERVER_AUTH } else { CLIENT_AUTH };
         if usages.is_empty() || [id, ANY_USAGE].into_iter().any(|id| usages.contains(&KeyPurposeId::new(id))) {
             return Ok(());
         }

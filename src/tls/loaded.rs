@@ -134,9 +134,14 @@ impl LoadedTls {
         let mut verifier = None;
         if let Some(path) = &settings.client_ca {
             let mut trust = TrustStore::read(path)?;
-            if settings.client_common_name || !settings.client_allowed_hostname.is_empty() {
+            // Earlier releases had none of these settings, so the checks can't break an upgrade.
+            if settings.identity() != PeerIdentity::Name
+                || settings.client_common_name
+                || !settings.client_allowed_hostname.is_empty()
+            {
                 trust = trust.with_issuer_checks();
             }
+            trust.warn_of_tolerated_issuers(path);
             self.add_expiry(Expiry::of_client_cas(&trust.certificates), path);
             let revoked = RevokedSerials::read(settings.client_crl.as_deref())?;
             let hosts = settings.client_allowed_hostname.clone();
@@ -176,7 +181,7 @@ impl LoadedTls {
 fn peer_verifier(settings: &TlsSettings, cluster: Option<&Name>) -> Result<Verifier, InvalidValue> {
     let is_named = settings.identity() == PeerIdentity::Name;
     let trust = match &settings.ca {
-        Some(path) if is_named => Some(TrustStore::read(path)?),
+        Some(path) if is_named => Some(TrustStore::read(path).inspect(|trust| trust.warn_of_tolerated_issuers(path))?),
         Some(path) => Some(TrustStore::read(path)?.with_issuer_checks()),
         None => (!settings.peer_auto).then(TrustStore::of_system),
     };

@@ -40,36 +40,67 @@ impl TrustStore {
         Self::new(rustls_native_certs::load_native_certs().certs)
     }
 
-    /// Adds the checks of Go that webpki omits: that every issuer may sign, and the root's expiry and path length.
+    /// Adds the checks of Go that webpki omits: that every issuer may sign, and the root's dates, usage and path length.
     /// Earlier releases did not make them, so they are not the default.
     pub(super) fn with_issuer_checks(self) -> Self {
         Self { checks_issuers: true, ..self }
     }
 
-    fn check_issuers(&self, path: &VerifiedPath<'_>, now: UnixTime) -> Result<(), webpki::Error> {
-        if self.checks_issuers && !path.intermediate_certificates().all(|one| der::can_issue(&one.der())) {
+    /// Whether a certificate of the CA file or of a chain is accepted as an issuer.
+    fn may_sign(&self, issuer: &[u8]) -> bool {
+        // Earlier releases worked with a CA that lacks `CA:TRUE` or the key usage. A leaf of another CA is not one.
+        let is_tolerated = !self.checks_issuers && (der::has_ca_flag(issuer) || der::is_self_issued(issuer));
+        // A member or a client must not sign for another name.
+        !names::has_leaf_uri(issuer) && (der::can_issue(issuer) || is_tolerated)
+    }
+
+    /// Logs a warning if a certificate from this file is accepted as an issuer although it is not a CA.
+    pub(super) fn warn_of_tolerated_issuers(&self, file: &Path) {
+        if let Some(issuer) = self.certificates.iter().find(|one| self.may_sign(one) && !der::can_issue(one)) {
+            tracing::warn!(
+                file = %file.display(),
+                common_name = names::common_name(issuer),
+                "a trusted certificate is not a CA, but its owner can sign for any name; replace it with a CA"
+            );
+        }
+    }
+
+    fn check_issuers(&self, path: &VerifiedPath<'_>, purpose: Purpose, now: UnixTime) -> Result<(), webpki::Error> {
+        if !path.intermediate_certificates().all(|one| self.may_sign(&one.der())) {
             return Err(webpki::Error::EndEntityUsedAsCa);
         }
         let anchor = (Some(&path.anchor().subject[..]), Some(&path.anchor().subject_public_key_info[..]));
         // A renewed CA may be in the file twice.
         let roots = self.certificates.iter().filter(|one| (der::subject(one), der::public_key_info(one)) == anchor);
-        let results = roots.map(|root| self.check_root(root, path.intermediate_certificates().count(), now));
+        let results = roots.map(|root| self.check_root(root, path.intermediate_certificates().count(), purpose, now));
         results.reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))
     }
 
-    fn check_root(&self, root: &[u8], intermediates: usize, time: UnixTime) -> Result<(), webpki::Error> {
-        // A trusted member or client must not sign for another name.
-        if !der::can_issue(root) && (self.checks_issuers || names::has_leaf_uri(root)) {
+    fn check_root(
+        &self,
+        root: &[u8],
+        intermediates: usize,
+        purpose: Purpose,
+        time: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        if !self.may_sign(root) {
             return Err(webpki::Error::UnknownIssuer);
         }
-        let not_after = UnixTime::since_unix_epoch(Duration::from_secs(der::not_after(root).unwrap_or_default()));
-        if self.checks_issuers && time > not_after {
+        if !self.checks_issuers {
+            return Ok(());
+        }
+        let [not_before, not_after] = [der::not_before(root), der::not_after(root)]
+            .map(|seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds.unwrap_or_default())));
+        if time < not_before {
+            return Err(webpki::Error::CertNotValidYet { time, not_before });
+        }
+        if time > not_after {
             return Err(webpki::Error::CertExpired { time, not_after });
         }
-        if self.checks_issuers && intermediates > der::intermediates_max(root) {
+        if intermediates > der::intermediates_max(root) {
             return Err(webpki::Error::PathLenConstraintViolated);
         }
-        Ok(())
+        purpose.check_root(root)
     }
 
     pub(super) fn verify(
@@ -79,7 +110,7 @@ impl TrustStore {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let check = |path: &VerifiedPath<'_>| self.check_issuers(path, now);
+        let check = |path: &VerifiedPath<'_>| self.check_issuers(path, purpose, now);
         let verified = if self.certificates.iter().any(|trusted| trusted[..] == leaf[..]) {
             // webpki checks validity and usage before it looks for an issuer.
             match Leaf::new(leaf).verify(&[], &[], purpose, now, &check) {

@@ -381,3 +381,49 @@ fn an_issuer_that_is_expired_or_not_allowed_to_sign_is_rejected() {
     pki.issue("root", "ada", "");
     assert!(TrustStore::new(vec![pki.der("ada")]).verify(&pki.der("root"), &[], Purpose::Client, tomorrow).is_err());
 }
+
+#[tokio::test]
+async fn issuers_are_checked_as_in_etcd_even_if_the_common_name_is_not_the_user() {
+    let pki = Pki::new();
+    for (extensions, cause) in [
+        ("basicConstraints=CA:FALSE", "not signed by a trusted CA"),
+        ("basicConstraints=CA:TRUE\nextendedKeyUsage=serverAuth", "clientAuth"),
+    ] {
+        pki.issue("signer", "signer", extensions);
+        pki.issue("ada", "signer", "");
+        let node = open(&TlsSettings { client_common_name: false, ..pki.for_clients("node", "signer") });
+        assert_rejected(user(&node, &pki.client("ada", "ca")).await, cause);
+    }
+}
+
+#[test]
+fn a_root_that_is_not_valid_yet_is_rejected() {
+    let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.not_before = rcgen::date_time_ymd(3000, 1, 1);
+    let trust = TrustStore::new(vec![params.self_signed(&key).unwrap().into()]).with_issuer_checks();
+    let (issuer, key) = (rcgen::Issuer::new(params, key), rcgen::KeyPair::generate().unwrap());
+    let leaf = rcgen::CertificateParams::default().signed_by(&key, &issuer).unwrap();
+    let verified = trust.verify(leaf.der(), &[], Purpose::Client, UnixTime::now());
+    assert!(matches!(verified, Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }))));
+}
+
+#[test]
+fn by_default_neither_a_pinned_leaf_nor_a_named_client_with_ca_true_can_sign() {
+    let pki = Pki::new();
+    let named = &format!("{CA}\nsubjectAltName=URI:quorate://prod/client/ada")[..];
+    for (issuer, extensions, trusted, can_sign) in [
+        ("ca", "basicConstraints=CA:FALSE", "ada", false),
+        ("ada", named, "ada", false),
+        ("ca", named, "ca", false),
+        // A root without `CA:TRUE`, as keytool creates it.
+        ("ada", "subjectKeyIdentifier=hash", "ada", true),
+    ] {
+        pki.issue("ada", issuer, extensions);
+        pki.issue("root", "ada", "subjectAltName=URI:quorate://prod/client/root");
+        let trust = TrustStore::new(vec![pki.der(trusted)]);
+        let is_accepted =
+            |name| trust.verify(&pki.der(name), &[pki.der("ada")], Purpose::Client, UnixTime::now()).is_ok();
+        assert_eq!(["ada", "root"].map(is_accepted), [true, can_sign], "{extensions} by {issuer}");
+    }
+}

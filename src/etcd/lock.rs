@@ -75,9 +75,10 @@ pub(super) async fn acquire(
     let (caller, closing) = (call.caller.clone(), CancellationToken::new());
     let claim = Claim { caller, name, value, lease, ttl: None, grant, wait: TIMEOUT_MAX, closing };
     let (service, abandoned) = (Arc::clone(&call.service), CancellationToken::new());
+    let outage_wait = call.leader_wait.per_outage;
     let _guard = abandoned.clone().drop_guard();
     #[expect(clippy::disallowed_methods, reason = "awaited below; an abandoned call only has to leave the queue")]
-    let waiting = tokio::spawn(async move { service.locks.lock_unless(claim, abandoned).await });
+    let waiting = tokio::spawn(async move { service.locks.lock_unless(claim, outage_wait, abandoned).await });
     waiting.await.map_err(|error| Error::new(Code::Internal, format!("quorate: {error}")))??.ok_or(SESSION_EXPIRED)
 }
 

@@ -49,17 +49,19 @@ pub(super) struct LeaderWait {
     until: Instant,
     /// Whether it also waits for this member to start. A client retries a read at another member by itself.
     awaits_start: bool,
+    /// How long a call that stays open waits in each later outage.
+    pub(super) per_outage: Duration,
 }
 
 impl LeaderWait {
     /// Leaves a tenth of the client's time, so that the client learns that nothing was changed.
     pub(super) fn new(started: Instant, deadline: Option<Instant>, awaits_start: bool) -> Self {
         let allowed = deadline.map_or(WAIT_MAX, |deadline| deadline.saturating_duration_since(started) / 10 * 9);
-        Self { until: started + allowed.min(WAIT_MAX), awaits_start }
+        Self { until: started + allowed.min(WAIT_MAX), awaits_start, per_outage: WAIT_MAX }
     }
 
     pub(super) const fn none(started: Instant) -> Self {
-        Self { until: started, awaits_start: false }
+        Self { until: started, awaits_start: false, per_outage: Duration::ZERO }
     }
 
     /// Call it after an attempt has failed. If an outage caused that, waits for its end, and returns whether to run the

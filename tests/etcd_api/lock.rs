@@ -16,6 +16,7 @@ use crate::client::{assert_error, bytes, connect, get, with_token};
 use crate::http::{Http, Refused, refused};
 use crate::lease::{attach, grant, revoke};
 use crate::support::{self, PATIENCE};
+use crate::transport::{eventually, with_metadata};
 use crate::watch::{Watches, add_user, ask, enable_auth, set_role, shown, under};
 
 async fn lock(client: &Client, name: &str, lease: i64) -> Result<LockResponse, Status> {
@@ -191,4 +192,23 @@ async fn an_observer_sees_every_leader_and_every_value_in_order() {
     for value in ["uno", "eins", "two"] {
         assert_eq!(observed().await.value, value);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_lock_waiter_without_require_leader_waits_out_a_short_outage() {
+    let (dir, peers) = (tempfile::tempdir().unwrap(), support::bind());
+    let first = support::single_node_in(dir.path(), peers.try_clone().unwrap()).await;
+    grant(&connect(&first.url), 1, 600).await.unwrap();
+    let second = support::joining_node("n2", &first, support::bind()).await;
+    eventually("both vote", async || second.node.cluster().await.unwrap().members.iter().all(|one| one.voter)).await;
+    let client = connect(&second.url);
+    let mut claims = prepare(&client, &[2, 3]).await;
+    lock(&client, "l", 1).await.unwrap();
+    let patient = enqueue(&client, 2, &mut claims).await;
+    let strict = enqueue(&with_metadata(&client, "hasleader", "true"), 3, &mut claims).await;
+    tokio::task::spawn_blocking(move || drop(first)).await.unwrap();
+    assert_error(outcome(strict).await, Code::Unavailable, "etcdserver: no leader");
+    let _first = support::single_node_in(dir.path(), peers).await;
+    unlock(&client, "l/1").await.unwrap();
+    assert_eq!(outcome(patient).await.unwrap().key, "l/2");
 }

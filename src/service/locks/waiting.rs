@@ -40,15 +40,19 @@ fn lost_claim_reason(error: &LockError) -> Option<&Rejection> {
 impl LockService {
     /// Acquires a lock with an existing lease, unless `abandoned` is cancelled first. The future must run to its end.
     /// Returns `None` if the claim was deleted, or its lease ended, while it waited.
-    /// `claim.wait` is only the interval at which the queue is read again.
+    /// `claim.wait` is only the interval at which the queue is read again. A member that is cut off from the leader
+    /// fails the call after `outage_wait`.
     pub(crate) async fn lock_unless(
         &self,
         claim: Claim,
+        outage_wait: Duration,
         abandoned: CancellationToken,
     ) -> Result<Option<HeldLock>, LockError> {
         let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
         let began = self.context.node.revision();
         let mut queued: Option<HeldLock> = None;
+        // Otherwise the front end has waited for this outage already.
+        let had_leader = self.context.node.has_leader();
         let error = loop {
             let error = match &queued {
                 None => match self.enqueue(&claim, clock::now() + STEP_TIMEOUT).await {
@@ -73,8 +77,17 @@ impl LockService {
                 LockError::Taken(_) => {}
                 error if is_transient(&error) => tokio::select! {
                     biased;
-                    // The client must try another member. Its claim keeps its position.
-                    () = self.context.node.cut_off() => return Err(error),
+                    () = self.context.node.cut_off() => {
+                        let may_wait = had_leader || queued.is_some();
+                        if !may_wait || !self.regains_leader(outage_wait).await {
+                            // The client must try another member. Its claim keeps its position.
+                            return Err(error);
+                        }
+                        // A claim that is put now would hold the lock for a client that has left.
+                        if abandoned.is_cancelled() {
+                            break error;
+                        }
+                    }
                     () = tokio::time::sleep(RETRY_PAUSE) => {}
                 },
                 error => match (lost_claim_reason(&error), &queued) {
@@ -91,6 +104,18 @@ impl LockService {
             let _ = Box::pin(self.withdraw(&claim, &own)).await;
         }
         Err(error)
+    }
+
+    /// Whether this member has a leader again within `wait`. Heartbeats cause no notification, so it polls.
+    async fn regains_leader(&self, wait: Duration) -> bool {
+        let until = clock::now() + wait;
+        while clock::now() < until {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            if self.context.node.has_leader() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Deletes a claim, provided that an earlier one still exists. Runs as the system, because the caller may have lost

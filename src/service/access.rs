@@ -304,9 +304,8 @@ impl Authenticator {
                 }
             }
             Credentials::Certificate(user) => {
-                if users.user(&user).is_none() && self.context.node.has_leader() {
-                    // The user may have just been created through another node. Authorization rejects an unknown one.
-                    Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
+                if users.user(&user).is_none() && !caller.needs_no_account {
+                    Box::pin(self.await_new_users(deadline)).await?;
                 }
                 Ok(Principal::authenticated(user, Credential::Certificate))
             }
@@ -317,6 +316,19 @@ impl Authenticator {
                 Ok(Principal::authenticated(user, credential))
             }
         }
+    }
+
+    /// Catches up before a certificate of an unknown user is denied. The user may have just been created through another
+    /// node.
+    async fn await_new_users(&self, deadline: Instant) -> Result<(), ServiceError> {
+        let node = &self.context.node;
+        if self.context.etcd.health_checks {
+            // `etcdctl endpoint health` takes a denial as proof of a quorum.
+            node.read(Freshness::default().options(deadline)).await?;
+        } else if node.has_leader() {
+            node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME)).await;
+        }
+        Ok(())
     }
 
     /// Notes the use of a token. Returns its user if it is valid, and whether it must be extended at once.

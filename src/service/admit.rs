@@ -123,6 +123,8 @@ impl Admitter {
         credentials: Credentials,
         deadline: Instant,
     ) -> Result<Option<Permit>, ServiceError> {
+        // Monitors call etcd's `Status`, `MemberList` and `Alarm` with a certificate for which no user exists.
+        caller.needs_no_account = kind == RequestKind::Monitoring && self.context.etcd.health_checks;
         let permit = self.admit(kind, caller, credentials, deadline).await?;
         caller.queues_writes = true;
         if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {

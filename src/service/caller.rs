@@ -35,16 +35,31 @@ pub(crate) struct Caller {
     pub(super) queues_writes: bool,
     /// Keeps the caller's session token from expiring while the request or its stream is open.
     pub(super) session: Option<SessionUse>,
+    /// Whether a verified certificate is enough, even if its user does not exist. It gives no permission.
+    pub(super) needs_no_account: bool,
 }
 
 impl Caller {
     /// The node itself, acting for a caller that was authorized.
-    pub(super) const SYSTEM: Self =
-        Self { principal: Principal::System, client: None, trail: None, queues_writes: false, session: None };
+    pub(super) const SYSTEM: Self = Self {
+        principal: Principal::System,
+        client: None,
+        trail: None,
+        queues_writes: false,
+        session: None,
+        needs_no_account: false,
+    };
 
     /// A caller that is not authenticated yet.
     pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self { principal: Principal::Anonymous, client, trail, queues_writes: false, session: None }
+        Self {
+            principal: Principal::Anonymous,
+            client,
+            trail,
+            queues_writes: false,
+            session: None,
+            needs_no_account: false,
+        }
     }
 
     /// When the caller's credential expires, if it does.
@@ -69,6 +84,9 @@ impl Caller {
 
     /// Refuses an anonymous caller, a deleted user, a revoked or expired token, and a password that was changed since.
     pub(super) fn check(&self, users: &Users) -> Result<(), Denial> {
+        if self.needs_no_account && self.principal.certificate_user().is_some() {
+            return Ok(());
+        }
         if users.auth_enabled() { users.check_credential(&self.principal, clock::wall()) } else { Ok(()) }
     }
 

@@ -23,6 +23,7 @@ pub struct EtcdConfig {
     /// `--etcd-watch-store-revision`: whether watch responses carry the store's revision during catch-up.
     pub watch_store_revision: bool,
     /// `--etcd-health-checks`: whether alarms fail `/health` on the client port, and `/readyz` responds as etcd's does.
+    /// It also lets etcdctl check health and status with a certificate whose user does not exist.
     pub health_checks: bool,
     /// `--etcd-metrics`: whether `/metrics` also has etcd's names, and needs no token.
     pub metrics: bool,

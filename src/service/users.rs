@@ -402,6 +402,10 @@ impl UserService {
         if change.enables_auth() && !self.context.etcd.short_passwords {
             before.check_enabling_without_certificates(&change)?;
         }
+        // `apply` counts the caller's certificate as a way to sign in. By default that is not enough, because it expires.
+        if caller.principal.certificate_user().is_some() && !self.context.etcd.short_passwords {
+            before.check_leaves_administrator(&change)?;
+        }
         node.change_users(change, deadline).await?;
         Ok(before)
     }
@@ -409,7 +413,11 @@ impl UserService {
     /// Fails if the change needs a format level above `Level::USERS` that the cluster lacks. Only the operator may
     /// raise the level that far, because it rules out a downgrade.
     fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
-        let needed = change.required_level();
+        let needed = match change {
+            // Below that level, `apply` takes a disabled password for a usable one, and could lock out all administrators.
+            UserChange::Edit(UserEdit::SetPassword { password, .. }) if password.is_empty() => Level::ETCD_AUTH,
+            _ => change.required_level(),
+        };
         if needed > Level::USERS {
             self.context.node.require_level(needed)?;
         }

@@ -32,6 +32,9 @@ const LEASE_SAMPLE_KEYS: usize = 16;
 /// The same for a caller who shares leases and does not own this one, so that only its keys protect it.
 const SHARED_LEASE_SAMPLE_KEYS: usize = 128;
 
+/// How many keys are examined before a shared lease is revoked. Only its owner may revoke a larger one.
+pub(super) const SHARED_REVOKE_KEYS_MAX: usize = if cfg!(test) { 4 * KEYS_AT_ONCE } else { TXN_KEYS_MAX };
+
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
     pub(crate) fn authorized_at(&self) -> Level {
@@ -318,8 +321,8 @@ impl Users {
         let owner = state.owner(lease)?;
         let is_own = owner.as_deref() == principal.user();
         let limit = match (is_revoked, is_own) {
-            (true, true) => KEYS_AT_ONCE,
-            (true, false) => KEYS_AT_ONCE + 1,
+            (true, true) => SHARED_REVOKE_KEYS_MAX,
+            (true, false) => SHARED_REVOKE_KEYS_MAX + 1,
             (false, true) => LEASE_SAMPLE_KEYS,
             (false, false) => SHARED_LEASE_SAMPLE_KEYS,
         };
@@ -329,7 +332,7 @@ impl Users {
             true => self.may_write_leased(principal, level, lease, key),
             false => self.check(principal, Permission::Write, KeySpan::one(key)).is_ok(),
         };
-        let deletes_unexamined_keys = is_revoked && keys.len() > KEYS_AT_ONCE;
+        let deletes_unexamined_keys = is_revoked && keys.len() > SHARED_REVOKE_KEYS_MAX;
         if deletes_unexamined_keys || !keys.iter().all(may_write) {
             return Err(foreign_keys(principal, lease).into());
         }

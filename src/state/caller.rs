@@ -129,6 +129,11 @@ impl Principal {
         matches!(self, Self::Caller(identity) if matches!(identity.user, Subject::SharingLeases(_)))
     }
 
+    /// The name of the user, if a client certificate has authenticated the caller.
+    pub(crate) fn certificate_user(&self) -> Option<&str> {
+        self.user().filter(|_| matches!(self.credential(), Some(Credential::Certificate)))
+    }
+
     /// The name of the user, if the caller is one.
     #[must_use]
     pub fn user(&self) -> Option<&str> {

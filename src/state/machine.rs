@@ -133,7 +133,9 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
         }
         Operation::Compact(revision) => applied.compact(*revision),
         Operation::Quota(change) => applied.change_quotas(change),
-        Operation::Users(change) => users::apply(&store.internal, applied, change, command.proposed_at)?,
+        Operation::Users(change) => {
+            users::apply(&store.internal, applied, change, &command.principal, command.proposed_at)?
+        }
         Operation::Mirror(change) => mirrors::apply(store, applied, change, command.proposed_at)?,
         // Ignore an expiry that a deposed leader detected: it has not seen the keep-alives since its term ended.
         Operation::Expire { term: detected_in, .. } if *detected_in != term => Ok(()),

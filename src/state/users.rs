@@ -33,6 +33,8 @@ use super::rejection::Denial;
 use crate::storage::Error;
 use crate::types::{LeaseId, Name, UserName, WallTime};
 
+const NO_ADMINISTRATOR: &str = "no administrator would be left who can sign in; give another user the role admin, and a password or a token, first";
+
 /// The role with every permission. It always exists and can't be changed.
 pub const ADMIN_ROLE: &str = "admin";
 
@@ -376,8 +378,14 @@ impl Users {
     /// Checks that an administrator can sign in after a change that leads to `new`.
     ///
     /// The state does not know who has a certificate. A cluster that [`UserEdit::Enable`] left with only such
-    /// administrators must keep one of them.
-    fn check_administrators(&self, new: &Self, change: &UserChange, level: Level) -> Result<(), Denial> {
+    /// administrators must keep one of them. A caller with a certificate has proved that it can sign in.
+    fn check_administrators(
+        &self,
+        new: &Self,
+        change: &UserChange,
+        caller: &Principal,
+        level: Level,
+    ) -> Result<(), Denial> {
         if !new.0.is_on || new.administrators(level).next().is_some() {
             return Ok(());
         }
@@ -390,9 +398,23 @@ impl Users {
         if uses_certificates && new.users().any(is_admin) {
             return Ok(());
         }
-        let why = "no administrator would be left who can sign in; give another user the role admin, and a password or \
-                   a token, first";
-        Err(Denial::Conflict(why.into()))
+        // These are the changes of etcd's API.
+        if level >= Level::ETCD_AUTH
+            && matches!(change, UserChange::Edit(_) | UserChange::RemoveUser { .. })
+            && caller.certificate_user().and_then(|name| Some((name, new.user(name)?))).is_some_and(is_admin)
+        {
+            return Ok(());
+        }
+        Err(Denial::Conflict(NO_ADMINISTRATOR.into()))
+    }
+
+    /// Checks that a change leaves an administrator by the rules of format level 10, without counting the certificate of
+    /// its caller. `apply` reports any other fault.
+    pub(crate) fn check_leaves_administrator(&self, change: &UserChange) -> Result<(), Denial> {
+        match self.try_change(change, Level::ETCD_AUTH) {
+            Err(Denial::Conflict(why)) if why == NO_ADMINISTRATOR => Err(Denial::Conflict(why)),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that a [`UserEdit::Enable`] would succeed without relying on certificates, as at format level 9.
@@ -400,13 +422,18 @@ impl Users {
         if self.0.is_on {
             return Ok(());
         }
-        self.clone().apply(change, Level::CHECKED_APPLY, WallTime::ZERO, &mut InternalChanges::default())
+        self.try_change(change, Level::CHECKED_APPLY)
+    }
+
+    fn try_change(&self, change: &UserChange, level: Level) -> Result<(), Denial> {
+        self.clone().apply(change, &Principal::System, level, WallTime::ZERO, &mut InternalChanges::default())
     }
 
     /// Applies a change, and adds the records that it writes to `changes`.
     fn apply(
         &mut self,
         change: &UserChange,
+        caller: &Principal,
         level: Level,
         at: WallTime,
         changes: &mut InternalChanges,
@@ -468,7 +495,7 @@ impl Users {
                 changes.set(InternalKey::Token(id), None);
             }
         }
-        self.check_administrators(&new, change, level)?;
+        self.check_administrators(&new, change, caller, level)?;
         *self = new;
         Ok(())
     }

@@ -534,3 +534,55 @@ async fn the_command_line_accepts_an_untrusted_certificate_only_when_asked_to() 
     let stderr = || String::from_utf8(put("--timeout=500ms").stderr).unwrap();
     until("the certificate is rejected", async || stderr().contains("not signed by a trusted CA")).await;
 }
+
+/// The HTTP status of a call through etcd's gateway.
+async fn gateway(node: &crate::process::Member, path: &str, body: &'static str) -> u16 {
+    let request = node.http().post(node.url(&format!("/v3/{path}"))).header("grpc-timeout", "3S");
+    request.body(body).send().await.unwrap().status().as_u16()
+}
+
+#[apply(concurrent_test!)]
+async fn an_unknown_common_name_can_monitor_with_etcds_health_checks_and_is_denied_only_with_a_quorum() {
+    let ca = EtcdCa::new();
+    let mut settings = ca.client_settings();
+    settings.flags.push("--tls-peer-plaintext".to_owned());
+    let mut cluster = Cluster::prepare(&settings).await;
+    cluster.nodes[0].settings.flags.push("--etcd-health-checks".to_owned());
+    cluster.start_all().await;
+    let (node, strict, key) = (&cluster.nodes[0], &cluster.nodes[1], r#"{"key":"aw=="}"#);
+    until("authentication is enabled", async || {
+        node.http().post(node.url("/v1/auth/enable")).body(r#"{"user":"ada"}"#).send().await.unwrap();
+        gateway(node, "kv/range", key).await == 403 && gateway(strict, "kv/range", key).await == 403
+    })
+    .await;
+    for path in ["maintenance/status", "maintenance/alarm", "cluster/member/list"] {
+        assert_eq!((gateway(node, path, "{}").await, gateway(strict, path, "{}").await), (200, 403), "{path}");
+    }
+    for (path, body) in [("maintenance/alarm", r#"{"action":"DEACTIVATE"}"#), ("lease/leases", "{}")] {
+        until(path, async || gateway(node, path, body).await == 403).await;
+    }
+    cluster.nodes[1..].iter_mut().for_each(crate::process::Member::kill);
+    assert!(matches!(gateway(&cluster.nodes[0], "kv/range", key).await, 503 | 504));
+}
+
+#[apply(concurrent_test!)]
+async fn with_etcds_passwords_a_root_with_a_certificate_deletes_the_last_administrator_with_a_password() {
+    let ca = EtcdCa::new();
+    let mut settings = ca.client_settings();
+    settings.flags.push("--tls-peer-plaintext".to_owned());
+    let mut cluster = Cluster::prepare(&settings).await;
+    cluster.nodes[0].settings.flags.push("--etcd-short-passwords".to_owned());
+    cluster.start_all().await;
+    for (path, body) in [
+        ("auth/user/add", r#"{"name":"root","options":{"no_password":true}}"#),
+        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("auth/enable", "{}"),
+        ("auth/user/add", r#"{"name":"ops","password":"x"}"#),
+        ("auth/user/grant", r#"{"user":"ops","role":"root"}"#),
+    ] {
+        // A repeated request finds that its user exists.
+        until(path, async || gateway(&cluster.nodes[0], path, body).await < 500).await;
+    }
+    let delete = async |at: usize| gateway(&cluster.nodes[at], "auth/user/delete", r#"{"name":"ops"}"#).await;
+    assert_eq!((delete(1).await, delete(0).await), (400, 200));
+}

@@ -149,6 +149,10 @@ async fn start_single(front_end: FrontEnd) -> TestNode {
 /// A node that stays at format level 1 until a request needs more. A new cluster raises its level soon after bootstrap,
 /// but not after a restart.
 pub(crate) async fn single_node_at_first_level() -> TestNode {
+    single_node_at_first_level_with_etcd(EtcdConfig::default()).await
+}
+
+pub(crate) async fn single_node_at_first_level_with_etcd(etcd: EtcdConfig) -> TestNode {
     let deadline = quorate::clock::now() + PATIENCE;
     loop {
         let dir = tempfile::tempdir().unwrap();
@@ -156,7 +160,7 @@ pub(crate) async fn single_node_at_first_level() -> TestNode {
         let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
         let start = || {
             let (clients, peers) = (clients.try_clone().unwrap(), peers.try_clone().unwrap());
-            run("n1", dir.path(), &first, Timers::default(), FrontEnd::default(), clients, peers)
+            run("n1", dir.path(), &first, Timers::default(), FrontEnd { etcd, ..FrontEnd::default() }, clients, peers)
         };
         ready(&mut start()).await;
         let mut node = start();

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::edits::RoleRangesKey;
 use super::{Role, UserChange, UserTables, Users};
+use crate::state::caller::Principal;
 use crate::state::internal;
 use crate::state::internal_keys::{self, InternalChanges, InternalKey};
 use crate::state::level::Level;
@@ -22,6 +23,7 @@ pub(in crate::state) fn apply(
     internal: &RecordSpace,
     applied: &mut Applied,
     change: &UserChange,
+    caller: &Principal,
     at: WallTime,
 ) -> Result<Result<(), Rejection>, Error> {
     let needed = if matches!(change, UserChange::Edit(_)) { change.required_level() } else { Level::USERS };
@@ -29,7 +31,7 @@ pub(in crate::state) fn apply(
         return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
     }
     let (mut changes, level) = (InternalChanges::default(), applied.level);
-    if let Err(denial) = applied.users.apply(change, level, at, &mut changes) {
+    if let Err(denial) = applied.users.apply(change, caller, level, at, &mut changes) {
         return Ok(Err(denial.into()));
     }
     internal::change(internal, applied, changes)?;

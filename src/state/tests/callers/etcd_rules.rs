@@ -1,7 +1,7 @@
 //! What format level 10 adds for etcd's clients: shared leases, extended tokens, names, and certificate-only root.
 
 use super::*;
-use crate::state::leases::KEYS_AT_ONCE;
+use crate::state::authorize::SHARED_REVOKE_KEYS_MAX;
 
 impl Cluster {
     fn sharing_user(&mut self, name: &str, grants: &[&str]) -> Principal {
@@ -55,7 +55,7 @@ fn sharing_neither_releases_a_lock_by_the_lock_permission_nor_deletes_unexamined
     for op in [grant(1), leased("svc/a/1", 1), grant(2)] {
         cluster.write(&ada, op).unwrap();
     }
-    for number in 0..=KEYS_AT_ONCE {
+    for number in 0..=SHARED_REVOKE_KEYS_MAX {
         cluster.write(&ada, leased(&format!("k{number}"), 2)).unwrap();
     }
     for op in [revoke(1), TxnOp::Delete { selector: Selector::Key(key("svc/a/1")) }, revoke(2)] {
@@ -128,4 +128,33 @@ fn the_bytes_of_a_sharing_caller_and_of_an_extension_stay_the_same() {
     let caller = by_token("u").sharing_leases(Level::NEWEST);
     assert_eq!(postcard::to_stdvec(&caller).unwrap(), b"\x03\x02\x01u\x00\x01u");
     assert_eq!(postcard::to_stdvec(&extend(&["s"], 7)).unwrap(), b"\x0A\x01\x01s\x07");
+}
+
+#[test]
+fn all_keys_decide_who_revokes_a_shared_lease_that_ends_in_several_revisions() {
+    let mut cluster = enabled(Level::NEWEST);
+    let ada = cluster.sharing_user("ada", &["write:k"]);
+    let bob = cluster.sharing_user("bob", &["write:k", "write:z"]);
+    cluster.write(&ada, grant(1)).unwrap();
+    for number in 1..SHARED_REVOKE_KEYS_MAX {
+        cluster.write(&ada, leased(&format!("k{number}"), 1)).unwrap();
+    }
+    cluster.write(&bob, leased("z", 1)).unwrap();
+    assert!(is_forbidden(&cluster.write(&ada, revoke(1))));
+    cluster.write(&bob, revoke(1)).unwrap();
+}
+
+#[test]
+fn from_level_10_an_administrator_with_a_certificate_removes_the_last_one_with_a_token() {
+    for level in [Level::CHECKED_APPLY, Level::ETCD_AUTH] {
+        let mut cluster = enabled(level);
+        cluster.change(set_user("ops", &["admin"]));
+        let change = UserChange::RemoveUser { name: "root".into() };
+        assert!(cluster.applied().users.check_leaves_administrator(&change).is_err());
+        let outcomes = ["root", "ops"].map(|user| {
+            let caller = Principal::authenticated(user, Credential::Certificate);
+            cluster.run(&caller, Operation::Users(change.clone())).is_ok()
+        });
+        assert_eq!(outcomes, [false, level == Level::ETCD_AUTH]);
+    }
 }

@@ -8,15 +8,7 @@ from etcdclients.install import Cache
 from helmtest.docker import PACKAGING, Docker, docker
 
 REGISTRY = "registry.invalid"
-PACKAGES = (
-    "containerd",
-    "containernetworking-plugins",
-    "iproute2",
-    "iptables",
-    "catatonit",
-    "procps",
-    "curl",
-)
+PACKAGES = ("containerd", "containernetworking-plugins", "iproute2", "iptables", "catatonit", "procps", "curl")
 CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 BUILD = ("build", "--quiet", "--force-rm", "--network=none")
 
@@ -31,31 +23,15 @@ class Images:
         with tempfile.TemporaryDirectory() as folder:
             programs = Path(folder) / "bin"
             programs.mkdir()
-            for program in (
-                cache.program("etcd-3.5", "etcd"),
-                *(cache.program("kubernetes", name) for name in CONTROL_PLANE),
-            ):
+            for program in (cache.program("etcd-3.5", "etcd"), *(cache.program("kubernetes", name) for name in CONTROL_PLANE)):
                 shutil.copy(program, programs)
-            (Path(folder) / "Dockerfile").write_text(
-                f'FROM {self.base}\nCOPY bin /usr/local/bin\nENTRYPOINT ["catatonit", "-P"]\n'
-            )
+            (Path(folder) / "Dockerfile").write_text(f'FROM {self.base}\nCOPY bin /usr/local/bin\nENTRYPOINT ["catatonit", "-P"]\n')
             docker(*BUILD, "--tag", image, folder)
         return image
 
     def quorate(self, program: Path) -> tuple[str, str]:
         """The two images of a release: Quorate's own, and the one that replaces etcd's."""
-        image, replacement = (
-            self.engine.make_image(program, self.base),
-            self.engine.image_name("test-etcd"),
-        )
+        image, replacement = (self.engine.make_image(program, self.base), self.engine.image_name("test-etcd"))
         with tempfile.TemporaryDirectory() as folder:
-            docker(
-                *BUILD,
-                f"--build-arg=IMAGE={image}",
-                "--tag",
-                replacement,
-                "--file",
-                PACKAGING / "etcd.Dockerfile",
-                folder,
-            )
+            docker(*BUILD, f"--build-arg=IMAGE={image}", "--tag", replacement, "--file", PACKAGING / "etcd.Dockerfile", folder)
         return image, replacement

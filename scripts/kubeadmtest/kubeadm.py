@@ -18,11 +18,7 @@ ETCD_TAG = "3.5.16"
 REPLACEMENT_TAG = "3.6.5-quorate.1"
 UPGRADE_TAG = "3.6.5-quorate.2"
 # The checks are about the host's kernel and the registry.
-REGISTRATION = {
-    "imagePullPolicy": "Never",
-    "ignorePreflightErrors": ["all"],
-    "taints": [],
-}
+REGISTRATION = {"imagePullPolicy": "Never", "ignorePreflightErrors": ["all"], "taints": []}
 KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
     "kind": "KubeletConfiguration",
@@ -39,21 +35,8 @@ KUBELET = {
 class Cluster:
     """Every machine can read the folder `shared`. The first machine has the control plane's endpoint."""
 
-    def __init__(
-        self,
-        images: Images,
-        cache: Cache,
-        quorate: Path | None,
-        shared: Path,
-        logs: Path,
-    ) -> None:
-        self.images, self.cache, self.quorate, self.shared, self.logs = (
-            images,
-            cache,
-            quorate,
-            shared,
-            logs,
-        )
+    def __init__(self, images: Images, cache: Cache, quorate: Path | None, shared: Path, logs: Path) -> None:
+        self.images, self.cache, self.quorate, self.shared, self.logs = (images, cache, quorate, shared, logs)
         self.machines: list[Machine] = []
         self.booted = 0
         self.certificate_key = secrets.token_hex(32)
@@ -70,19 +53,11 @@ class Cluster:
     @functools.cached_property
     def archived_images(self) -> dict[str, str]:
         """Saves the images in the shared folder. Maps each name on a machine to its Docker image."""
-        names = [
-            "pause:test",
-            f"etcd:{ETCD_TAG}",
-            *(f"{name}:{self.version}" for name in CONTROL_PLANE),
-        ]
+        names = ["pause:test", f"etcd:{ETCD_TAG}", *(f"{name}:{self.version}" for name in CONTROL_PLANE)]
         images = dict.fromkeys(names, self.images.kubernetes(self.cache))
         if self.quorate:
             image, replacement = self.images.quorate(self.quorate)
-            images |= {
-                "quorate:test": image,
-                f"quorate/etcd:{REPLACEMENT_TAG}": replacement,
-                f"quorate/etcd:{UPGRADE_TAG}": replacement,
-            }
+            images |= {"quorate:test": image, f"quorate/etcd:{REPLACEMENT_TAG}": replacement, f"quorate/etcd:{UPGRADE_TAG}": replacement}
         docker("save", "--output", self.shared / "images.tar", *set(images.values()))
         return images
 
@@ -92,18 +67,10 @@ class Cluster:
         machine = Machine(self.images.engine, f"cp{self.booted}", self.logs)
         self.machines.append(machine)
         machine.boot(self.images.base, self.cache.folder, self.shared)
-        tags = [
-            f"ctr images tag docker.io/library/{image} {REGISTRY}/{name}"
-            for name, image in self.archived_images.items()
-        ]
+        tags = [f"ctr images tag docker.io/library/{image} {REGISTRY}/{name}" for name, image in self.archived_images.items()]
         machine.run("\n".join(["ctr images import /opt/shared/images.tar", *tags]))
         if self.quorate:
-            docker(
-                "cp",
-                "--follow-link",
-                self.quorate,
-                f"{machine.container}:/usr/local/bin/quorate",
-            )
+            docker("cp", "--follow-link", self.quorate, f"{machine.container}:/usr/local/bin/quorate")
         return machine
 
     def init(self, machine: Machine) -> None:
@@ -124,17 +91,11 @@ class Cluster:
             "dns": {"disabled": True},
             "proxy": {"disabled": True},
         }
-        machine.write(
-            "kubeadm.yaml", node, cluster, KUBELET | {"clusterDNS": [machine.address]}
-        )
+        machine.write("kubeadm.yaml", node, cluster, KUBELET | {"clusterDNS": [machine.address]})
         machine.run("kubeadm init --config kubeadm.yaml --upload-certs")
 
     def join(self, machine: Machine) -> None:
-        discovery = {
-            "apiServerEndpoint": f"{self.first.address}:6443",
-            "token": self.token,
-            "unsafeSkipCAVerification": True,
-        }
+        discovery = {"apiServerEndpoint": f"{self.first.address}:6443", "token": self.token, "unsafeSkipCAVerification": True}
         node = {
             "apiVersion": API_VERSION,
             "kind": "JoinConfiguration",
@@ -153,48 +114,18 @@ class Cluster:
 
     def connect_pods(self) -> None:
         """Gives each machine a range for its pods. The ranges are in Docker's subnet, because Docker drops other packets."""
-        subnet = docker(
-            "network",
-            "inspect",
-            "--format",
-            "{{(index .IPAM.Config 0).Subnet}}",
-            self.images.engine.name,
-        )
-        ranges = dict(
-            zip(
-                self.machines,
-                list(ipaddress.ip_network(subnet).subnets(prefixlen_diff=3))[1:],
-                strict=False,
-            )
-        )
+        subnet = docker("network", "inspect", "--format", "{{(index .IPAM.Config 0).Subnet}}", self.images.engine.name)
+        ranges = dict(zip(self.machines, list(ipaddress.ip_network(subnet).subnets(prefixlen_diff=3))[1:], strict=False))
         for machine, own in ranges.items():
-            addresses = {
-                "type": "host-local",
-                "subnet": str(own),
-                "routes": [{"dst": "0.0.0.0/0"}],
-            }
-            network = {
-                "cniVersion": "1.0.0",
-                "name": "pods",
-                "plugins": [{"type": "ptp", "ipam": addresses}],
-            }
+            addresses = {"type": "host-local", "subnet": str(own), "routes": [{"dst": "0.0.0.0/0"}]}
+            network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
             machine.write("/etc/cni/net.d/pods.conflist", network)
-            machine.run(
-                "\n".join(
-                    f"ip route replace {pods} via {other.address}"
-                    for other, pods in ranges.items()
-                    if other != machine
-                )
-            )
+            machine.run("\n".join(f"ip route replace {pods} via {other.address}" for other, pods in ranges.items() if other != machine))
 
     def containers(self, selection: str) -> dict[str, Any]:
         """The status of each selected pod's container, by the pod's name."""
         pods = self.first.json(f"kubectl get pods --output json {selection}")["items"]
-        return {
-            pod["metadata"]["name"]: status
-            for pod in pods
-            for status in pod["status"].get("containerStatuses", [])
-        }
+        return {pod["metadata"]["name"]: status for pod in pods for status in pod["status"].get("containerStatuses", [])}
 
     def save_logs(self) -> None:
         for machine in self.machines:

@@ -20,6 +20,7 @@ use crate::host;
 use crate::node::context::Context;
 use crate::node::datadir::advertised::AdvertisedLocation;
 use crate::node::lifecycle::bootstrap::{self, LocalIdentity, Request, Response};
+use crate::node::lifecycle::etcd_origin::EtcdOrigin;
 use crate::raft::Leader;
 use crate::types::{Member, NodeId};
 
@@ -32,6 +33,14 @@ const QUIET_ATTEMPTS: u32 = 4;
 
 /// The timeout of one read barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The settings that differ from etcd's record of a migrated member. etcd's flag for the peer address may be stale.
+fn changes_since_migration(local: &LocalIdentity, here: &AdvertisedLocation) -> Option<MemberPatch> {
+    let origin = EtcdOrigin::read(local.directory().path()).ok()??;
+    let named = here.client_url.clone().filter(|url| url.named);
+    let here = AdvertisedLocation { peer_addr: None, client_url: named, zone: here.zone.clone() };
+    Some(here.missing_in(&origin.me.member))
+}
 
 impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
@@ -46,7 +55,8 @@ impl Membership {
     async fn publish_location(&self, local: &Arc<LocalIdentity>, here: AdvertisedLocation, others: &[String]) {
         let last = AdvertisedLocation::read(local.directory().path());
         // Without the settings of the last start, it is unknown whether these settings or the membership are newer.
-        let patch = last.as_ref().map(|last| here.changes_since(last)).unwrap_or_default();
+        let patch = last.as_ref().map(|last| here.changes_since(last));
+        let patch = patch.or_else(|| changes_since_migration(local, &here)).unwrap_or_default();
         if patch != MemberPatch::default() {
             self.move_to(local, &patch, others).await;
         }

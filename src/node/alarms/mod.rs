@@ -163,7 +163,9 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     };
     let url = context.member.client_url.as_str();
     let is_exposed = auth.is_exposed() || !(url.is_empty() || is_local(url));
-    (is_exposed && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
+    // A node that waits for its first snapshot does not know yet whether authentication is enabled.
+    let has_state = context.started().is_some_and(|raft| !raft.committed_roster().members.is_empty());
+    (is_exposed && has_state && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
 }
 
 /// The alarm for an audit log that can't be written.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::Failure;
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
+use super::etcd_data::node_directory;
 use super::output::Format;
 use super::run_server::signal;
 use crate::clock;
@@ -45,7 +46,8 @@ pub(super) struct RecoverAdmin {
 }
 
 impl RecoverAdmin {
-    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
+        self.data_dir = node_directory(&self.data_dir);
         check_running(&self.data_dir)?;
         self.encryption.unlock_existing(&self.data_dir)?;
         let new = NewToken::new(self.user.as_str(), self.ttl.map(|ttl| ttl.0), None, String::new());

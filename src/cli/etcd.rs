@@ -38,7 +38,8 @@ pub(super) fn command_line(mut words: Vec<OsString>) -> Vec<OsString> {
     }
     if words.get(1).is_some_and(|command| command == "etcd") {
         let for_clap = words.iter().find(|word| matches!(word.to_str(), Some("-h" | "--help" | "-V")));
-        let first = for_clap.cloned().unwrap_or_else(|| "--".into());
+        let fallback = if words.iter().any(|word| word == "-help") { "--help" } else { "--" };
+        let first = for_clap.cloned().unwrap_or_else(|| fallback.into());
         words.insert(2, first);
     }
     words
@@ -69,7 +70,7 @@ impl Etcd {
         let mut config = ResolvedConfig::resolve(settings.clone())?;
         if prints_config {
             translation.warnings.iter().for_each(|warning| failure::note(&format!("warning: {warning}")));
-            return print(&translation.into_toml(&settings));
+            return print(&(variable_comments(variables) + &translation.into_toml(&settings)));
         }
         let has_data = settings.data_dir != given_dir || config.data_dir.join("identity").exists();
         if !has_data && config.initial_cluster.is_none() && config.join.is_none() {
@@ -78,6 +79,9 @@ impl Etcd {
                  supported)",
                 config.data_dir.display()
             )));
+        }
+        if !has_data && !has_own_peer_addr {
+            translation.check_first_start()?;
         }
         // etcd reads its peer URL from the flags only once, so they may be stale after `etcdctl member update`.
         if !has_own_peer_addr {
@@ -97,6 +101,14 @@ fn settings_in(variables: &Variables) -> Result<NodeSettings, Failure> {
         let line = failure::parser_line(&error.to_string(), "quorate serve");
         Failure::usage(format!("in a QUORATE_* variable: {line}"))
     })
+}
+
+/// Names the settings that come from the environment, and so are missing in the printed file. Some values are secret.
+fn variable_comments(variables: &Variables) -> String {
+    let definition = NodeSettings::augment_args(clap::Command::new("etcd"));
+    let names = definition.get_arguments().filter_map(clap::Arg::get_env);
+    let given = names.filter(|name| variables.get(*name).is_some_and(|value| !value.is_empty()));
+    given.map(|name| format!("# Keep this variable, which overrides the file: {}\n", name.display())).collect()
 }
 
 fn print(text: &str) -> Result<(), Failure> {

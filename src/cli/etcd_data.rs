@@ -2,7 +2,7 @@
 //!
 //! Nothing here changes the disk.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Failure;
 use crate::config::{Addresses, InvalidValue, NodeSettings};
@@ -18,6 +18,7 @@ pub(super) fn adjust_settings(settings: &mut NodeSettings, wal_dir: Option<&Path
     if has_node(&data_dir) || !(origin.is_some() || has_node(&migrated) || directory.marker().exists()) {
         return Ok(());
     }
+    let is_lost = !has_node(&migrated) && origin.is_none() && !migrated.join("members").exists();
     settings.data_dir = Some(migrated);
     // These flags date from when the member was added to etcd. kubeadm's first member lists only itself, and would
     // bootstrap a second cluster if it lost its data.
@@ -40,6 +41,8 @@ pub(super) fn adjust_settings(settings: &mut NodeSettings, wal_dir: Option<&Path
     others.dedup();
     if !others.is_empty() {
         settings.join = Some(others.join(",").parse().map_err(invalid)?);
+    } else if is_lost {
+        return Err(Failure::usage(lost_node(directory)));
     }
     // The node then joins only if the cluster lists it, and in the listed role.
     settings.learner = None;
@@ -68,6 +71,21 @@ pub(super) fn refuse_etcd_directory(data_dir: &Path) -> Result<(), Failure> {
     check_etcd_data(directory, None, None)
 }
 
+/// For commands on a node's files: they also take etcd's `--data-dir`, if the node's data is in a folder there.
+pub(super) fn node_directory(data_dir: &Path) -> PathBuf {
+    let migrated = EtcdDirectory(data_dir).migrated();
+    if !has_node(data_dir) && migrated.join("etcd-origin").exists() { migrated } else { data_dir.to_owned() }
+}
+
+fn lost_node(directory: EtcdDirectory<'_>) -> String {
+    format!(
+        "{} was migrated from etcd, but the node's data in {} is missing. {}",
+        directory.0.display(),
+        directory.migrated().display(),
+        EtcdDirectory::REJOIN
+    )
+}
+
 fn has_node(dir: &Path) -> bool {
     dir.join("identity").exists()
 }
@@ -87,17 +105,21 @@ fn check_etcd_data(
         quoted(directory.0)
     );
     let (dir, etcd, ours) = (directory.0.display(), quoted(&directory.etcd_files()), quoted(&directory.migrated()));
+    let marker = quoted(&directory.marker());
     Err(Failure::usage(match origin {
         _ if has_node(directory.0) || (origin.is_none() && has_node(&directory.migrated())) => {
             format!("{dir} has data of both etcd and Quorate; to continue with Quorate's data, move {etcd} away")
+        }
+        None if directory.marker().exists() => {
+            format!("{}. To start again from etcd's old data, delete {marker}, {migrate}", lost_node(directory))
         }
         None => format!("{dir} is a data directory of etcd, and was not changed; {migrate}"),
         Some(origin) if !directory.has_changed_since(origin)? => return Ok(()),
         Some(origin) if origin.choice.is_none() => format!("etcd has run in {dir} since the migration; {migrate}"),
         Some(_) => format!(
             "etcd has run in {dir} since the migration, so etcd and Quorate may each have writes that the other lacks. \
-             To continue with Quorate's data, move {etcd} away. To continue with etcd's data, move {ours} away on all \
-             members, {migrate}"
+             To continue with Quorate's data, move {etcd} away. To continue with etcd's data, move {ours} and {marker} \
+             away on all members, {migrate}"
         ),
     }))
 }

@@ -117,6 +117,12 @@ impl Migrate {
             return Err(Failure::usage(format!("{subject} the http:// or https:// URL of a running etcd, not {from}")));
         }
         let path = if from == "-" { Path::new("/dev/stdin") } else { &self.from };
+        if let Some(dir) = EtcdDirectory::near(path) {
+            return Err(Failure::usage(format!(
+                "{from} is not a data directory of etcd, but {} is; give etcd's --data-dir as --from",
+                dir.display()
+            )));
+        }
         if path.is_dir() || !path.exists() {
             return Err(Failure::usage(format!(
                 "{from} is not a file; give a file from 'etcdctl snapshot save', or the http:// or https:// URL of a \
@@ -155,7 +161,10 @@ impl Migrate {
         let mut stopped = StoppedMember::open(EtcdDirectory(&self.from), self.wal_dir.as_deref())?;
         let dir = scratch.map_or_else(|| stopped.prepare(), |dir| Ok(dir.to_owned()))?;
         let migration = self.begin(&dir, stopped.origin.me.member.clone())?;
-        let migrated = Box::pin(stopped.migrate(migration)).await?;
+        let mut migrated = Box::pin(stopped.migrate(migration)).await?;
+        if self.check {
+            migrated.blockers.extend(stopped.check_earlier_migration().err().map(|error| error.to_string()));
+        }
         let others: Vec<&str> = stopped.origin.others().map(|other| other.member.name.as_str()).collect();
         let next_steps = if others.is_empty() {
             "Start 'quorate etcd' with etcd's flags.".to_owned()
@@ -251,7 +260,8 @@ impl Migrate {
         }
         let Migrated { cluster, leases, users, warnings, .. } = migrated;
         warnings.iter().for_each(|warning| note(warning));
-        if cluster.founder.member.client_url.is_empty() {
+        // After a migration in place, the node publishes its URL at the first start.
+        if cluster.founder.member.client_url.is_empty() && self.name.is_some() {
             note(&format!(
                 "the member has no client URL, so etcd clients that discover members will not find it; once it runs, \
                  use 'quorate member set {} --client-url URL'",

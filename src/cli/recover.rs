@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::connect::Global;
 use super::encryption_key::EncryptionArg;
+use super::etcd_data::node_directory;
 use super::fields::{self, Field, object, time};
 use super::output::Format;
 use super::{Failure, next_steps};
@@ -71,7 +72,10 @@ pub(super) struct Recover {
 }
 
 impl Recover {
-    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, global: &Global) -> Result<(), Failure> {
+        if self.from.is_none() {
+            self.data_dir = node_directory(&self.data_dir);
+        }
         let asks = self.as_new_cluster && !self.yes;
         if asks && !std::io::stdin().is_terminal() {
             return Err(Failure::usage(

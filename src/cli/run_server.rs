@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::systemd::{Event, Notifier};
 use super::{Failure, hangup, permissions};
 use crate::api::{ApiConfig, JwtKeys, SetupSecret};
-use crate::config::{LogFormat, ResolvedConfig};
+use crate::config::{LogFormat, LogLevel, ResolvedConfig};
 use crate::host::files::{self, RAISE_LIMIT};
 use crate::host::runtime_thread::GLOBAL_QUEUE_INTERVAL;
 use crate::node::{Join, MemberPolicy, NodeConfig, OpenFiles, Origin};
@@ -27,11 +27,11 @@ use crate::tls::NodeTls;
 use crate::types::{Member, build};
 use crate::{clock, telemetry};
 
-/// The log filter if `RUST_LOG` is not set: info for Quorate, and only problems for libraries.
+/// The log filter if `RUST_LOG` is not set: only problems of libraries. [`log_filter`] adds Quorate's level.
 ///
 /// The targets that are off log "Raft has stopped" as an error at every shutdown; the cause is logged elsewhere. The
 /// last target would warn at every start that `log/end` is not a chunk file.
-const LOG_DEFAULT: &str = "quorate=info,warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
+const LOG_LIBRARIES: &str = "warn,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
     raft_log=warn,chunked_wal=warn,chunked_wal::wal::chunked_wal=error";
 
 /// The log filter of `dev`, which keeps the developer's terminal quiet.
@@ -54,7 +54,7 @@ pub(super) fn run(
     warnings: &[String],
     ignored_flags: &[String],
 ) -> Result<(), Failure> {
-    init_logs(config.log_format, LOG_DEFAULT)?;
+    init_logs(config.log_format, &log_filter(config.log_level))?;
     if !ignored_flags.is_empty() {
         tracing::warn!(settings = ignored_flags.join(" "), "ignoring settings of etcd that have no effect here");
     }
@@ -232,6 +232,14 @@ async fn run_server(
 ) -> Result<(), Failure> {
     permissions::restrict_existing_data(&config.data_dir);
     let work = async {
+        if server.node().would_split_cluster(config.bootstrap_delay).await {
+            return Err(Failure::usage(format!(
+                "{} has no data, but a running cluster has a member at this node's peer address; not bootstrapping a \
+                 second cluster. To rejoin, start with --join. In etcd mode, list all members in --initial-cluster, and \
+                 set --initial-cluster-state existing",
+                config.data_dir.display()
+            )));
+        }
         server.start().await.map_err(|error| failure(&error))?;
         server.node().serve_admin_recovery(config.data_dir.clone());
         // Report readiness without a quorum: the other members may be started only after this one is ready.
@@ -320,6 +328,11 @@ impl Signals {
             _ = self.interrupt.recv() => SignalKind::interrupt(),
         }
     }
+}
+
+fn log_filter(level: LogLevel) -> String {
+    let filter = format!("quorate={},{LOG_LIBRARIES}", level.as_str());
+    if level == LogLevel::Error { filter.replace("warn", "error") } else { filter }
 }
 
 pub(super) fn init_logs(format: LogFormat, default_directive: &str) -> Result<(), Failure> {

@@ -46,6 +46,7 @@ impl ResolvedConfig {
             ("learner", self.learner.into()),
             ("replaces", self.replaces.as_ref().map(text).into()),
             ("rejoin", self.rejoins.into()),
+            ("bootstrap_delay", span(self.bootstrap_delay)),
             ("remove_silent_after", self.remove_silent_after.map(span).into()),
             ("remove_silent_floor", self.remove_silent_floor.into()),
             ("rtt", span(self.rtt)),
@@ -135,6 +136,7 @@ impl ResolvedConfig {
         };
         vec![
             ("log_format", log_format.into()),
+            ("log_level", self.log_level.as_str().into()),
             ("history", history),
             ("slow_request_threshold", span(self.slow_request_threshold)),
             ("value_bytes_max", size(tuning.value_bytes_max as u64)),

@@ -35,6 +35,7 @@ pub(crate) use example::example;
 pub(crate) use file::{syntax_hint, without_values};
 pub(crate) use settings::NodeSettings;
 pub use sync::SyncSettings;
+pub(crate) use values::LogLevel;
 pub use values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
     InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
@@ -194,6 +195,8 @@ pub(crate) struct ResolvedConfig {
     pub replaces: Option<Name>,
     /// Whether this node rejoins as a new member if its data is corrupt or missing.
     pub rejoins: bool,
+    /// How long the only initial member waits for calls from a running cluster before it bootstraps.
+    pub bootstrap_delay: Duration,
     /// The leader removes a member that has been silent for this long; `None`: never.
     pub remove_silent_after: Option<Duration>,
     /// The minimum number of voters that automatic removal leaves.
@@ -220,6 +223,8 @@ pub(crate) struct ResolvedConfig {
     pub audit: AuditConfig,
     /// The format of the log on standard error.
     pub log_format: LogFormat,
+    /// The lowest level that is logged.
+    pub log_level: LogLevel,
     /// Requests that take this long are logged; zero disables that.
     pub slow_request_threshold: Duration,
     /// The limits for memory, disk and connections.
@@ -284,6 +289,8 @@ impl ResolvedConfig {
                     .0,
             },
             log_format: settings.log_format.unwrap_or_default(),
+            log_level: settings.log_level.unwrap_or_default(),
+            bootstrap_delay: bootstrap_delay(&settings)?,
             tuning: tuning(&settings, rtt)?,
             archive: archive::archive(&settings)?,
             verify: verify::resolve(&settings)?,
@@ -362,6 +369,13 @@ fn remove_silent_after(settings: &NodeSettings, rtt: Duration) -> Result<Option<
     let Some(after) = settings.remove_silent_after else { return Ok(None) };
     let least = Span(REMOVE_SILENT_AFTER_MIN.max(rtt * 1_000));
     Ok(Some(between("remove_silent_after", after, least, Span(REMOVE_SILENT_AFTER_MAX))?.0))
+}
+
+const BOOTSTRAP_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
+
+fn bootstrap_delay(settings: &NodeSettings) -> Result<Duration, ConfigError> {
+    let none = Span(Duration::ZERO);
+    Ok(checked!(settings.bootstrap_delay, none, none, Span(BOOTSTRAP_DELAY_MAX), between)?.0)
 }
 
 fn slow_request_threshold(settings: &NodeSettings, rtt: Duration) -> Result<Duration, ConfigError> {

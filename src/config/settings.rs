@@ -13,7 +13,7 @@ use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, ListenUrls,
-    LogFormat, Name, Names, Rate, Size, Span,
+    LogFormat, LogLevel, Name, Names, Rate, Size, Span,
 };
 use super::verify::Interval;
 use crate::tls::{PeerIdentity, TlsVersion};
@@ -123,6 +123,13 @@ pub(crate) struct NodeSettings {
     #[arg(long, env = "QUORATE_REJOIN", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub rejoin: Option<bool>,
+    /// How long the only member of --initial-cluster waits before it bootstraps a cluster [default: 0s]
+    ///
+    /// The node exits if a running cluster calls it meanwhile, because it is then a member that has lost its data.
+    /// Members call each other at least every two seconds
+    #[arg(long, env = "QUORATE_BOOTSTRAP_DELAY", hide_env_values = true, value_name = "DURATION")]
+    #[arg(help_heading = "Bootstrap and membership")]
+    pub bootstrap_delay: Option<Span>,
     /// Exit with code 0 once this member has been removed from its cluster [default: false]
     #[arg(long, env = "QUORATE_EXIT_WHEN_REMOVED", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     #[arg(help_heading = "Bootstrap and membership")]
@@ -314,10 +321,13 @@ pub(crate) struct NodeSettings {
     #[arg(help_heading = "Security")]
     pub audit_bytes: Option<Size>,
     /// Format of the log on standard error [default: text]
-    ///
-    /// RUST_LOG sets the log level, as in RUST_LOG=quorate=debug
     #[arg(long, env = "QUORATE_LOG_FORMAT", hide_env_values = true, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
+    /// Lowest level that is logged [default: info]
+    ///
+    /// RUST_LOG overrides it, as in RUST_LOG=quorate=debug
+    #[arg(long, env = "QUORATE_LOG_LEVEL", hide_env_values = true, value_name = "LEVEL", value_enum)]
+    pub log_level: Option<LogLevel>,
     /// Log requests that take at least this long, with where the time went [default: 500ms and four round trips]
     ///
     /// 0s disables the log. Watches, lock waits and admin requests are never logged as slow

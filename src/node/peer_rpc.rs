@@ -6,6 +6,7 @@
 //! get no response, so the sender retries. With peer certificates, a caller that is not a member can change nothing
 //! except by asking to join.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -47,6 +48,7 @@ pub(super) struct PeerRouter {
     /// Set once Raft runs.
     pub(super) queries: OnceLock<PeerQueries>,
     verifier: OnceLock<Arc<Verifier>>,
+    was_called_as_member: AtomicBool,
 }
 
 impl PeerRouter {
@@ -64,7 +66,13 @@ impl PeerRouter {
             compactions,
             series,
             verifier: OnceLock::new(),
+            was_called_as_member: AtomicBool::new(false),
         }
+    }
+
+    /// Whether a Raft message or a probe has arrived before Raft ran. A cluster sends these to its members.
+    pub(super) fn was_called_as_member(&self) -> bool {
+        self.was_called_as_member.load(Ordering::Relaxed)
     }
 
     /// Enables the handler of replica verification. It answers once [`Self::open`] was called too.
@@ -102,7 +110,11 @@ impl PeerHandler for PeerRouter {
 impl PeerRouter {
     /// Passes a request to its handler. `caller` is the name in the caller's certificate, if it has one.
     fn route(&self, caller: Option<&str>, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        match (MessageType::of(&request), self.raft.get()) {
+        let (kind, running) = (MessageType::of(&request), self.raft.get());
+        if running.is_none() && matches!(kind, None | Some(MessageType::Probe)) {
+            self.was_called_as_member.store(true, Ordering::Relaxed);
+        }
+        match (kind, running) {
             (Some(MessageType::Bootstrap), _) => {
                 // Adopting an identity writes and syncs a small file, once in the life of a node.
                 let answer = self.bootstrap.handle(&request);

@@ -25,7 +25,7 @@ impl Quantity {
         match key {
             "rtt" | "remove_silent_after" | "write_time_target" | "slow_request_threshold" => Some(Self::Duration),
             "verify_interval" | "scrub_interval" | "etcd_progress_interval" | "etcd_token_ttl" => Some(Self::Duration),
-            "flush_interval" | "merge_interval" | "window" | "object_lock" => Some(Self::Duration),
+            "flush_interval" | "merge_interval" | "window" | "object_lock" | "bootstrap_delay" => Some(Self::Duration),
             "catchup_limit" | "scrub_limit" | "bandwidth" => Some(Self::Rate),
             "history" => Some(Self::Retention),
             _ => (key.ends_with("_bytes") || key.ends_with("_bytes_max")).then_some(Self::Size),

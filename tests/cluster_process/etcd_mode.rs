@@ -46,3 +46,11 @@ async fn serve_points_to_etcd_mode_only_when_it_is_given_etcds_flags() {
         assert_eq!((output.status.code(), error.contains("'quorate etcd'")), (Some(2), has_hint), "{error}");
     }
 }
+
+#[apply(concurrent_test!)]
+async fn the_printed_file_names_the_variables_that_it_lacks_without_their_values() {
+    let mut command = Command::new(PROGRAM);
+    command.args(["etcd", "--print-config"]).env("QUORATE_ENCRYPTION_KEY_FROM", "command:echo hunter2");
+    let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    assert!(printed.contains("QUORATE_ENCRYPTION_KEY_FROM") && !printed.contains("hunter2"), "{printed}");
+}

@@ -18,7 +18,7 @@ const ELECTION_TIMEOUT_MILLIS: u64 = 1_000;
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Returns warnings about limits that were lowered.
+/// Returns warnings about values that may not mean what was intended.
 pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<String>, ConfigError> {
     for key in [
         "etcd_short_passwords",
@@ -32,7 +32,14 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
     }
     table.set("connections_max", CONNECTIONS);
     table.set("connections_per_ip_max", CONNECTIONS);
-    table.set("history", history(flags)?);
+    let mut warnings = Vec::new();
+    table.set("history", history(flags, &mut warnings)?);
+    let level = flags.take("log-level").map(|flag| match flag.value.to_ascii_lowercase().as_str() {
+        "dpanic" | "panic" | "fatal" => Flag { value: "error".into(), ..flag },
+        "warning" => Flag { value: "warn".into(), ..flag },
+        level => Flag { value: level.into(), ..flag },
+    });
+    table.copy("log_level", level)?;
     let format = flags.take_or("log-format", "json");
     match format.value.as_str() {
         "json" => table.set("log_format", "json"),
@@ -40,7 +47,6 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Vec<Stri
         other => return Err(format.error(format!("'{other}' is neither json nor console"))),
     }
     timers(flags, table)?;
-    let mut warnings = Vec::new();
     for (name, key, most) in [
         ("max-txn-ops", "txn_ops_max", TXN_OPERATIONS_CEILING as u64),
         ("max-request-bytes", "etcd_request_bytes_max", REQUEST_BYTES_CEILING as u64),
@@ -79,13 +85,19 @@ fn timers(flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn history(flags: &mut Flags) -> Result<String, ConfigError> {
+fn history(flags: &mut Flags, warnings: &mut Vec<String>) -> Result<String, ConfigError> {
     let (mode, retention) =
         (flags.take_or("auto-compaction-mode", "periodic"), flags.take_or("auto-compaction-retention", "0"));
     let history = match (mode.value.as_str(), retention.value.parse::<u32>()) {
         (_, Ok(0)) => None,
         ("periodic", Ok(hours)) => Some(format!("{hours}h")),
         ("periodic", Err(_)) => duration(&retention)?.map(|age| format!("{}s", age.as_secs().max(1))),
+        // etcd takes the duration's nanoseconds as a number of revisions.
+        ("revision", _) if retention.number().is_err() && duration(&retention).is_ok() => {
+            warnings
+                .push(format!("{} is a duration, but the mode is revision; nothing is compacted", retention.source));
+            None
+        }
         ("revision", _) => positive(&retention)?.map(|count| count.to_string()),
         (other, _) => return Err(mode.error(format!("'{other}' is neither periodic nor revision"))),
     };

@@ -5,8 +5,11 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::str::FromStr;
 
+use clap::Args as _;
+
 use crate::codec::secret::unquote;
 use crate::config::error::{ConfigError, invalid};
+use crate::config::settings::NodeSettings;
 
 /// The flags that need no value.
 const SWITCHES: &str = "\
@@ -46,7 +49,8 @@ pub(super) fn known(name: &str) -> Option<&'static str> {
 
 /// Whether an argument suits etcd, and not `quorate serve`.
 pub(crate) fn is_only_for_etcd(word: &str) -> bool {
-    let shared = ["name", "data-dir", "initial-cluster", "log-format", "tls-min-version", "tls-max-version"];
+    let shared =
+        ["name", "data-dir", "initial-cluster", "log-format", "log-level", "tls-min-version", "tls-max-version"];
     let (name, value) = word.split_once('=').unwrap_or((word, ""));
     match name.strip_prefix("--") {
         Some("initial-cluster") | None => value.contains("://"),
@@ -80,8 +84,17 @@ impl Flag {
         }
     }
 
+    /// Go and YAML also have `8_000` and `0x10`. Helm writes a large number as `8.589934592e+09`.
     pub(super) fn number(&self) -> Result<i64, ConfigError> {
-        self.value.parse().map_err(|_| self.error(format!("'{}' is not a whole number", self.value)))
+        let text = self.value.replace('_', "");
+        let number = match text.strip_prefix("0x") {
+            Some(digits) => i64::from_str_radix(digits, 16).ok(),
+            None if text.contains(['e', 'E']) => {
+                text.parse::<f64>().ok().and_then(|float| float.to_string().parse().ok())
+            }
+            None => text.parse().ok(),
+        };
+        number.ok_or_else(|| self.error(format!("'{}' is not a whole number", self.value)))
     }
 }
 
@@ -175,7 +188,7 @@ impl Arguments {
             match (name, known(name)) {
                 ("version", _) => arguments.prints_version = true,
                 ("print-config", _) => arguments.prints_config = true,
-                ("quorate-set", _) => arguments.own_lines.push(value()?.to_owned()),
+                ("quorate-set", _) => arguments.own_lines.push(with_quotes(value()?)),
                 ("quorate-config", _) => arguments.own_file = Some(value()?.to_owned()),
                 (_, Some(flag)) if SWITCHES.split(' ').any(|switch| switch == flag) => {
                     if attached == Some("") {
@@ -184,6 +197,12 @@ impl Arguments {
                     arguments.flags.insert(flag, attached.unwrap_or("true"), format!("--{name}"));
                 }
                 (_, Some(flag)) => arguments.flags.insert(flag, value()?, format!("--{name}")),
+                (_, None) if is_own_flag(name) => {
+                    return invalid(format!(
+                        "--{name} is a flag of 'quorate serve'; in etcd mode, write --quorate-set {}=VALUE",
+                        name.replace('-', "_")
+                    ));
+                }
                 (_, None) => {
                     return invalid(format!(
                         "--{name} is not a flag of etcd 3.4 to 3.7; for Quorate's own settings, see 'quorate etcd --help'"
@@ -192,5 +211,22 @@ impl Arguments {
             }
         }
         Ok(arguments)
+    }
+}
+
+fn is_own_flag(name: &str) -> bool {
+    NodeSettings::augment_args(clap::Command::new("serve")).get_arguments().any(|flag| flag.get_long() == Some(name))
+}
+
+/// Puts quotes around a value of one word, such as `7d` or a path. Shells and systemd remove them.
+fn with_quotes(line: &str) -> String {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/.:,_-".contains(character);
+    match line.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+        Some((key, value))
+            if !value.is_empty() && value.chars().all(is_plain) && line.parse::<toml::Table>().is_err() =>
+        {
+            format!("{key} = \"{value}\"")
+        }
+        _ => line.to_owned(),
     }
 }

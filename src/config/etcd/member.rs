@@ -1,12 +1,16 @@
 //! Translates etcd's flags for a member's name, directory, URLs and first start.
 
+use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
 
 use super::flags::{Flag, Flags};
 use super::table::Table;
-use crate::config::error::ConfigError;
+use crate::config::error::{ConfigError, invalid};
 use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
 use crate::types::ListenUrl;
+
+/// Longer than the interval of the probes between members.
+const BOOTSTRAP_DELAY: &str = "2500ms";
 
 /// What the translation of TLS needs to know about the member.
 pub(super) struct Member {
@@ -24,11 +28,17 @@ pub(super) fn translate(flags: &mut Flags, table: &mut Table) -> Result<Member, 
     Ok(Member { data_dir, has_client_tls: clients(flags, table)?, has_peer_tls: peers(&name, flags, table)? })
 }
 
-/// etcd allows any name.
+/// etcd allows any name. A changed name ends with a checksum, so that two members do not become one.
 fn valid_name(name: &str) -> String {
     let valid =
         |character: char| if character.is_ascii_alphanumeric() || "._".contains(character) { character } else { '-' };
-    name.trim().chars().map(valid).take(NAME_CHARS_MAX).collect()
+    let name = name.trim();
+    let shortened = |len| name.chars().map(valid).take(len).collect::<String>();
+    if shortened(NAME_CHARS_MAX) == name {
+        return name.to_owned();
+    }
+    let suffix = format!("-{:08x}", crc32c::crc32c(name.as_bytes()));
+    shortened(NAME_CHARS_MAX - suffix.len()) + &suffix
 }
 
 fn urls(flag: &Flag) -> Result<Vec<ListenUrl>, ConfigError> {
@@ -92,6 +102,10 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
         "existing" => ("join", members.into_iter().map(|member| member.1).filter(|address| *address != own).collect()),
         other => return Err(state.error(format!("'{other}' is neither new nor existing"))),
     };
+    // kubeadm's first member lists only itself forever. A cluster at etcd's default address has no other machines.
+    if key == "initial_cluster" && entries.len() == 1 && !own.starts_with("localhost:") {
+        table.set("bootstrap_delay", BOOTSTRAP_DELAY);
+    }
     table.set("advertise_peer_addr", own);
     if !entries.is_empty() {
         table.copy(key, Some(Flag { value: entries.join(","), ..list }))?;
@@ -105,8 +119,8 @@ fn peers(name: &str, flags: &mut Flags, table: &mut Table) -> Result<bool, Confi
 
 const NEEDS_TCP: &str = "members can't call each other over a Unix socket; give an http or https URL";
 
-/// The names and addresses in `--initial-cluster`. A name is repeated for each URL of its member.
-fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
+/// The names and URLs in `--initial-cluster`. A name is repeated for each URL of its member.
+fn listed_urls(list: &Flag) -> Result<Vec<(String, Vec<ListenUrl>)>, ConfigError> {
     let mut members: Vec<(String, Vec<ListenUrl>)> = Vec::new();
     for entry in list.value.split(',').filter(|entry| !entry.trim().is_empty()) {
         let (name, url) = entry.split_once('=').ok_or_else(|| list.error(format!("'{entry}' is not NAME=URL")))?;
@@ -116,8 +130,55 @@ fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
             None => members.push((name, vec![url])),
         }
     }
-    members
+    Ok(members)
+}
+
+/// The name and the address of each member in `--initial-cluster`.
+fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
+    listed_urls(list)?
         .into_iter()
         .map(|(name, urls)| Ok((name, preferred(&urls).ok_or_else(|| list.error(NEEDS_TCP))?.0)))
         .collect()
+}
+
+/// This member's peer addresses, according to `--initial-cluster` and to `--initial-advertise-peer-urls`.
+#[derive(Debug, Default)]
+pub(super) struct PeerUrls {
+    name: String,
+    listed: Vec<String>,
+    advertised: Vec<String>,
+}
+
+impl PeerUrls {
+    pub(super) fn new(flags: &Flags) -> Result<Self, ConfigError> {
+        let (Some(list), Some(advertised)) = (flags.get("initial-cluster"), flags.get("initial-advertise-peer-urls"))
+        else {
+            return Ok(Self::default());
+        };
+        let name = flags.get("name").map_or("default", |flag| &flag.value).to_owned();
+        let own = listed_urls(list)?.into_iter().find(|member| member.0 == valid_name(&name)).unwrap_or_default();
+        let [listed, advertised] =
+            [own.1, urls(advertised)?].map(|urls| urls.iter().filter_map(dial_address).collect());
+        Ok(Self { name, listed, advertised })
+    }
+
+    /// Fails, as etcd does, if the list has another machine under this name. Both would bootstrap as that member.
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        let Self { name, listed, advertised } = self;
+        let is_own = |listed| advertised.contains(listed) || advertised.iter().any(|own| may_be_same(own, listed));
+        let Some(other) = listed.iter().find(|listed| !is_own(*listed)) else { return Ok(()) };
+        invalid(format!(
+            "--initial-cluster has {name} at {other}, but --initial-advertise-peer-urls has {}; give each member its own \
+             --name, and the same URLs in both flags",
+            advertised.join(",")
+        ))
+    }
+}
+
+/// A host name that does not resolve yet may be any address.
+fn may_be_same(one: &str, other: &str) -> bool {
+    match (one.to_socket_addrs(), other.to_socket_addrs()) {
+        (Ok(mut one), Ok(other)) => one.any(|address| other.as_slice().contains(&address)),
+        _ => true,
+    }
 }

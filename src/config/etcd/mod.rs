@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use flags::{Arguments, is_only_for_etcd};
 
 use self::flags::Flags;
+use self::member::PeerUrls;
 use self::table::Table;
 use super::error::ConfigError;
 use super::file::read_text;
@@ -34,22 +35,28 @@ pub(crate) struct Translation {
     pub(crate) warnings: Vec<String>,
     /// etcd's `--wal-dir`, which a migration must read.
     pub(crate) wal_dir: Option<PathBuf>,
+    peer_urls: PeerUrls,
 }
 
 impl Translation {
     pub(crate) fn new(arguments: Arguments, variables: &BTreeMap<OsString, OsString>) -> Result<Self, ConfigError> {
-        let Arguments { mut flags, own_lines, own_file, .. } = arguments;
+        let Arguments { mut flags, mut own_lines, mut own_file, .. } = arguments;
+        let mut warnings = Vec::new();
         flags.add_variables(variables)?;
         // As in etcd, a file replaces all flags and variables.
         if let Some(file) = flags.take("config-file") {
-            let replaced = std::mem::replace(&mut flags, yaml::read(Path::new(&file.value))?);
+            let of_file = yaml::read(Path::new(&file.value), &mut warnings)?;
+            own_lines.extend(of_file.own_lines);
+            own_file = own_file.or(of_file.own_file);
+            let replaced = std::mem::replace(&mut flags, of_file.flags);
             flags.ignored.extend(replaced.into_ignored());
         }
         refuse_unsupported(&mut flags)?;
         let mut table = Table::default();
+        let peer_urls = PeerUrls::new(&flags)?;
         let member = member::translate(&mut flags, &mut table)?;
         tls::translate(&member, &mut flags, &mut table)?;
-        let warnings = behaviour::translate(&mut flags, &mut table)?;
+        warnings.extend(behaviour::translate(&mut flags, &mut table)?);
         let wal_dir = flags.get("wal-dir").map(|flag| PathBuf::from(&flag.value));
 
         let mut own: String = own_lines.iter().map(|line| format!("{line}\n")).collect();
@@ -61,7 +68,12 @@ impl Translation {
             NodeSettings::from_toml(&text, Path::new(file))?;
             own += &text;
         }
-        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir })
+        Ok(Self { table, own, ignored: flags.into_ignored(), warnings, wal_dir, peer_urls })
+    }
+
+    /// The checks for a node without data. Later, etcd ignores its `--initial-*` flags, so they may be stale.
+    pub(crate) fn check_first_start(&self) -> Result<(), ConfigError> {
+        self.peer_urls.check()
     }
 
     /// The settings that follow from etcd's.

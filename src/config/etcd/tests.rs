@@ -126,6 +126,7 @@ fn retention_timers_and_limits_keep_etcds_units() {
         ("8", minutes(480)),
         ("1h30m", minutes(90)),
         ("0s", History::All),
+        ("5m --auto-compaction-mode revision", History::All),
         ("8 --auto-compaction-mode revision", History::Revisions(8)),
     ] {
         assert_eq!(resolve(&format!("--auto-compaction-retention {value}")).history, history, "{value}");
@@ -157,6 +158,8 @@ fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
     for (line, start) in [
         ("--client-cert-auht", "--client-cert-auht is not a flag"),
         ("--client-cert-auth false", "'false' is not a flag"),
+        ("--rtt 1s", "--rtt is a flag of 'quorate serve'; in etcd mode, write --quorate-set rtt="),
+        ("--log-level loud", "--log-level: "),
         ("--name", "--name needs a value"),
         ("--force-new-cluster", "--force-new-cluster: not supported"),
         ("--host-whitelist a", "--host-whitelist: not supported"),
@@ -170,5 +173,65 @@ fn an_invalid_or_unsafe_flag_is_refused_by_its_name() {
     ] {
         let error = translate(line, &[]).unwrap_err().to_string();
         assert!(error.starts_with(start), "{line}: {error}");
+    }
+}
+
+#[test]
+fn names_that_differ_only_in_replaced_characters_stay_different_members() {
+    for [one, other] in [["节点一", "节点二"].map(String::from), ["1", "2"].map(|end| "n".repeat(64) + end)] {
+        let config = resolve(&format!("--name {other} --initial-cluster {one}=http://a:1,{other}=http://b:1"));
+        assert_eq!(config.initial_cluster.unwrap().members().len(), 2);
+        assert_eq!(config.advertise_peer_addr.to_string(), "b:1");
+    }
+}
+
+#[test]
+fn a_node_does_not_bootstrap_under_the_name_of_another_machine() {
+    for (list, is_valid) in [
+        ("a=http://127.0.0.1:1,b=http://127.0.0.2:1", true),
+        ("a=http://localhost:1", true),
+        ("a=http://127.0.0.2:1,b=http://127.0.0.1:1", false),
+        ("a=http://127.0.0.1:1,a=http://127.0.0.2:1", false),
+    ] {
+        let line = format!("--name a --initial-advertise-peer-urls http://127.0.0.1:1 --initial-cluster {list}");
+        assert_eq!(translate(&line, &[]).unwrap().check_first_start().is_ok(), is_valid, "{list}");
+    }
+}
+
+#[test]
+fn numbers_have_the_spellings_of_go_and_yaml() {
+    let quota =
+        |text| from_yaml(format!("quota-backend-bytes: {text}").as_bytes()).map(|config| config.etcd.quota_bytes);
+    for text in ["8.589934592e+09", "8_589_934_592", "0x200000000"] {
+        assert_eq!(quota(text), Ok(Some(8 << 30)), "{text}");
+    }
+    for text in ["8.000", "1.25e1", "1e30", "8GB"] {
+        assert!(quota(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_misplaced_yaml_key_is_ignored_as_in_etcd() {
+    assert_eq!(from_yaml(b"client-transport-security:\n  data-dir: /other"), Ok(resolve("")));
+}
+
+#[test]
+fn a_yaml_error_names_the_line_with_a_no_break_space() {
+    let error = from_yaml("name:\u{a0}a\ndata-dir: /data\n".as_bytes()).unwrap_err().to_string();
+    assert!(error.contains("see line 1: the line has a no-break space"), "{error}");
+}
+
+#[test]
+fn quorates_settings_work_in_the_yaml_file_and_without_quotes_in_a_flag() {
+    let expected = resolve("--quorate-set history='7d' --quorate-set rejoin=false");
+    assert_eq!(resolve("--quorate-set history=7d --quorate-set rejoin=false"), expected);
+    assert_eq!(from_yaml(b"quorate-set: |\n  history = '7d'\n  rejoin = false\n"), Ok(expected));
+    assert!(from_yaml(b"quorate-set:\n  history: 7d").is_err());
+}
+
+#[test]
+fn etcds_log_level_is_kept() {
+    for (given, level) in [("debug", "debug"), ("WARN", "warn"), ("fatal", "error")] {
+        assert_eq!(resolve(&format!("--log-level {given}")).log_level.as_str(), level);
     }
 }

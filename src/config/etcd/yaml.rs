@@ -2,15 +2,29 @@
 
 use std::path::Path;
 
-use super::flags::{Flags, known};
+use super::flags::{Arguments, known};
 use crate::config::error::ConfigError;
-use crate::config::file::read_text;
+use crate::config::file::{read_text, syntax_hint};
 use crate::migrate::formats::settings::{YamlSetting, yaml_settings};
 
-pub(super) fn read(path: &Path) -> Result<Flags, ConfigError> {
+/// The keys of `client-transport-security` that have the name of their flag.
+const CLIENT_TLS_KEYS: &str = "auto-tls cert-file client-cert-allowed-hostname client-cert-auth client-cert-file client-crl-file client-key-file \
+     key-file trusted-ca-file";
+
+pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Arguments, ConfigError> {
     let syntax = |line: usize, why: String| ConfigError::Syntax { path: path.to_owned(), line, why };
-    let mut flags = Flags::default();
-    for YamlSetting { key, value, line } in yaml_settings(&read_text(path)?).map_err(|(line, why)| syntax(line, why))? {
+    let text = read_text(path)?;
+    let settings = yaml_settings(&text).map_err(|(line, why)| {
+        // The parser often fails only at a later line.
+        let hint = (1..=line).zip(text.lines()).find_map(|(line, text)| Some((line, syntax_hint(text, "")?)));
+        syntax(line, hint.map_or_else(|| why.clone(), |(line, hint)| format!("{why}; see line {line}: {hint}")))
+    })?;
+    if settings.is_empty() {
+        warnings.push(format!("{} has no settings; using etcd's defaults", path.display()));
+    }
+    let mut arguments = Arguments::default();
+    let flags = &mut arguments.flags;
+    for YamlSetting { key, value, line } in settings {
         let (key, mut value) = (key.to_ascii_lowercase(), value.trim().to_owned());
         if !key.chars().all(|character| character.is_ascii_graphic()) {
             return Err(syntax(line, format!("the key '{}' has a special character; retype it", key.escape_default())));
@@ -26,6 +40,13 @@ pub(super) fn read(path: &Path) -> Result<Flags, ConfigError> {
                 flags.insert(flag, &value, source);
             }
             None if value.is_empty() => {}
+            None if key == "quorate-set" => arguments.own_lines.push(value),
+            None if key == "quorate-config" => arguments.own_file = Some(value),
+            None if key.contains("quorate") => {
+                let why =
+                    format!("{key} is unknown; use the top-level key quorate-set with TOML text, or quorate-config");
+                return Err(syntax(line, why));
+            }
             None if is_tls_check(&key) && value != "false" => {
                 return Err(syntax(
                     line,
@@ -38,13 +59,13 @@ pub(super) fn read(path: &Path) -> Result<Flags, ConfigError> {
             None => flags.ignored.push(source),
         }
     }
-    Ok(flags)
+    Ok(arguments)
 }
 
 fn flag_of(key: &str) -> Option<&'static str> {
     match key.split_once('.') {
         Some(("client-transport-security", "allowed-hostname")) => known("client-cert-allowed-hostname"),
-        Some(("client-transport-security", name)) => known(name),
+        Some(("client-transport-security", name)) => CLIENT_TLS_KEYS.split(' ').find(|flag| *flag == name),
         Some(("peer-transport-security", name)) => {
             known(&format!("peer-{name}")).or_else(|| known(&format!("peer-cert-{name}")))
         }

@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 use super::wal::Wal;
 use super::{Migrated, Migration, snapshot};
+use crate::etcd_proto::etcdserverpb;
 use crate::migrate::Error;
 use crate::migrate::etcd_snapshot::Database;
 use crate::migrate::formats::excerpt;
@@ -66,6 +67,17 @@ fn applied_index(database: &Database<'_>) -> Result<u64, Error> {
 }
 
 impl EtcdDirectory<'_> {
+    /// What to do with a member that has lost its migrated data.
+    pub(crate) const REJOIN: &'static str = "If the cluster has other members, empty the directory, list all members in \
+        --initial-cluster, and set --initial-cluster-state existing. If not, see 'quorate restore --help'";
+
+    /// etcd's data directory, if it is one level above or below this folder. Debian's is `/var/lib/etcd/default`.
+    pub(crate) fn near(folder: &Path) -> Option<PathBuf> {
+        let children = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+        let mut candidates = folder.parent().map(Path::to_owned).into_iter().chain(children);
+        candidates.find(|dir| EtcdDirectory(dir).has_etcd_data())
+    }
+
     pub(crate) fn etcd_files(self) -> PathBuf {
         self.0.join("member")
     }
@@ -147,34 +159,43 @@ impl<'a> StoppedMember<'a> {
         Ok(Self { directory, file, origin, warnings })
     }
 
+    /// Returns whether there is an earlier copy that has never served. Fails if a new one could lose writes.
+    pub(crate) fn check_earlier_migration(&self) -> Result<bool, Error> {
+        let (migrated, marker) = (self.directory.migrated(), self.directory.marker());
+        let has_copy = fs::read_dir(&migrated).is_ok_and(|mut entries| entries.next().is_some());
+        if has_copy
+            && (is_directory_in_use(&migrated) || self.directory.origin()?.is_none_or(|old| old.choice.is_some()))
+        {
+            return Err(Error::invalid(format!(
+                "{} belongs to a node that has started, and may hold writes that etcd lacks; to migrate again \
+                 without them, stop the node, and move that folder away",
+                migrated.display()
+            )));
+        }
+        // No other member could report at the first start that the cluster has moved on.
+        if !has_copy && marker.exists() && self.origin.others().next().is_none() {
+            return Err(Error::invalid(format!(
+                "this directory was migrated before, and another migration would start a second cluster with etcd's old \
+                 data. {}. To start again from etcd's data, delete {}",
+                EtcdDirectory::REJOIN,
+                marker.display()
+            )));
+        }
+        Ok(has_copy)
+    }
+
     /// Removes an earlier migration that has never served. Returns the folder in which to build the new one.
     pub(crate) fn prepare(&self) -> Result<PathBuf, Error> {
         let (migrated, unfinished) = (self.directory.migrated(), self.directory.unfinished());
-        let marker = self.directory.marker();
         let remove = || fs::remove_dir_all(&unfinished).map_err(|error| failed("remove", &unfinished, &error));
         if unfinished.exists() {
             remove()?;
         }
-        if fs::read_dir(&migrated).is_ok_and(|mut entries| entries.next().is_some()) {
-            if is_directory_in_use(&migrated) || self.directory.origin()?.is_none_or(|old| old.choice.is_some()) {
-                return Err(Error::invalid(format!(
-                    "{} belongs to a node that has started, and may hold writes that etcd lacks; to migrate again \
-                     without them, stop the node, and move that folder away",
-                    migrated.display()
-                )));
-            }
+        if self.check_earlier_migration()? {
             // A marker that stays only makes the next attempt ask the operator.
-            let _ = fs::remove_file(&marker);
+            let _ = fs::remove_file(self.directory.marker());
             fs::rename(&migrated, &unfinished).map_err(|error| failed("rename", &migrated, &error))?;
             remove()?;
-        } else if marker.exists() && self.origin.others().next().is_none() {
-            // No other member could report at the first start that the cluster has moved on.
-            return Err(Error::invalid(format!(
-                "this directory was migrated before, and another migration would start a second cluster with etcd's old \
-                 data. If the cluster has other members now, use 'etcdctl member remove' and 'member add', empty the \
-                 directory, and start with the flags that 'member add' prints. To start again from etcd's data, delete {}",
-                marker.display()
-            )));
         }
         Ok(unfinished)
     }
@@ -260,6 +281,7 @@ fn read_origin(
         let is_unique = stored.values().filter(|other| other.name == record.name).count() == 1;
         members.push(EtcdMember { etcd_id, id, member: record.to_member(is_unique, warnings)?, votes });
     }
+    warnings.extend(mixed_peer_tls(stored.values()));
     let Some(me) = members.iter().find(|member| member.etcd_id == wal.ids.member).cloned() else {
         return Err(Error::conflict(format!(
             "etcd's member {:x} was removed from its cluster, or has not caught up; migrate the current members",
@@ -278,6 +300,40 @@ fn read_origin(
         copy: ClusterId::ZERO,
         choice: None,
     })
+}
+
+fn mixed_peer_tls<'a>(members: impl Iterator<Item = &'a StoredMember>) -> Option<String> {
+    let urls = members.flat_map(|member| member.peer_urls.iter().flatten());
+    let (tls, plaintext): (Vec<_>, Vec<_>) = urls.partition(|url| url.starts_with("https:"));
+    Some(format!(
+        "the peer URL {} uses TLS, and {} does not; members reach each other only if all use the same scheme",
+        excerpt(tls.first()?),
+        excerpt(plaintext.first()?)
+    ))
+}
+
+/// What a migration in place would change or refuse, given the members of an etcd that still runs.
+pub(super) fn member_findings(members: Vec<etcdserverpb::Member>) -> Vec<String> {
+    let stored = |member: etcdserverpb::Member| StoredMember {
+        id: member.id,
+        name: member.name,
+        peer_urls: Some(member.peer_ur_ls),
+        client_urls: Some(member.client_ur_ls),
+    };
+    let members: Vec<_> = members.into_iter().map(stored).collect();
+    let mut findings = Vec::from_iter(mixed_peer_tls(members.iter()));
+    for member in &members {
+        let is_unique = members.iter().filter(|other| other.name == member.name).count() == 1;
+        if member.name.is_empty() {
+            findings.push(format!(
+                "the command fails, because the member {0:x} has never started; use 'etcdctl member remove {0:x}'",
+                member.id
+            ));
+        } else if let Err(error) = member.to_member(is_unique, &mut findings) {
+            findings.push(format!("the command fails, because {error}"));
+        }
+    }
+    findings.iter().map(|finding| format!("in a migration in place, {finding}")).collect()
 }
 
 impl StoredMember {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
+use super::directory::member_findings;
 use super::spool::Spool;
 use super::users::EtcdAuth;
 use super::{Metadata, Migrated, Migration};
@@ -19,7 +20,8 @@ use crate::encryption::DataFile;
 use crate::etcd_proto::Client;
 use crate::etcd_proto::etcdserverpb::{
     AuthRoleListRequest, AuthRoleListResponse, AuthUserListRequest, AuthUserListResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, SnapshotRequest, SnapshotResponse,
+    LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
+    SnapshotRequest, SnapshotResponse,
 };
 use crate::etcd_proto::mvccpb::Event;
 use crate::migrate::Error;
@@ -183,7 +185,11 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
         (self.report)(MigrationEvent::Finishing);
         let Self { connection, mut tracker, migration, .. } = self;
         let last = tracker.revision().unwrap_or_default();
-        let migrated = migration.finish(last, metadata, connection.prefix().is_empty()).await?;
+        let is_check = migration.is_check;
+        let mut migrated = migration.finish(last, metadata, connection.prefix().is_empty()).await?;
+        if is_check {
+            migrated.warnings.extend(check_members(&connection).await);
+        }
         let late_writes = Cell::new(0);
         let check = async {
             let newest = retry_while_unavailable(async || tracker.poll_newest().await).await?;
@@ -238,6 +244,16 @@ impl<R: Fn(MigrationEvent)> LiveMigration<R> {
             EtcdAuth::read(&Database::open_file(&file, len)?)
         };
         read.await.map_err(|error| error.with("users are read from a snapshot; use --without-users to skip them"))
+    }
+}
+
+/// A data directory can be checked only once etcd is down, so the check of a running etcd covers its members.
+async fn check_members(connection: &Connection) -> Vec<String> {
+    let listed: Result<MemberListResponse, _> =
+        connection.unary("/etcdserverpb.Cluster/MemberList", MemberListRequest::default()).await;
+    match listed {
+        Ok(listed) => member_findings(listed.members),
+        Err(error) => vec![format!("etcd's members were not checked for a migration in place: {error}")],
     }
 }
 

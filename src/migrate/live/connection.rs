@@ -199,6 +199,9 @@ impl Connection {
                 return self.fail(format!("{message}; if etcd requires a client certificate, {GIVE_CERTIFICATE}"));
             }
         }
+        if is_first && self.0.tls.is_none() && ["closed", "reset", "pipe"].iter().any(|word| message.contains(word)) {
+            return self.fail(format!("{message}; if etcd uses TLS, give its https:// URL"));
+        }
         match status.code() {
             _ if message.contains("has been compacted") => SourceError::Compacted(self.describe(message)),
             _ if message.contains("user name is empty") => {

@@ -197,6 +197,15 @@ impl LocalIdentity {
         self.identity().is_some_and(is_it)
     }
 
+    /// Whether the next start bootstraps a cluster without asking any other node. The first member of a cluster that
+    /// has grown may still list only itself, so saved addresses of other members count too.
+    pub(super) fn bootstraps_alone(&self) -> bool {
+        self.first_members.as_ref().is_some_and(|first| first.len() == 1)
+            && self.identity().is_none()
+            && !self.is_rejoining()
+            && LastMembers::read(self.directory.path()).is_none_or(|last| last.peer_addrs.is_empty())
+    }
+
     /// Whether this node waits for a new identity to replace its old one.
     pub(in crate::node) fn is_rejoining(&self) -> bool {
         self.rejoining.lock().is_some()

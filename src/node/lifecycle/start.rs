@@ -6,6 +6,7 @@
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::bootstrap::LocalIdentity;
 use super::config::{NodeConfig, Origin};
@@ -77,6 +78,17 @@ impl Node {
         let audit = options.audit_bytes_max.map(|limit| AuditLog::open(&config.data_dir, &config.member.name, limit));
         let audit = audit.transpose().map_err(|(path, source)| DirectoryError::Io { action: "write", path, source })?;
         Ok(Self::assemble(config, transport, local, lost, audit, options))
+    }
+
+    /// Whether [`Self::start`] would bootstrap a cluster of one at the address of a running cluster's member. Such a
+    /// node knows nobody to ask, so it waits `delay` for that cluster's calls.
+    pub(crate) async fn would_split_cluster(&self, delay: Duration) -> bool {
+        if delay.is_zero() || !self.0.context.local.bootstraps_alone() {
+            return false;
+        }
+        tracing::info!(?delay, "waiting for calls from a running cluster before bootstrapping a new one");
+        tokio::time::sleep(delay).await;
+        self.0.peer_router.was_called_as_member()
     }
 
     /// Bootstraps or joins the cluster if necessary, then starts Raft and the background tasks.

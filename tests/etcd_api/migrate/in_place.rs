@@ -9,7 +9,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-use super::source::Store;
+use super::source::{Source, Store};
 use super::{Running, assert_equal, content};
 use crate::client::{connect, get, put};
 use crate::cluster::eventually;
@@ -200,6 +200,9 @@ async fn no_node_serves_while_etcd_may_have_writes_that_it_lacks() {
     assert_fails(machine.start(&all, &[]), 2, "may each have writes that the other lacks");
     fs::rename(machine.path("quorate"), machine.path("lost")).unwrap();
     assert_fails(machine.migrate(), 2, "would start a second cluster");
+    assert_fails(Running::start(&["migrate", "--check", "--from", &machine.path("")]), 1, "would fail");
+    assert_fails(machine.start(&all, &[]), 2, "is missing. If the cluster has other members");
+    assert_fails(Running::start(&["migrate", "--from", &machine.path("member")]), 2, "give etcd's --data-dir");
     fs::rename(machine.path("lost"), machine.path("quorate")).unwrap();
     fs::remove_dir_all(machine.path("member")).unwrap();
     let _node = machine.start(&all, &[]);
@@ -234,4 +237,64 @@ async fn an_untrusted_source_is_refused_with_the_options_that_help() {
     let http = reqwest::Client::builder().danger_accept_invalid_certs(true).no_proxy().build().unwrap();
     let listed = http.post(format!("{url}/v3/cluster/member/list")).body("{}").send().await.unwrap();
     assert_eq!(listed.json::<serde_json::Value>().await.unwrap()["members"][0]["peerURLs"][0], all[0].urls()[1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_member_that_lost_its_data_and_lists_only_itself_bootstraps_no_second_cluster() {
+    let all = [1, 2, 3].map(Machine::new);
+    let listed = all.each_ref().map(|one| format!("m{}={}", one.id, one.urls()[1])).join(",");
+    let flags = ["--initial-cluster", &listed, "--initial-cluster-state=new"];
+    let [first, _second, _third] = all.each_ref().map(|machine| machine.start(&all, &flags));
+    put(&all[0].ready().await, "kept", "v").await.unwrap();
+    eventually(async || fs::exists(all[0].path("members")).unwrap()).await;
+    drop(first);
+    let saved = fs::read(all[0].path("members")).unwrap();
+    fs::remove_dir_all(all[0].path("")).unwrap();
+    all[1].ready().await;
+    assert_fails(all[0].start(&all, &[]), 2, "not bootstrapping a second cluster");
+
+    // With the saved addresses of the others, it rejoins by itself.
+    fs::write(all[0].path("members"), saved).unwrap();
+    let _first = all[0].start(&all, &[]);
+    assert_eq!(get(&all[0].ready().await, "kept").await.unwrap().count, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migrated_member_publishes_the_client_url_of_its_flags() {
+    let all = [Machine::new(1)];
+    all[0].stop_etcd(&all, 1, 1);
+    all[0].migrate().exits_with(0);
+    let _node = all[0].start(&all, &[]);
+    let client = all[0].ready().await;
+    eventually(async || {
+        let listed = client.unary("/etcdserverpb.Cluster/MemberList", pb::MemberListRequest::default()).await;
+        listed.is_ok_and(|listed: pb::MemberListResponse| listed.members[0].client_ur_ls == all[0].urls()[..1])
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_of_a_running_etcd_names_the_members_that_would_stop_a_migration_in_place() {
+    let member = |id, name: &str, url: &str| pb::Member {
+        id,
+        name: name.into(),
+        peer_ur_ls: vec![url.into()],
+        ..Default::default()
+    };
+    let mut store = store_after(1);
+    store.members = vec![member(1, "m1", "https://a:1"), member(0xab, "", "http://b:1")];
+    let source = Source::start(store).await;
+    let (result, _) = Running::start(&["migrate", "--check", "--from", &source.url]).exits_with(0);
+    let differences = result["differences"].to_string();
+    assert!(differences.contains("member remove ab") && differences.contains("the same scheme"), "{differences}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_takes_etcds_data_directory_and_the_survivor_starts_with_its_old_flags() {
+    let all = [1, 2].map(Machine::new);
+    all[0].stop_etcd(&all, 2, 2);
+    all[0].migrate().exits_with(0);
+    Running::start(&["recover", "--data-dir", &all[0].path(""), "--as-new-cluster", "--yes"]).exits_with(0);
+    let _node = all[0].start(&all, &[]);
+    assert_eq!(get(&all[0].ready().await, "k1").await.unwrap().count, 1);
 }

@@ -35,6 +35,7 @@ pub(super) struct Store {
     pub(super) leases: BTreeMap<i64, i64>,
     pub(super) users: Vec<User>,
     pub(super) roles: Vec<Role>,
+    pub(super) members: Vec<Member>,
     /// The only valid token, if authentication is enabled.
     pub(super) token: Option<u32>,
     pub(super) denies_watches: bool,
@@ -295,6 +296,7 @@ impl Source {
                 header: None,
                 roles: store.roles.iter().map(|role| name(&role.name)).collect(),
             }),
+            "MemberList" => one(MemberListResponse { header: None, members: store.members.clone() }),
             "Snapshot" => one(SnapshotResponse { blob: store.snapshot().into(), ..SnapshotResponse::default() }),
             other => panic!("a migration must only read, but called {other}"),
         })

@@ -26,6 +26,8 @@ test_etcd() {
     refused debian 'systemctl start etcd' 'failed'
     eventually debian 'journalctl --unit etcd --output cat | grep "quorate migrate --from /var/lib/etcd/default"'
     on debian "$(manual 'systemctl stop etcd')"
+    # systemd allows five starts in ten seconds, and its retries of the refused start count too.
+    on debian 'systemctl reset-failed etcd'
     on debian "$(manual 'systemctl start etcd')"
     prints debian 'stat -c %U "/proc/$(systemctl show --value --property MainPID etcd)"' '^etcd$'
     prints debian 'curl -fsS http://127.0.0.1:12381/metrics' '^quorate_raft_is_leader'

@@ -155,7 +155,9 @@ impl From<io::Error> for Failure {
 pub(super) fn usage_of(error: &clap::Error, definition: &clap::Command) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            if let Some(word) = mistaken_for_help(std::env::args_os()) {
+            // In etcd mode, `-help` and `-heartbeat-interval` are flags.
+            let is_etcd_mode = std::env::args_os().take(2).any(|word| std::path::Path::new(&word).ends_with("etcd"));
+            if let Some(word) = mistaken_for_help(std::env::args_os()).filter(|_| !is_etcd_mode) {
                 let command = command_of(definition, std::env::args_os());
                 return Failure::usage(format!(
                     "unexpected argument '{word}' found; tip: to pass '{word}' as a value, use '-- {word}'; see '{command} --help'"

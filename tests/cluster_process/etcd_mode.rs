@@ -54,3 +54,9 @@ async fn the_printed_file_names_the_variables_that_it_lacks_without_their_values
     let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
     assert!(printed.contains("QUORATE_ENCRYPTION_KEY_FROM") && !printed.contains("hunter2"), "{printed}");
 }
+
+#[apply(concurrent_test!)]
+async fn help_has_gos_spelling_too() {
+    let output = Command::new(PROGRAM).args(["etcd", "-help"]).output().unwrap();
+    assert!(output.status.success() && output.stdout.starts_with(b"Run one node"), "{output:?}");
+}

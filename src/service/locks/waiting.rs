@@ -37,6 +37,28 @@ fn lost_claim_reason(error: &LockError) -> Option<&Rejection> {
     matches!(rejection, Rejection::NoSuchLease { .. } | Rejection::Denied(Denial::Conflict(_))).then_some(rejection)
 }
 
+/// Why an earlier attempt to put a claim has an unknown outcome, if one has.
+#[derive(Default)]
+struct UnknownPut(Option<String>);
+
+impl UnknownPut {
+    fn note(&mut self, error: &LockError) {
+        if let LockError::Service(ServiceError::Write(WriteError::OutcomeUnknown(reason))) = error {
+            self.0 = Some(reason.clone());
+        }
+    }
+
+    /// The error for the whole call. A later failure does not show that the claim is absent, unless it says so.
+    fn final_error(self, last: LockError) -> LockError {
+        match self.0 {
+            Some(reason) if lost_claim_reason(&last).is_none() => {
+                ServiceError::Write(WriteError::OutcomeUnknown(reason)).into()
+            }
+            _ => last,
+        }
+    }
+}
+
 impl LockService {
     /// Acquires a lock with an existing lease, unless `abandoned` is cancelled first. The future must run to its end.
     /// Returns `None` if the claim was deleted, or its lease ended, while it waited.
@@ -51,16 +73,20 @@ impl LockService {
         let _permit = self.waits.enter(1).map_err(ServiceError::from)?;
         let began = self.context.node.revision();
         let mut queued: Option<HeldLock> = None;
+        let mut unknown = UnknownPut::default();
         // Otherwise the front end has waited for this outage already.
         let had_leader = self.context.node.has_leader();
         let error = loop {
             let error = match &queued {
                 None => match self.enqueue(&claim, clock::now() + STEP_TIMEOUT).await {
                     Ok(own) => {
-                        queued = Some(own);
+                        (queued, unknown) = (Some(own), UnknownPut::default());
                         continue;
                     }
-                    Err(error) => error,
+                    Err(error) => {
+                        unknown.note(&error);
+                        error
+                    }
                 },
                 Some(own) => {
                     let (until, mut has_waited) = (clock::now() + claim.wait, false);
@@ -81,7 +107,7 @@ impl LockService {
                         let may_wait = had_leader || queued.is_some();
                         if !may_wait || !self.regains_leader(outage_wait).await {
                             // The client must try another member. Its claim keeps its position.
-                            return Err(error);
+                            return Err(unknown.final_error(error));
                         }
                         // A claim that is put now would hold the lock for a client that has left.
                         if abandoned.is_cancelled() {
@@ -103,7 +129,7 @@ impl LockService {
             // If the withdrawal fails, the claim is deleted when its lease ends.
             let _ = Box::pin(self.withdraw(&claim, &own)).await;
         }
-        Err(error)
+        Err(unknown.final_error(error))
     }
 
     /// Whether this member has a leader again within `wait`. Heartbeats cause no notification, so it polls.
@@ -142,5 +168,24 @@ impl LockService {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_with_an_unknown_outcome_stays_unknown_when_its_retry_finds_no_leader() {
+        let error = |error: WriteError| LockError::from(ServiceError::Write(error));
+        let after = |first: WriteError| {
+            let mut unknown = UnknownPut::default();
+            unknown.note(&error(first));
+            unknown.note(&error(WriteError::NoLeader));
+            unknown.final_error(error(WriteError::NoLeader)).to_string()
+        };
+        let timed_out = || WriteError::OutcomeUnknown("timed out".into());
+        assert_eq!(after(timed_out()), error(timed_out()).to_string());
+        assert_eq!(after(WriteError::NoQuorum), error(WriteError::NoLeader).to_string());
     }
 }

@@ -32,6 +32,9 @@ const LEASE_SAMPLE_KEYS: usize = 16;
 /// The same for a caller who shares leases and does not own this one, so that only its keys protect it.
 const SHARED_LEASE_SAMPLE_KEYS: usize = 128;
 
+/// The factor by which each further sample of a shared lease is larger.
+const SAMPLE_GROWTH: usize = 20;
+
 /// How many keys are examined before a shared lease is revoked. Only its owner may revoke a larger one.
 pub(super) const SHARED_REVOKE_KEYS_MAX: usize = if cfg!(test) { 4 * KEYS_AT_ONCE } else { TXN_KEYS_MAX };
 
@@ -326,17 +329,24 @@ impl Users {
             (false, true) => LEASE_SAMPLE_KEYS,
             (false, false) => SHARED_LEASE_SAMPLE_KEYS,
         };
-        let keys = state.first_keys(lease, limit)?;
         // The `lock` permission must not release another user's lock.
         let may_write = |key: &Bytes| match is_own || owner.is_none() {
             true => self.may_write_leased(principal, level, lease, key),
             false => self.check(principal, Permission::Write, KeySpan::one(key)).is_ok(),
         };
-        let deletes_unexamined_keys = is_revoked && keys.len() > SHARED_REVOKE_KEYS_MAX;
-        if deletes_unexamined_keys || !keys.iter().all(may_write) {
-            return Err(foreign_keys(principal, lease).into());
+        // Read in growing samples, so that a caller without the permission can't make every member read all keys.
+        let mut sample = LEASE_SAMPLE_KEYS.min(limit);
+        loop {
+            let keys = state.first_keys(lease, sample)?;
+            let deletes_unexamined_keys = is_revoked && keys.len() > SHARED_REVOKE_KEYS_MAX;
+            if deletes_unexamined_keys || !keys.iter().all(may_write) {
+                return Err(foreign_keys(principal, lease).into());
+            }
+            if keys.len() < sample || sample == limit {
+                return Ok(keys.len());
+            }
+            sample = (sample * SAMPLE_GROWTH).min(limit);
         }
-        Ok(keys.len())
     }
 
     /// The caller must be authorized to write one of the keys of the lease, if it has any. Returns how many were read.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::failure::note;
+use crate::migrate::cluster::EtcdDirectory;
 use crate::node::NewCluster;
 use crate::raft::Recovered;
 use crate::types::Revision;
@@ -24,6 +25,21 @@ pub(super) fn warn_of_clock(created: &NewCluster) {
              revisions. Check the clock; see docs/operate/recovery.md#revisions-after-a-recovery",
         );
     }
+}
+
+/// Whether the directory is the one that a migration in place has created inside etcd's.
+fn is_migrated(data_dir: &Path) -> bool {
+    data_dir.parent().map(EtcdDirectory).is_some_and(|etcd| etcd.migrated() == data_dir && etcd.marker().exists())
+}
+
+/// The first two steps in etcd mode, where a member must be added before it joins.
+fn etcd_steps(others: &str) -> [String; 4] {
+    [
+        "1. Start it with its usual etcd flags.".to_owned(),
+        format!("2. Add {others}, one at a time. Never start one with its old data."),
+        "     etcdctl member add NAME --peer-urls URL".to_owned(),
+        "   Move that member's whole --data-dir away, and start it with the settings that etcdctl prints.".to_owned(),
+    ]
 }
 
 /// `others` are the names of the former members, if they are known.
@@ -52,6 +68,9 @@ pub(super) fn describe(created: &NewCluster, data_dir: &Path, others: &[String])
         format!("     mv -T {dir} {dir}.old; test ! -e {dir} && systemctl start quorate"),
         "   If the directory is a mount point, move its contents away instead.".to_owned(),
     ];
+    if is_migrated(&absolute) {
+        lines.splice(1.., etcd_steps(&others));
+    }
     let unknown = || vec!["NAME".to_owned()];
     let [targets, syncs] = Recovered::suspended(data_dir).unwrap_or_else(|_| [unknown(), unknown()]);
     let resume = if targets.is_empty() && syncs.is_empty() { "" } else { " Then resume what was active before:" };

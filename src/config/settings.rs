@@ -126,7 +126,7 @@ pub(crate) struct NodeSettings {
     /// How long the only member of --initial-cluster waits before it bootstraps a cluster [default: 0s]
     ///
     /// The node exits if a running cluster calls it meanwhile, because it is then a member that has lost its data.
-    /// Members call each other at least every two seconds
+    /// Members call each other about every two seconds
     #[arg(long, env = "QUORATE_BOOTSTRAP_DELAY", hide_env_values = true, value_name = "DURATION")]
     #[arg(help_heading = "Bootstrap and membership")]
     pub bootstrap_delay: Option<Span>,

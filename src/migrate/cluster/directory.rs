@@ -69,7 +69,8 @@ fn applied_index(database: &Database<'_>) -> Result<u64, Error> {
 impl EtcdDirectory<'_> {
     /// What to do with a member that has lost its migrated data.
     pub(crate) const REJOIN: &'static str = "If the cluster has other members, empty the directory, list all members in \
-        --initial-cluster, and set --initial-cluster-state existing. If not, see 'quorate restore --help'";
+        --initial-cluster, and set --initial-cluster-state existing; a node that is no longer a member first needs \
+        'etcdctl member add'. Without other members, see 'quorate restore --help'";
 
     /// etcd's data directory, if it is one level above or below this folder. Debian's is `/var/lib/etcd/default`.
     pub(crate) fn near(folder: &Path) -> Option<PathBuf> {

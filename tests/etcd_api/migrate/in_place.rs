@@ -294,7 +294,11 @@ async fn recover_takes_etcds_data_directory_and_the_survivor_starts_with_its_old
     let all = [1, 2].map(Machine::new);
     all[0].stop_etcd(&all, 2, 2);
     all[0].migrate().exits_with(0);
-    Running::start(&["recover", "--data-dir", &all[0].path(""), "--as-new-cluster", "--yes"]).exits_with(0);
+    let mut recover = Running::spawn(&["recover", "--data-dir", &all[0].path(""), "--as-new-cluster", "--yes"]);
+    let steps =
+        tokio::task::block_in_place(|| std::io::read_to_string(recover.child.stdout.as_mut().unwrap())).unwrap();
+    recover.exits_with(0);
+    assert!(steps.contains("etcdctl member add") && !steps.contains("systemctl"), "{steps}");
     let _node = all[0].start(&all, &[]);
     assert_eq!(get(&all[0].ready().await, "k1").await.unwrap().count, 1);
 }

@@ -14,6 +14,13 @@ use crate::process::{Cluster, PATIENCE, POLL, Settings, files, http};
 /// Snapshot as often as possible, and retain little log.
 const SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "64KiB"];
 
+/// Kills a follower, and returns an upper bound for its last log index. Under load, its log grows until it dies.
+async fn kill_follower(cluster: &mut Cluster, at: usize) -> u64 {
+    cluster.nodes[at].kill();
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].status().await.unwrap().last_log_index.unwrap()
+}
+
 /// Waits until a node has purged its log beyond `index`.
 async fn purged_beyond(cluster: &Cluster, at: usize, index: u64) {
     let deadline = Instant::now() + PATIENCE;
@@ -40,8 +47,7 @@ async fn a_follower_that_was_away_too_long_is_sent_a_snapshot() {
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
     let (leader, away) = (cluster.leader().await, cluster.follower().await);
-    let had = cluster.nodes[away].status().await.unwrap().last_log_index.unwrap();
-    cluster.nodes[away].kill();
+    let had = kill_follower(&mut cluster, away).await;
     purged_beyond(&cluster, leader, had + 1).await;
     cluster.nodes[away].start();
     cluster.nodes[away].ready().await;
@@ -256,8 +262,7 @@ async fn a_leader_with_corrupt_snapshots_still_catches_a_follower_up() {
     let mut load = Load::start(&cluster.endpoints(), WRITERS);
     load.acknowledged(100).await;
     let away = cluster.follower().await;
-    let had = cluster.nodes[away].status().await.unwrap().last_log_index.unwrap();
-    cluster.nodes[away].kill();
+    let had = kill_follower(&mut cluster, away).await;
     let others: Vec<_> = (0..3).filter(|other| *other != away).collect();
     for other in &others {
         purged_beyond(&cluster, *other, had + 1).await;

@@ -185,7 +185,7 @@ impl World {
         });
     }
 
-    /// Root grants a lease anew, and an ordinary user attaches a key and revokes it. Random requests rarely get that far.
+    /// Root grants a new lease, and an ordinary user attaches a key and revokes it. Random requests rarely get that far.
     fn share_lease(&self) {
         let (tokens, permissions) = (&self.users.tokens, self.checks.permissions());
         let user = tokens.iter().rfind(|token| permissions.is_ordinary_user(token, WALL_BEGIN + self.now));

@@ -81,7 +81,7 @@ impl Node {
     }
 
     /// Whether [`Self::start`] would bootstrap a cluster of one at the address of a running cluster's member. Such a
-    /// node knows nobody to ask, so it waits `delay` for that cluster's calls.
+    /// node knows no other member, so it waits `delay` for that cluster's calls.
     pub(crate) async fn would_split_cluster(&self, delay: Duration) -> bool {
         if delay.is_zero() || !self.0.context.local.bootstraps_alone() {
             return false;

@@ -134,6 +134,10 @@ resume_syncs() {
     quorate sync resume hook
 }
 
+# The fixture ages, and an archive without a recent verification and drill raises alarms.
+quorate backup verify s3://bucket/prefix --identity key.txt
+quorate backup drill s3://bucket/prefix --identity key.txt
+
 # Upgrade.
 NEW_PATH=$PATH
 if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then

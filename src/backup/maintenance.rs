@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::layout;
+use super::layout::{self, Kind, Layout};
 use super::marker::MarkerError;
 use super::prune::{self, PruneError, PruneOptions};
 use super::report::{self, ReportKind, ReportSummary};
@@ -64,7 +64,7 @@ pub struct MaintenanceSettings {
 /// The results of the latest verifications, drills and pruning runs of an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveHealth {
-    /// When the repository was created.
+    /// When this cluster's archive began, as far as its snapshots and reports show.
     pub since: WallTime,
     /// When the last successful verification ended, at any level.
     pub verified: Option<WallTime>,
@@ -298,6 +298,8 @@ impl Maintainer {
 struct MaintenanceState {
     /// When the repository was made.
     since: WallTime,
+    /// The cached [`ArchiveHealth::since`].
+    archive_start: Option<WallTime>,
     /// Since when this node archives.
     active_since: Option<WallTime>,
     /// When this node last started a verification.
@@ -324,8 +326,11 @@ impl MaintenanceState {
         cluster: ClusterId,
     ) -> Result<(ArchiveHealth, Vec<ReportSummary>), StoreError> {
         let summaries = report::list(repository, cluster).await?;
-        let since = repository.head(layout::REPOSITORY).await?.stored_at;
-        self.since = since;
+        self.since = repository.head(layout::REPOSITORY).await?.stored_at;
+        let since = match self.archive_start {
+            Some(start) => start,
+            None => *self.archive_start.insert(archive_start(repository, cluster, &summaries).await?),
+        };
         let unpruned = self.unpruned.clone().or_else(|| self.untrimmed.clone());
         let mut health = ArchiveHealth { since, unpruned, ..ArchiveHealth::default() };
         // Reports are read newest first. This is the highest verification level that passed in those read so far.
@@ -374,6 +379,17 @@ impl MaintenanceState {
         self.levels.insert(summary.name.clone(), level);
         Ok(level)
     }
+}
+
+/// The time of the cluster's oldest snapshot or report. After a recovery or a restore, the repository is much older.
+async fn archive_start(
+    repository: &Repository,
+    cluster: ClusterId,
+    reports: &[ReportSummary],
+) -> Result<WallTime, StoreError> {
+    let snapshots = repository.list(&Layout::new(cluster).data(Kind::Full), None).await?;
+    let times = snapshots.iter().map(|snapshot| snapshot.stored_at).chain(reports.iter().map(|report| report.at));
+    Ok(times.min().unwrap_or_else(clock::wall))
 }
 
 /// Whether a scheduled time has passed since `last`. A run that was due before this node became the archiver at `began`

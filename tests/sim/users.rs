@@ -243,9 +243,11 @@ impl World {
     fn new_token(&mut self) -> Option<UserChange> {
         let (wall, permissions) = (WALL_BEGIN + self.now, self.checks.permissions());
         let user = USERS.into_iter().find(|user| permissions.needs_token(user, wall))?;
+        // A token without an expiry stays in use for long, and few session tokens would be extended.
+        let expiring_share = if self.checks.level() >= Level::NEWEST { 0.9 } else { 0.5 };
         let Users { random, tokens, .. } = &mut self.users;
         // Where clocks jump, the members disagree on whether a token has expired.
-        let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(0.5);
+        let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(expiring_share);
         let expires = expires.then(|| WallTime::new(wall + random.random_range(300..2_000)));
         let mut credential = Credential::numbered(tokens.len(), user);
         if expires.is_some() && !tokens.len().is_multiple_of(4) {

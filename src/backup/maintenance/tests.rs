@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::backup::catalogue::{BASE_EVERY, Catalogue};
 use crate::backup::faults::{Fault, Faults};
-use crate::backup::layout::Layout;
 use crate::backup::sample::{Archive, CLUSTER};
 use crate::backup::seal::Recipients;
 
@@ -76,6 +75,22 @@ async fn an_empty_target_causes_no_warning() {
         let result = maintainer.run_due(&active.subscribe(), &mut long_active(), in_minutes(2)).await;
         assert!(result.as_ref().is_err_and(MaintenanceError::is_empty_archive), "{result:?}");
     }
+}
+
+#[tokio::test]
+async fn an_archive_is_as_old_as_the_first_snapshot_or_report_of_its_own_cluster() {
+    let repository = archive().await.repository;
+    let since = async |cluster| ArchiveHealth::read(&repository, cluster).await.unwrap().since;
+    let snapshots = repository.list(&Layout::new(CLUSTER).data(Kind::Full), None).await.unwrap();
+    assert_eq!(since(CLUSTER).await, snapshots[0].stored_at);
+
+    let long_ago = WallTime::new(MINUTE);
+    let pruned = report::StoredReport::new(ReportKind::Prune, "n1", true, long_ago, long_ago);
+    report::write(&repository, CLUSTER, &pruned).await.unwrap();
+    assert_eq!(since(CLUSTER).await, long_ago);
+
+    let recovered_at = clock::wall();
+    assert!(since(ClusterId::new(CLUSTER.get() + 1)).await >= recovered_at);
 }
 
 #[test]

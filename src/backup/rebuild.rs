@@ -23,7 +23,11 @@ use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 const STEPS_WAITING: usize = 8;
 
 /// The write buffer of a [`ScratchReplay`], in bytes.
-const SCRATCH_OVERLAY_BYTES: usize = 128 * 1024 * 1024;
+const SCRATCH_OVERLAY_BYTES: usize = 16 * 1024 * 1024;
+
+/// The memory of a [`ScratchReplay`] for pages that were read, and again for those that were written. It is small,
+/// because a node verifies its archive within its own memory budget.
+const SCRATCH_PAGES_BYTES: usize = 16 * 1024 * 1024;
 
 /// One input of a replay, read from the log after the snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -496,7 +500,9 @@ impl ScratchReplay {
     /// # Errors
     /// [`RebuildError`].
     pub fn load(folder: &Path, cluster: ClusterId, snapshot: &Path) -> Result<Self, RebuildError> {
-        let engine = Arc::from(storage::open(folder, &SledConfig::default())?);
+        let (cache_bytes, pinned_bytes) = (SCRATCH_PAGES_BYTES, SCRATCH_PAGES_BYTES as u64);
+        let config = SledConfig { cache_bytes, pinned_bytes, ..SledConfig::default() };
+        let engine = Arc::from(storage::open(folder, &config)?);
         let (machine, _) = load(engine, StateConfig::new(SCRATCH_OVERLAY_BYTES, 0), cluster, snapshot, None)?;
         Ok(Self { machine, replay: Replay::new(RestorePoint::Latest) })
     }

@@ -95,6 +95,7 @@ impl Check {
 /// Everything on this machine that would keep the node from starting.
 fn check_machine(config: &ResolvedConfig, warnings: &mut Vec<String>) -> Vec<Failure> {
     let server = run_server::member_config(config.clone());
+    warnings.extend(config.memory_warnings());
     let is_running = node::is_directory_in_use(&config.data_dir);
     let secret_files = serve::require_secret_files(config);
     let has_secret_files = secret_files.is_ok();

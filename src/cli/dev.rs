@@ -8,7 +8,7 @@ use super::connect::Global;
 use super::failure::note;
 use super::output::Format;
 use super::{Failure, Output, run_server};
-use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig};
+use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig, Size};
 
 /// Run a development cluster on this machine, in one process
 ///
@@ -26,6 +26,9 @@ pub(super) struct Dev {
     /// Client port of the first node
     #[arg(long, value_name = "PORT", default_value_t = CLIENT_PORT_DEFAULT)]
     port: u16,
+    /// Memory budget of all nodes together [default: the container's limit, or half of the machine's memory up to 4GiB]
+    #[arg(long, env = "QUORATE_MEMORY", hide_env_values = true, value_name = "SIZE")]
+    memory: Option<Size>,
 }
 
 impl Dev {
@@ -36,7 +39,7 @@ impl Dev {
                 self.port
             ));
         }
-        let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port)?;
+        let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port, self.memory)?;
         let banner = banner(&nodes, &self.data_dir);
         run_server::run_dev(nodes, move || {
             let mut out = Output::new(Format::Text);
@@ -70,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_banner_names_every_node_the_console_and_three_commands() {
-        let nodes = ResolvedConfig::dev(2, Path::new("d"), 7480).unwrap();
+        let nodes = ResolvedConfig::dev(2, Path::new("d"), 7480, None).unwrap();
         let expected = "n1  http://127.0.0.1:7480  d/n1\nn2  http://127.0.0.1:7482  d/n2\n\n\
                         Console: http://127.0.0.1:7480/console\n\nTry it:\n  \
                         curl -X PUT --data hello http://127.0.0.1:7480/v1/kv/greeting\n  \

@@ -64,6 +64,9 @@ pub(super) fn run(
     for warning in warnings {
         tracing::warn!(warning, "a setting may not mean what was intended");
     }
+    for warning in config.memory_warnings() {
+        tracing::warn!(warning, "this node may run out of memory");
+    }
     let clients = config.listen.clients.iter().filter(|_| config.tls.secures_clients());
     let peers = config.listen.peers.iter().filter(|_| config.tls.secures_peers());
     for url in clients.chain(peers).filter(|url| !url.uses_tls()) {
@@ -99,6 +102,7 @@ async fn serve_node(config: ResolvedConfig, notifier: &Notifier) -> Result<(), F
         clients = server.client_addr(),
         peers = config.peer_addr.to_string(),
         probes = probes.as_ref().map(|probes| probes.address().to_string()),
+        memory = %config.memory.total,
         "starting"
     );
     let result = run_server(&server, &config, notifier, signals, || {}, &CancellationToken::new()).await;
@@ -173,7 +177,7 @@ pub(super) fn member_config_with_secrets(config: &ResolvedConfig) -> Result<Memb
 /// Raises the open file limit as far as allowed. Fails if it is still too low for these nodes.
 pub(super) fn raise_file_limit(nodes: &[ResolvedConfig]) -> Result<(), Failure> {
     let allowed = files::raise_limit();
-    let reserved: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.tuning.log_chunk_bytes())).collect();
+    let reserved: Vec<_> = nodes.iter().map(|node| OpenFiles::new(node.log_chunk_bytes())).collect();
     let capacity = files::client_connection_capacity();
     let wanted: usize = nodes.iter().map(|node| node.tuning.connections_max).sum();
     drop(reserved);
@@ -350,7 +354,7 @@ fn node_config(config: &ResolvedConfig) -> NodeConfig {
         data_dir: config.data_dir.clone(),
         timers: Timers::for_rtt(config.rtt),
         log: LogConfig {
-            chunk_bytes: tuning.log_chunk_bytes(),
+            chunk_bytes: config.log_chunk_bytes(),
             cache_bytes: tuning.log_cache_bytes,
             ..LogConfig::default()
         },
@@ -394,6 +398,7 @@ pub(super) fn member_config(config: ResolvedConfig) -> MemberConfig {
     let tuning = config.tuning;
     MemberConfig {
         settings: config.effective_settings(),
+        watch_cache_bytes: Some(config.memory.watch_cache_bytes()),
         api: ApiConfig {
             value_bytes_max: tuning.value_bytes_max,
             connections_max: tuning.connections_max,

@@ -326,7 +326,7 @@ impl ServeConfig {
     }
 
     pub fn dev(nodes: u16, data_dir: &Path, port: u16) -> Result<Vec<Self>, ConfigError> {
-        Ok(ResolvedConfig::dev(nodes, data_dir, port)?.into_iter().map(Self::from).collect())
+        Ok(ResolvedConfig::dev(nodes, data_dir, port, None)?.into_iter().map(Self::from).collect())
     }
 }
 

@@ -138,6 +138,7 @@ impl ResolvedConfig {
             ("log_format", log_format.into()),
             ("log_level", self.log_level.as_str().into()),
             ("history", history),
+            ("memory", text(self.memory.total)),
             ("slow_request_threshold", span(self.slow_request_threshold)),
             ("value_bytes_max", size(tuning.value_bytes_max as u64)),
             ("connections_max", tuning.connections_max.into()),

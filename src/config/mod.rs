@@ -13,6 +13,7 @@ pub(crate) mod etcd;
 mod example;
 mod file;
 mod listeners;
+mod memory;
 pub mod paths;
 mod settings;
 mod sync;
@@ -45,8 +46,10 @@ pub use verify::Interval;
 use self::advertised::Advertised;
 use self::error::invalid;
 use self::listeners::{Listen, loopback};
+use self::memory::{IN_FLIGHT_BYTES_MIN, MemoryBudget, MemoryShares};
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
+use crate::host::memory::MemoryLimits;
 use crate::node::{AdvertisedLocation, ArchiveConfig, History, MEMBERS_MAX, VOTERS_MIN_DEFAULT, VerifyConfig};
 use crate::server::AuditConfig;
 use crate::service::{EtcdConfig, SLOW_REQUEST_DEFAULT, TIMEOUT_MAX};
@@ -110,9 +113,6 @@ const RATE_MAX: u32 = 1_000_000;
 
 /// The upper bound of both connection limits.
 const CONNECTIONS_MAX: usize = 1_000_000;
-
-/// The least memory for in-flight requests. The largest request must fit.
-const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
 
 /// How many round trips are added to the defaults of the write latency target and the slow request threshold.
 const WRITE_ROUND_TRIPS: u32 = 4;
@@ -229,6 +229,8 @@ pub(crate) struct ResolvedConfig {
     pub slow_request_threshold: Duration,
     /// The limits for memory, disk and connections.
     pub tuning: ResourceLimits,
+    /// The memory budget, from which `tuning` has its defaults.
+    pub memory: MemoryBudget,
     /// The backup targets, and the rule for off-site writes.
     pub archive: ArchiveConfig,
     /// Replica verification.
@@ -259,6 +261,7 @@ impl ResolvedConfig {
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
         let scheme = listen.client_scheme(&tls);
         let advertised = Advertised::of(&settings, &name, &data_dir, (scheme, &client_addr), &peer_addr)?;
+        let memory = MemoryBudget::new(settings.memory, 1, MemoryLimits::of_this_process())?;
         Ok(Self {
             advertise_client_url: advertised.client_url,
             advertise_peer_addr: advertised.peer_addr,
@@ -291,7 +294,8 @@ impl ResolvedConfig {
             log_format: settings.log_format.unwrap_or_default(),
             log_level: settings.log_level.unwrap_or_default(),
             bootstrap_delay: bootstrap_delay(&settings)?,
-            tuning: tuning(&settings, rtt)?,
+            tuning: tuning(&settings, rtt, memory.shares())?,
+            memory,
             archive: archive::archive(&settings)?,
             verify: verify::resolve(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
@@ -307,12 +311,28 @@ impl ResolvedConfig {
         })
     }
 
+    /// The size of a log file, in bytes. The newest one stays in memory, so it must fit the log cache's share.
+    pub(crate) fn log_chunk_bytes(&self) -> u64 {
+        self.tuning.log_chunk_bytes().min(self.memory.shares().log_cache.0)
+    }
+
+    /// Why this node may run out of memory.
+    pub(crate) fn memory_warnings(&self) -> Vec<String> {
+        self.memory.warnings(MemoryShares {
+            state_cache: Size(self.tuning.state_cache_bytes),
+            value_cache: Size(self.tuning.value_cache_bytes),
+            write_buffer: Size(self.tuning.write_buffer_bytes),
+            log_cache: Size(self.tuning.log_cache_bytes.max(self.log_chunk_bytes())),
+            in_flight: Size(self.tuning.in_flight_bytes_max as u64),
+        })
+    }
+
     /// The nodes of a development cluster on loopback: node *i* (from 1) is named `n<i>`, serves clients on
-    /// `port + 2(i-1)` and members on the port after it, and keeps its data in `data_dir/n<i>`.
+    /// `port + 2(i-1)` and members on the port after it, and keeps its data in `data_dir/n<i>`. They share `memory`.
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] if there are no or too many nodes, or the ports go beyond 65535.
-    pub(crate) fn dev(nodes: u16, data_dir: &Path, port: u16) -> Result<Vec<Self>, ConfigError> {
+    pub(crate) fn dev(nodes: u16, data_dir: &Path, port: u16, memory: Option<Size>) -> Result<Vec<Self>, ConfigError> {
         if nodes == 0 || nodes > DEV_NODES_MAX {
             return invalid(format!("--nodes is {nodes}; it must be 1 to {DEV_NODES_MAX}"));
         }
@@ -322,6 +342,7 @@ impl ResolvedConfig {
                 2 * nodes
             ));
         }
+        let memory = MemoryBudget::new(memory, nodes, MemoryLimits::of_this_process())?.total;
         let address = |node: u16, peer: u16| loopback(port + 2 * (node - 1) + peer);
         let name =
             |node: u16| format!("n{node}").parse::<Name>().map_err(|error| ConfigError::Invalid(error.to_string()));
@@ -340,6 +361,7 @@ impl ResolvedConfig {
                     initial_cluster: Some(cluster.clone()),
                     // Several nodes share this machine: one thread each.
                     runtime_threads: Some(1),
+                    memory: Some(memory),
                     ..NodeSettings::default()
                 })
             })
@@ -384,11 +406,11 @@ fn slow_request_threshold(settings: &NodeSettings, rtt: Duration) -> Result<Dura
 }
 
 /// Applies the defaults and bounds of the tuning settings.
-fn tuning(settings: &NodeSettings, rtt: Duration) -> Result<ResourceLimits, ConfigError> {
+fn tuning(settings: &NodeSettings, rtt: Duration, shares: MemoryShares) -> Result<ResourceLimits, ConfigError> {
     let bytes = |size: Size| usize::try_from(size.0).unwrap_or(usize::MAX);
     let (api, any, cache) = (ApiConfig::default(), Size(u64::MAX), CACHE_BYTES_MIN);
     let (value, value_most) = (Size(VALUE_BYTES_MAX as u64), Size((TXN_BYTES_MAX - KEY_BYTES_MAX) as u64));
-    let (bodies, per_ip) = (Size(api.in_flight_bytes_max as u64), api.connections_per_ip_max);
+    let (bodies, buffer, per_ip) = (shares.in_flight, shares.write_buffer, api.connections_per_ip_max);
     // A write through a follower takes two round trips at best, whatever the load.
     let write_time = Span(api.write_time_target + WRITE_ROUND_TRIPS * rtt);
     let (quick, slow) = (Span(Duration::from_millis(100)), Span(Duration::from_secs(60)));
@@ -400,10 +422,10 @@ fn tuning(settings: &NodeSettings, rtt: Duration) -> Result<ResourceLimits, Conf
         write_time_target: checked!(settings.write_time_target, write_time, quick, slow, between)?.0,
         snapshot_log_bytes: checked!(settings.snapshot_log_bytes, Size::mib(256), SNAPSHOT_LOG_BYTES_MIN, any, size)?.0,
         catchup_bytes_per_second: catchup_limit(settings)?,
-        log_cache_bytes: checked!(settings.log_cache_bytes, Size::mib(64), cache, any, size)?.0,
-        state_cache_bytes: checked!(settings.state_cache_bytes, Size::mib(640), cache, any, size)?.0,
-        value_cache_bytes: checked!(settings.value_cache_bytes, Size::mib(512), cache, any, size)?.0,
-        write_buffer_bytes: checked!(settings.write_buffer_bytes, Size::mib(256), WRITE_BUFFER_BYTES_MIN, any, size)?.0,
+        log_cache_bytes: checked!(settings.log_cache_bytes, shares.log_cache, cache, any, size)?.0,
+        state_cache_bytes: checked!(settings.state_cache_bytes, shares.state_cache, cache, any, size)?.0,
+        value_cache_bytes: checked!(settings.value_cache_bytes, shares.value_cache, cache, any, size)?.0,
+        write_buffer_bytes: checked!(settings.write_buffer_bytes, buffer, WRITE_BUFFER_BYTES_MIN, any, size)?.0,
         runtime_threads: checked!(settings.runtime_threads, default_threads(), 1, RUNTIME_THREADS_MAX, between)?,
     })
 }

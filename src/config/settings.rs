@@ -155,6 +155,12 @@ pub(crate) struct NodeSettings {
     /// within 10 % of each other [default: false]
     #[arg(long, env = "QUORATE_READ_LEASES", hide_env_values = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub read_leases: Option<bool>,
+    /// Memory budget of this node; sizes its caches and buffers [default: the container's limit, or half of the
+    /// machine's memory up to 4GiB]
+    ///
+    /// At least 256MiB. A setting such as --state-cache-bytes overrides its share: see docs/operate/sizing.md
+    #[arg(long, env = "QUORATE_MEMORY", hide_env_values = true, value_name = "SIZE")]
+    pub memory: Option<Size>,
     /// Automatic compaction: keep history by age (7d), size (10GiB) or number of revisions (100000), or keep all
     /// [default: a tenth of the disk's size]
     ///
@@ -399,7 +405,8 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub client_rate_max: Option<u32>,
-    /// Memory limit for in-flight request bodies; responses have a second limit of twice this size [default: 128MiB]
+    /// Memory limit for in-flight request bodies; responses have a second limit of twice this size [default: 1/32 of
+    /// --memory, 16MiB to 512MiB]
     #[arg(
         long,
         env = "QUORATE_IN_FLIGHT_BYTES_MAX",
@@ -438,12 +445,12 @@ pub(crate) struct NodeSettings {
     /// At least 64KiB/s. For no limit, give more than the network's bandwidth
     #[arg(long, env = "QUORATE_CATCHUP_LIMIT", hide_env_values = true, value_name = "SIZE/s", help_heading = "Tuning")]
     pub catchup_limit: Option<Rate>,
-    /// Cache size for recent log entries [default: 64MiB]
+    /// Cache size for recent log entries [default: 1/16 of --memory, at most 64MiB]
     #[arg(long, env = "QUORATE_LOG_CACHE_BYTES", hide_env_values = true, value_name = "SIZE", help_heading = "Tuning")]
     pub log_cache_bytes: Option<Size>,
-    /// Cache size for pages of the on-disk state [default: 640MiB]
+    /// Cache size for pages of the on-disk state [default: about 30 % of --memory]
     ///
-    /// A fifth is for pages that were read. The rest, and at least 64MiB, is for pages that were recently written
+    /// It holds keys and small values. Large values are read through the operating system's page cache
     #[arg(
         long,
         env = "QUORATE_STATE_CACHE_BYTES",
@@ -452,7 +459,7 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub state_cache_bytes: Option<Size>,
-    /// Cache size for the latest values of keys [default: 512MiB]
+    /// Cache size for the latest values of keys [default: about 10 % of --memory]
     ///
     /// Each entry takes about 200 bytes plus its key and value. Small values that do not fit spill to a temporary file
     /// of up to four times this size
@@ -464,9 +471,9 @@ pub(crate) struct NodeSettings {
         help_heading = "Tuning"
     )]
     pub value_cache_bytes: Option<Size>,
-    /// Buffer size for applied writes that are not yet in the on-disk state [default: 256MiB]
+    /// Buffer size for applied writes that are not yet in the on-disk state [default: 1/8 of --memory, at most 256MiB]
     ///
-    /// A checkpoint starts when it is a quarter full. Larger checkpoints write less to disk in total
+    /// A checkpoint starts when it is a quarter full. Writes slow down gradually once it is half full
     #[arg(
         long,
         env = "QUORATE_WRITE_BUFFER_BYTES",

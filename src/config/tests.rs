@@ -311,14 +311,14 @@ fn explicit_advertised_addresses_are_distinguished_from_defaults() {
 
 #[test]
 fn dev_nodes_take_neighbouring_ports() {
-    let nodes = ResolvedConfig::dev(3, Path::new("d"), 7480).unwrap();
+    let nodes = ResolvedConfig::dev(3, Path::new("d"), 7480, None).unwrap();
     let ports: Vec<_> = nodes.iter().map(|node| (node.client_addr.port(), node.peer_addr.port())).collect();
     assert_eq!(ports, [(7480, 7481), (7482, 7483), (7484, 7485)]);
     assert_eq!(nodes[2].data_dir, Path::new("d/n3"));
     assert!(nodes.iter().all(|node| node.initial_cluster == nodes[0].initial_cluster));
-    assert!(ResolvedConfig::dev(3, Path::new("d"), 65530).is_ok());
+    assert!(ResolvedConfig::dev(3, Path::new("d"), 65530, None).is_ok());
     for (count, port) in [(0, 7480), (DEV_NODES_MAX + 1, 7480), (3, 65531), (1, 0)] {
-        assert!(ResolvedConfig::dev(count, Path::new("d"), port).is_err());
+        assert!(ResolvedConfig::dev(count, Path::new("d"), port, None).is_err());
     }
 }
 
@@ -515,4 +515,27 @@ fn an_error_in_the_file_never_shows_a_secret() {
     }
     let settings = parse("encryption_key_from = 'command:vault read -token=hunter2 key'").unwrap();
     assert!(!format!("{settings:?}").contains("hunter2"));
+}
+
+#[test]
+fn memory_sizes_the_caches_and_a_separate_setting_overrides_only_its_share() {
+    let mib = |text| {
+        let config = resolve(text).unwrap();
+        let ResourceLimits { state_cache_bytes, value_cache_bytes, write_buffer_bytes, .. } = config.tuning;
+        let (log, bodies) = (config.log_chunk_bytes(), config.tuning.in_flight_bytes_max as u64);
+        [state_cache_bytes, value_cache_bytes, write_buffer_bytes, log, bodies].map(|bytes| bytes >> 20)
+    };
+    assert_eq!(mib("memory = '256MiB'"), [42, 14, 32, 16, 16]);
+    assert_eq!(mib("memory = '1GiB'"), [298, 99, 128, 64, 32]);
+    assert_eq!(mib("memory = '1GiB'\nvalue_cache_bytes = '7MiB'"), [298, 7, 128, 64, 32]);
+    assert!(refusal("memory = 1024").contains("--memory is 1KiB; it must be at least 256MiB"));
+    let warnings = resolve("memory = '256MiB'\nstate_cache_bytes = '640MiB'").unwrap().memory_warnings();
+    assert!(warnings.concat().contains("can take 771MiB, but --memory is 256MiB"), "{warnings:?}");
+}
+
+#[test]
+fn the_nodes_of_a_development_cluster_share_its_memory() {
+    let dev = |mib| ResolvedConfig::dev(3, Path::new("d"), 7480, Some(Size::mib(mib)));
+    assert_eq!(dev(900).unwrap()[2].memory.total, Size::mib(300));
+    assert!(dev(512).unwrap_err().to_string().contains("at least 768MiB, which is 256MiB for each node"));
 }

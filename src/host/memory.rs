@@ -1,7 +1,7 @@
-//! The memory that this process can still take on Linux, within the machine and within its cgroups.
+//! The memory of this process: its limits on Linux, how much it can still take, and returning what it has freed.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The file and field names of one cgroup version.
 struct Hierarchy {
@@ -23,10 +23,19 @@ const HIERARCHIES: [Hierarchy; 2] = [
     },
 ];
 
+fn number_in(file: &Path) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
 impl Hierarchy {
+    /// The limit of one cgroup. Above `memory.high`, cgroup v2 slows a process down until it is unusable.
+    fn limit_of(&self, cgroup: &Path) -> Option<u64> {
+        [self.limit, "memory.high"].iter().filter_map(|file| number_in(&cgroup.join(file))).min()
+    }
+
     /// `None` if this cgroup has no limit.
     fn available_in(&self, cgroup: &Path) -> Option<u64> {
-        let number = |file| fs::read_to_string(cgroup.join(file)).ok()?.trim().parse::<u64>().ok();
+        let number = |file| number_in(&cgroup.join(file));
         let (limit, usage) = (number(self.limit)?, number(self.usage)?);
         let statistics = fs::read_to_string(cgroup.join("memory.stat")).ok()?;
         let cache = self.cache.iter().filter_map(|name| field(&statistics, name)).sum();
@@ -45,25 +54,82 @@ pub(crate) fn available_bytes() -> Option<u64> {
 }
 
 fn available_below(root: &Path) -> Option<u64> {
-    let read = |file| fs::read_to_string(root.join(file)).unwrap_or_default();
-    let machine = field(&read("proc/meminfo"), "MemAvailable:").map(|kib| kib.saturating_mul(1024));
-    let cgroups = read("proc/self/cgroup");
-    let in_cgroups = cgroups.lines().filter_map(|line| {
+    let in_cgroups = cgroups(root)
+        .into_iter()
+        .filter_map(|(hierarchy, folders)| folders.iter().filter_map(|cgroup| hierarchy.available_in(cgroup)).min());
+    in_cgroups.chain(machine_bytes(root, "MemAvailable:")).min()
+}
+
+fn machine_bytes(root: &Path, name: &str) -> Option<u64> {
+    field(&fs::read_to_string(root.join("proc/meminfo")).ok()?, name).map(|kib| kib.saturating_mul(1024))
+}
+
+/// For each hierarchy, the folder of this process's cgroup, and then those of its ancestors.
+fn cgroups(root: &Path) -> Vec<(&'static Hierarchy, Vec<PathBuf>)> {
+    let lines = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let found = lines.lines().filter_map(|line| {
         let (controller, path) = line.split_once(':')?.1.split_once(":/")?;
         let hierarchy = HIERARCHIES.iter().find(|hierarchy| hierarchy.controller == controller)?;
         let mount = root.join("sys/fs/cgroup").join(controller);
-        // The limit of each ancestor applies too. A container may see its own cgroup as the root of the mount.
-        Path::new(path).ancestors().filter_map(|cgroup| hierarchy.available_in(&mount.join(cgroup))).min()
+        // A container may see its own cgroup as the root of the mount.
+        let folders = Path::new(path).ancestors().map(|cgroup| mount.join(cgroup));
+        Some((hierarchy, folders.filter(|folder| folder.is_dir()).collect()))
     });
-    in_cgroups.chain(machine).min()
+    found.collect()
+}
+
+/// The limits on the memory of this process, in bytes. `None` is no limit, or an unknown one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct MemoryLimits {
+    pub(crate) machine: Option<u64>,
+    /// The limit of its own cgroup: its container or its systemd service.
+    pub(crate) own: Option<u64>,
+    /// The lowest limit of that cgroup's ancestors, which other programs may share.
+    pub(crate) inherited: Option<u64>,
+}
+
+impl MemoryLimits {
+    pub(crate) fn of_this_process() -> Self {
+        Self::below(Path::new("/"))
+    }
+
+    fn below(root: &Path) -> Self {
+        let (machine, mut own, mut inherited) = (machine_bytes(root, "MemTotal:"), Vec::new(), Vec::new());
+        for (hierarchy, folders) in cgroups(root) {
+            let Some((cgroup, ancestors)) = folders.split_first() else { continue };
+            own.extend(hierarchy.limit_of(cgroup));
+            inherited.extend(ancestors.iter().filter_map(|ancestor| hierarchy.limit_of(ancestor)));
+            // cgroup v1 also reports the limit of the ancestors that a container can't see.
+            let statistics = fs::read_to_string(cgroup.join("memory.stat")).unwrap_or_default();
+            inherited.extend(field(&statistics, "hierarchical_memory_limit"));
+        }
+        // cgroup v1 writes "no limit" as a number just below 2^63.
+        let lowest = |limits: Vec<u64>| limits.into_iter().min().filter(|limit| *limit < machine.unwrap_or(1 << 62));
+        Self { machine, own: lowest(own), inherited: lowest(inherited) }
+    }
+
+    pub(crate) fn lowest(&self) -> Option<u64> {
+        [self.machine, self.own, self.inherited].into_iter().flatten().min()
+    }
+}
+
+/// Makes the allocator return memory to the system that was freed at least a second ago. May block for milliseconds.
+///
+/// mimalloc has no background thread, and `mi_collect` has no safe binding. But it purges a quarter of its arenas
+/// whenever it frees a page, and a large block has a page to itself. The block is never written, so it costs no memory.
+pub(crate) fn return_freed() {
+    const LARGE_BLOCK_BYTES: usize = 4 * 1024 * 1024;
+    for _ in 0..4 {
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE_BLOCK_BYTES)));
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The memory that is reported on a machine with 1 MiB available and these files below `/sys/fs/cgroup`.
-    fn available(cgroups: &str, files: &[(&str, &str)]) -> Option<u64> {
+    /// A machine with 1 of 2 MiB available, and these files below `/sys/fs/cgroup`.
+    fn machine(cgroups: &str, files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
@@ -74,7 +140,26 @@ mod tests {
         for (path, text) in files {
             write(&format!("sys/fs/cgroup/{path}"), text);
         }
-        available_below(root.path())
+        root
+    }
+
+    fn available(cgroups: &str, files: &[(&str, &str)]) -> Option<u64> {
+        available_below(machine(cgroups, files).path())
+    }
+
+    #[test]
+    fn own_and_inherited_limits_are_read_from_both_cgroup_versions() {
+        let limits = |cgroups, files: &[(&str, &str)]| {
+            let limits = MemoryLimits::below(machine(cgroups, files).path());
+            (limits.own, limits.inherited, limits.lowest().unwrap())
+        };
+        assert_eq!(limits("0::/\n", &[("memory.max", "900\n"), ("memory.high", "800\n")]), (Some(800), None, 800));
+        let nested = [("a/b/c/memory.max", "max\n"), ("a/b/memory.max", "900\n"), ("a/memory.max", "700\n")];
+        assert_eq!(limits("0::/a/b/c\n", &nested), (None, Some(700), 700));
+        let (v1, file) = ("4:memory:/docker/a\n0::/\n", "memory/memory.limit_in_bytes");
+        assert_eq!(limits(v1, &[(file, "9223372036854771712\n")]), (None, None, 2 << 20));
+        let hidden = [(file, "900\n"), ("memory/memory.stat", "hierarchical_memory_limit 600\n")];
+        assert_eq!(limits(v1, &hidden), (Some(900), Some(600), 600));
     }
 
     #[test]

@@ -79,6 +79,11 @@ impl Node {
         self.0.context.raft().map_or(0, |raft| raft.reader().overlay_percent())
     }
 
+    /// How long bulk work should pause between two of its parts, so that it yields to other writes.
+    pub(crate) fn bulk_pause(&self) -> Duration {
+        self.0.context.raft().map_or(Duration::ZERO, |raft| crate::raft::bulk_pause(raft.reader().write_backlog()))
+    }
+
     /// The deadline that is `timeout` from now.
     #[must_use]
     pub fn deadline_in(timeout: Duration) -> Instant {

@@ -128,6 +128,7 @@ struct Inner {
     /// Where Raft runs, if it has a runtime of its own.
     raft_runtime: Option<Handle>,
     peers_use_tls: bool,
+    watch_cache_bytes: usize,
     datadir: Arc<DataDir>,
     peer_router: Arc<PeerRouter>,
     prober: Arc<Prober>,
@@ -194,6 +195,7 @@ impl Node {
             verifier: OnceLock::new(),
             context,
             raft_runtime: options.raft_runtime,
+            watch_cache_bytes: options.watch_cache_bytes.unwrap_or(changes::CACHE_BYTES_DEFAULT),
             peers_use_tls: options.tls.as_ref().is_some_and(crate::tls::NodeTls::secures_peers),
             datadir,
             prober,

@@ -18,6 +18,8 @@ pub(crate) struct NodeOptions {
     pub(crate) audit_bytes_max: Option<u64>,
     pub(crate) verify: Option<VerifyConfig>,
     pub(crate) read_leases: bool,
+    /// The size of the cache of changes for watches; `None` for the default.
+    pub(crate) watch_cache_bytes: Option<usize>,
 }
 
 /// The features that can also be enabled after a node is opened, through the older API in `compat`.

@@ -2,6 +2,8 @@
 //!
 //! Recording costs one or two atomic operations. See also `collector` and `log_store::metrics`.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -47,6 +49,7 @@ pub(super) struct StateMetrics {
     pub(super) commands_per_entry: Histogram,
     pub(super) entries_per_apply: Histogram,
     pub(super) apply_seconds: Histogram,
+    pub(super) throttled_seconds: Counter<f64, AtomicU64>,
     pub(super) checkpoint_seconds: Histogram,
     pub(super) checkpoint_records: Counter,
     pub(super) compacted_versions: Counter,
@@ -108,6 +111,7 @@ impl StateMetrics {
             commands_per_entry: Histogram::new(count_buckets()),
             entries_per_apply: Histogram::new(count_buckets()),
             apply_seconds: seconds(),
+            throttled_seconds: Counter::default(),
             checkpoint_seconds: seconds(),
             checkpoint_records: Counter::default(),
             compacted_versions: Counter::default(),
@@ -120,6 +124,8 @@ impl StateMetrics {
         registry.register("apply_entries_per_batch", help, metrics.entries_per_apply.clone());
         let help = "Time to apply all entries that were ready";
         registry.register_with_unit("apply", help, Unit::Seconds, metrics.apply_seconds.clone());
+        let help = "Time for which this leader delayed writes, because checkpoints or compaction lagged";
+        registry.register_with_unit("apply_throttled", help, Unit::Seconds, metrics.throttled_seconds.clone());
         let help = "Time to write a checkpoint to the state store and flush it";
         registry.register_with_unit("checkpoint", help, Unit::Seconds, metrics.checkpoint_seconds.clone());
         let help = "Records written to the state store by checkpoints";

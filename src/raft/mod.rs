@@ -15,6 +15,7 @@ mod config;
 mod early_commit;
 mod election;
 mod fatal;
+mod idle;
 mod integrity;
 mod leader_probe;
 mod leader_transfer;
@@ -60,6 +61,7 @@ pub use store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreErro
 pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
+pub(crate) use store::throttle::bulk_pause;
 
 #[doc(hidden)]
 pub use crate::compat::names::raft::*;

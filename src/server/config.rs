@@ -63,6 +63,8 @@ pub struct MemberConfig {
     pub console_origins: Vec<BaseUrl>,
     /// Key, lease and transaction requests that take this long are logged. `None` is 500 ms, and zero disables the log.
     pub slow_request_threshold: Option<Duration>,
+    /// The size of the cache of changes for watches; `None` for the default.
+    pub(crate) watch_cache_bytes: Option<usize>,
     pub(crate) probes: Option<ProbeFrontEnd>,
     /// The response to `GET /v1/settings`. It must have no secrets.
     pub(crate) settings: SettingValues,
@@ -118,6 +120,7 @@ impl MemberConfig {
             advertised: None,
             console_origins: Vec::new(),
             slow_request_threshold: None,
+            watch_cache_bytes: None,
             probes: None,
             settings: SettingValues::new(),
         }

@@ -267,6 +267,7 @@ impl Server {
             audit_bytes_max: config.audit.as_ref().map(|audit| audit.bytes_max),
             verify: config.verify,
             read_leases: config.read_leases,
+            watch_cache_bytes: config.watch_cache_bytes,
         };
         let node = Node::open_with(options, &config.node, transport)?;
         let api = front_end(&node, &config, &metrics);

@@ -6,8 +6,8 @@
 //! concurrency limits count only requests, and take a lock for each.
 //!
 //! Latency is a late signal for one kind of stall: applied values wait in memory for the state store, and all writes
-//! stop when that memory is full. So the limit also shrinks as that memory fills, and reaches its minimum well before
-//! it is full.
+//! stop when that memory is full. The leader slows writes down first (`raft::store::throttle`). If the memory still
+//! fills, the limit shrinks too, and reaches its minimum before it is full.
 //!
 //! A few large writes can fill the limit at once, so they are queued: a short queue waits through a disk stall, and a
 //! long one up to the target. Small writes over the limit are rejected at once, unless their client would not retry
@@ -62,11 +62,11 @@ const LATE_SHARE: usize = 100;
 const SLOW_SHARE: usize = 20;
 
 /// The apply backlog at which the limit starts to shrink, in percent of the memory for values that wait for the disk.
-const BACKLOG_HIGH: usize = 50;
+const BACKLOG_HIGH: usize = 70;
 
 /// The backlog at which the limit reaches its minimum, and not even a single large write is admitted. The remainder is
 /// headroom for writes that other nodes admit: each node checks its own backlog, but a write waits for the leader's.
-const BACKLOG_FULL: usize = 72;
+const BACKLOG_FULL: usize = 92;
 
 /// The adaptive limit, and the bytes in flight.
 #[derive(Debug)]

@@ -78,7 +78,8 @@ impl Checkpointer {
         self.wait_until(|signal| self.is_wanted(signal).then_some(())).is_some()
     }
 
-    /// Blocks until there is work; `None` once closed. A checkpoint comes first, unless compaction lags too far.
+    /// Blocks until there is work; `None` once closed. A checkpoint comes first. While compaction lags too far, only
+    /// the size of the overlay starts one.
     #[must_use]
     pub fn next_work(&self) -> Option<CheckpointWork> {
         self.wait_until(|signal| self.work(signal))
@@ -108,18 +109,22 @@ impl Checkpointer {
     }
 
     fn is_wanted(&self, signal: &CheckpointSignal) -> bool {
-        signal.requested || self.store.active_bytes() >= self.store.config.overlay_bytes_soft
+        signal.requested || self.is_over_soft_limit()
+    }
+
+    fn is_over_soft_limit(&self) -> bool {
+        self.store.active_bytes() >= self.store.config.overlay_bytes_soft
     }
 
     fn work(&self, signal: &CheckpointSignal) -> Option<CheckpointWork> {
-        if self.is_wanted(signal) && self.compaction_lag_percent() < 100 {
+        if self.is_over_soft_limit() || signal.requested && self.compaction_lag_percent() < 100 {
             return Some(CheckpointWork::Checkpoint);
         }
         (signal.is_link_check_due || self.store.compaction.lock().has_work()).then_some(CheckpointWork::Compaction)
     }
 
-    /// How far compaction lags behind writes, in percent of the allowed lag. From 100 on, it must neither pause nor
-    /// wait for the next checkpoint.
+    /// How far compaction lags behind writes, in percent of the allowed lag. From 100 on, it must not pause, and
+    /// writes should slow down.
     #[must_use]
     pub fn compaction_lag_percent(&self) -> u32 {
         self.store.compaction.lock().compaction_lag_percent()

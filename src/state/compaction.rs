@@ -25,6 +25,7 @@ mod progress;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 
 pub(super) use self::hold::CompactionHold;
 pub(super) use self::progress::CompactionState;
@@ -75,7 +76,7 @@ impl Store {
     /// Whether `records`, read before this call, are all the changes of the compaction revision. Deletes may be missing
     /// if that revision was physically compacted below format level 9.
     pub(super) fn has_kept_changes(&self, compacted: Revision, records: &[VersionedRecord]) -> bool {
-        let next = self.compaction.lock().removals[0].progress.removed.next;
+        let next = self.compaction.lock().removals[0].removed().next;
         let examined = records.iter().filter(|record| record.revision == compacted && record.sub < next.sub);
         next.revision < compacted || next.revision == compacted && examined.count() == next.sub as usize
     }
@@ -161,11 +162,11 @@ impl Checkpointer {
                     compaction.flushes = compaction.flushes.saturating_sub(1);
                     let removed = compaction.removals.iter().map(|removal| removal.progress);
                     let removed = removed.zip(self.store.spaces()).find(|(progress, _)| !progress.removed.is_nothing());
+                    drop(compaction);
                     if let Some((progress, space)) = removed {
                         // Rewrites the row unchanged, so that the flush has something to write.
                         space.engine.commit(vec![progress.row()])?;
                     }
-                    drop(compaction);
                     self.flush_to_shrink()?;
                     return Ok(Some(Default::default()));
                 }
@@ -188,6 +189,7 @@ impl Checkpointer {
         let usage = self.store.compaction.lock().files.with(&files)?;
         batch.extend(usage.rows());
         batch.push(progress.row());
+        let removal = self.store.removal.lock();
         let mut compaction = self.store.compaction.lock();
         if compaction.oldest_held_revision(space) < progress.removed.next.revision {
             // A copy of the state has started meanwhile, and needs the records that this batch would remove.
@@ -196,7 +198,11 @@ impl Checkpointer {
         if removes_kept_deletes && compaction.oldest_held_revision(space) == progress.removed.next.revision {
             return Ok(Some(Default::default()));
         }
-        engine.commit(batch)?;
+        compaction.removals[space].removing = Some(progress.removed);
+        let committed = MutexGuard::unlocked(&mut compaction, || engine.commit(batch));
+        compaction.removals[space].removing = None;
+        drop(removal);
+        committed?;
         compaction.removals[space].progress = progress;
         compaction.files.note(usage);
         // The backlog is zero once everything is removed, however much was written meanwhile.

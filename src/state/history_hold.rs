@@ -39,7 +39,8 @@ impl StateReader {
 impl HistoryHold {
     /// Calls `oldest` after physical compaction is held back, so that the returned revision stays readable.
     fn new(reader: &StateReader, oldest: impl FnOnce() -> Revision) -> Self {
-        let (hold, _) = CompactionHold::begin(&reader.store);
+        // A removal that is in progress takes nothing that can be read from `oldest` on.
+        let (hold, _) = CompactionHold::begin_without_waiting(&reader.store);
         let oldest = oldest();
         hold.release_before(0, oldest.next());
         hold.release_before(1, Revision::new(u64::MAX));

@@ -33,6 +33,10 @@ use crate::types::{InternalRevision, Key, LeaseId, Revision};
 /// small limit.
 pub(super) const KEYS_AT_ONCE: usize = if cfg!(test) { 16 } else { 10_000 };
 
+/// From [`Level::SMALL_REVOCATIONS`] on, each command deletes only this many keys of a lease that had more than
+/// [`KEYS_AT_ONCE`]. That revocation is not atomic anyway, and other writes wait for each command.
+const PART_KEYS: usize = if cfg!(test) { 8 } else { 2_000 };
+
 /// A lease in the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -116,6 +120,8 @@ pub(super) struct LeaseChanges<'a> {
     renews_any_owner: bool,
     /// Whether comparisons order lease ids as signed numbers, as etcd does. From [`Level::CHECKED_APPLY`] on.
     pub(super) has_signed_ids: bool,
+    /// The keys that one command deletes of a lease that is revoked in parts.
+    part_keys: usize,
     /// The leases that the transaction grants, renews or revokes.
     changed: BTreeMap<LeaseId, Option<Lease>>,
     /// The previous leases of the keys that the transaction changes.
@@ -131,6 +137,7 @@ impl<'a> LeaseChanges<'a> {
             owner: None,
             renews_any_owner: applied.level < Level::CHECKED_APPLY,
             has_signed_ids: applied.level >= Level::CHECKED_APPLY,
+            part_keys: if applied.level >= Level::SMALL_REVOCATIONS { PART_KEYS } else { KEYS_AT_ONCE },
             changed: BTreeMap::new(),
             before: BTreeMap::new(),
         }

@@ -11,7 +11,7 @@
 //! | 7 | feeds, which are mirrors without prefixes |
 //! | 8 | long values that stay in the log file that they were written to |
 //! | 9 | commands that carry their caller, and stricter checks when they are applied |
-//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions |
+//! | 10 | `apply` lets a caller without the `read` permission read only their own lock claims; commands that carry the results of past ranges; large transactions; smaller parts of a large revocation |
 //!
 //! The level is replicated state and only rises, by a command, so all members have the same level after the same entry.
 //! Below level 2, every byte is written as the first release writes it. `node` decides when to raise it.
@@ -68,6 +68,10 @@ impl Level {
     /// The first level with extended session tokens, shared leases, etcd's names for users and roles, and
     /// administrators who have only a certificate.
     pub(crate) const ETCD_AUTH: Self = Self(10);
+    /// The first level at which a lease with too many keys for one revision is revoked in small parts.
+    pub(crate) const SMALL_REVOCATIONS: Self = Self(10);
+    /// The first level whose local snapshots may refer to value files.
+    pub(crate) const SHARED_SNAPSHOTS: Self = Self(10);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(10);
 

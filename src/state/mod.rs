@@ -6,6 +6,7 @@
 //! to the engine. Readers see both as one. The log, threads, clocks and clients belong to other modules.
 
 mod authorize;
+mod backlog;
 mod backup_targets;
 mod batch;
 mod browse;
@@ -71,6 +72,7 @@ mod version_chain;
 mod view;
 mod view_query;
 
+pub(crate) use backlog::WriteBacklog;
 pub use backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use batch::{Batch, BatchError};
 pub(crate) use browse::{BrowsePage, subtree_of};

@@ -36,11 +36,12 @@ pub(super) struct Store {
     /// Wakes the checkpointer, and a writer that waits for capacity. Locked before `layers`, never after.
     pub(super) signal: Mutex<CheckpointSignal>,
     pub(super) signalled: Condvar,
-    /// Held while versions are removed, and to start a compaction hold. Locked after `durable` and `signal`, never
+    /// Held while the engine commits a batch of removals. Locked after `durable` and before `compaction`.
+    pub(super) removal: Mutex<()>,
+    /// Never held while the engine is used, because the writer takes it. Locked after `durable` and `signal`, never
     /// before.
     pub(super) compaction: Mutex<CompactionState>,
-    /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared. Separate from
-    /// `compaction`, which is held while the engine writes.
+    /// The bytes in value files that only the log needs, at the last check; `None` if no file is shared.
     pub(super) log_only_bytes: Mutex<Option<u64>>,
     /// The bytes that `apply` has copied, for the disk reserve; see `copies`.
     pub(super) copied_bytes: AtomicU64,
@@ -94,6 +95,7 @@ impl Store {
             durable: Mutex::new(shared),
             signal: Mutex::new(CheckpointSignal::default()),
             signalled: Condvar::new(),
+            removal: Mutex::new(()),
             copied_bytes: AtomicU64::new(0),
             log_only_bytes: Mutex::new(compaction.files.log_only_bytes()),
             compaction: Mutex::new(compaction),

@@ -1,6 +1,7 @@
 //! Tests of the whole state machine: golden scripts for each operation (`testscripts/`), random histories with crashes
 //! against a map as the model, checkpoints interrupted at every batch, and concurrent threads.
 
+mod backpressure;
 mod browse;
 mod callers;
 mod compaction;

@@ -46,8 +46,8 @@ use crate::state::{HistoryHold, StateReader};
 use crate::types::{KeyRange, Revision};
 use crate::{clock, host, latest_value};
 
-/// The size limit of each of the two segment caches, `Dispatch::newest` and `Dispatch::older`.
-const SEGMENT_CACHE_BYTES: usize = 16 * 1024 * 1024;
+/// The default size of all caches together. Each of the two segment caches gets a tenth, and selections the rest.
+pub(super) const CACHE_BYTES_DEFAULT: usize = 160 * 1024 * 1024;
 
 /// The pause after the disk could not be read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -108,9 +108,9 @@ async fn blocking<T: Send + 'static>(
 
 impl Changes {
     /// Creates the change feed of a node, and spawns its tasks.
-    pub(super) fn start(tasks: &Tasks, raft: &RaftNode) -> Self {
+    pub(super) fn start(tasks: &Tasks, raft: &RaftNode, cache_bytes: usize) -> Self {
         let source = raft.clone();
-        let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone());
+        let changes = Self::new(move || source.reader(), raft.applied(), tasks.tracker().clone(), cache_bytes);
         tasks.spawn_until_stopped(changes.clone().dispatch());
         tasks.spawn_until_stopped(changes.clone().follow_compactions());
         tasks.spawn_until_stopped(changes.clone().reset_in_quarantine(raft.integrity().subscribe()));
@@ -121,14 +121,15 @@ impl Changes {
         reader: impl Fn() -> Arc<StateReader> + Send + Sync + 'static,
         applied: latest_value::Receiver<AppliedTo>,
         tasks: TaskTracker,
+        cache_bytes: usize,
     ) -> Self {
-        let (newest, older) = (Cache::new(SEGMENT_CACHE_BYTES), Cache::new(SEGMENT_CACHE_BYTES));
+        let (newest, older) = (Cache::new(cache_bytes / 10), Cache::new(cache_bytes / 10));
         Self(Arc::new(Inner {
             history: Mutex::new(Arc::new(reader().hold_history())),
             reader: Box::new(reader),
             applied,
             dispatch: Mutex::new(Dispatch { to: Revision::ZERO, watchers: WatcherIndex::new(), newest, older }),
-            selections: Arc::new(Selections::new(tasks)),
+            selections: Arc::new(Selections::new(tasks, cache_bytes / 10 * 8)),
             resets: AtomicU64::new(0),
             began: Notify::new(),
             dispatched: Notify::new(),

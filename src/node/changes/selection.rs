@@ -33,11 +33,6 @@ const INLINE_CANDIDATES_MAX: usize = 1_024;
 /// The estimated memory of an empty selection.
 const OVERHEAD_BYTES: usize = 512;
 
-/// The size limits of the three selection caches. With separate caches, many small selections can't evict a costly one.
-const INLINE_CACHE_BYTES: usize = 16 * MIB;
-const BACKGROUND_CACHE_BYTES: usize = 16 * MIB;
-const LARGE_CACHE_BYTES: usize = 96 * MIB;
-
 /// A selection above this size is large.
 const LARGE_BYTES: usize = 4 * MIB;
 
@@ -192,12 +187,13 @@ pub(super) struct Selections {
 }
 
 impl Selections {
-    pub(super) fn new(tasks: TaskTracker) -> Self {
+    /// Divides `cache_bytes` among three caches, so that many small selections can't evict a costly one.
+    pub(super) fn new(tasks: TaskTracker, cache_bytes: usize) -> Self {
         let caches = Caches {
-            inline: Cache::new(INLINE_CACHE_BYTES),
-            background: Cache::new(BACKGROUND_CACHE_BYTES),
+            inline: Cache::new(cache_bytes / 8),
+            background: Cache::new(cache_bytes / 8),
             // Two, so that the selections of a large revision with and without previous values don't evict each other.
-            large: Cache::new(LARGE_CACHE_BYTES).keeping(2),
+            large: Cache::new(cache_bytes / 8 * 6).keeping(2),
             large_used_at: None,
         };
         Self { caches: Mutex::new(caches), encoder: tokio::sync::Mutex::default(), tasks }

@@ -79,7 +79,7 @@ impl Source {
 
     fn changes(&self) -> Changes {
         let reader = Arc::new(self.machine.reader());
-        Changes::new(move || reader.clone(), self.applied.subscribe(), TaskTracker::new())
+        Changes::new(move || reader.clone(), self.applied.subscribe(), TaskTracker::new(), CACHE_BYTES_DEFAULT)
     }
 }
 
@@ -280,7 +280,7 @@ fn previous_values_are_the_same_whether_or_not_they_were_prefetched() {
         segment.read_ahead(&history, std::iter::once(first..end).collect()).unwrap();
         let key = SelectionKey { audience, starts_compacted: false, after: Revision::new(after), until: segment.to };
         let selection = Selection::new(&segment, &KeyRange::all(), key, |change| Previous::read(&history, change));
-        let selections = Arc::new(Selections::new(TaskTracker::new()));
+        let selections = Arc::new(Selections::new(TaskTracker::new(), 128 << 20));
         let batch = ChangeBatch { selection: Arc::new(selection.unwrap()), selections };
         let expected: Vec<_> = (after as usize..4).map(|bytes| (Some(bytes), false)).collect();
         assert_eq!(previous_lengths(&batch), expected, "{first}..{end} after {after}");

@@ -30,7 +30,7 @@ use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::peer_call::Address as _;
 use crate::node::tasks::Tasks;
-use crate::raft::{Leader, RaftNode};
+use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::state::command::Operation;
 use crate::state::{Lease, Level};
 use crate::storage;
@@ -60,6 +60,9 @@ const EXTENSION_MAX: Duration = QUERY_TIMEOUT_MAX;
 
 /// The pause before the leader is asked again, and before a failed revocation is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The leader pauses this much longer between the parts of a revocation than a request that proposes them too.
+const CALLER_HEAD_START: Duration = Duration::from_millis(10);
 
 /// The page size for reading all leases.
 const PAGE: usize = 10_000;
@@ -103,6 +106,8 @@ struct LeaseTable {
     internal_revision: InternalRevision,
     /// Identifies the state that the leases were read from: the number of times that the state had been replaced.
     replacements: u64,
+    /// How long after each part of a revocation the next one is due.
+    part_pause: Duration,
     running: HashMap<LeaseId, LeaseTimer>,
     /// The leases whose revocation is not proposed yet, ordered by expiry time.
     due: BTreeSet<(Instant, LeaseId)>,
@@ -140,9 +145,9 @@ impl LeaseTable {
     fn set(&mut self, id: LeaseId, lease: &Lease, now: Instant) {
         self.forget(id);
         let ttl = Duration::from_millis(lease.ttl_ms);
-        self.running
-            .insert(id, LeaseTimer { ttl, expires_at: now + ttl, extension: Duration::ZERO, is_expiring: false });
-        self.due.insert((now + ttl, id));
+        let expires_at = now + if lease.is_ending() { self.part_pause } else { ttl };
+        self.running.insert(id, LeaseTimer { ttl, expires_at, extension: Duration::ZERO, is_expiring: false });
+        self.due.insert((expires_at, id));
     }
 
     fn forget(&mut self, id: LeaseId) {
@@ -369,6 +374,7 @@ impl LeaseManager {
         let (mut table, now) = (self.table.lock(), clock::now());
         let apart = now.saturating_duration_since(std::mem::replace(checked_at, now));
         table.compensate(apart, waited, revoking);
+        table.part_pause = bulk_pause(raft.reader().write_backlog()) + CALLER_HEAD_START;
         table.catch_up(raft, now).map_err(|error| error.to_string())?;
         let (leases, internal_revision) = (table.take_due(now), table.internal_revision);
         Ok((!leases.is_empty()).then_some(ExpiredLeases { leases, term, internal_revision }))

@@ -52,7 +52,7 @@ impl BuildMemory {
     pub const AMPLE: Self = Self { read: 64 << 20, written: 512 << 20, overlay: 512 << 20, values: 64 << 20 };
 
     /// For a machine that also runs a serving node.
-    pub const SPARING: Self = Self { read: 16 << 20, written: 64 << 20, overlay: 64 << 20, values: 8 << 20 };
+    pub const SPARING: Self = Self { read: 16 << 20, written: 16 << 20, overlay: 32 << 20, values: 8 << 20 };
 
     /// Creates the engine to build a state in.
     fn open_engine(self, folder: &Path) -> Result<(Arc<dyn Engine>, StateConfig), storage::Error> {

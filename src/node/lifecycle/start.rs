@@ -208,7 +208,7 @@ impl Node {
         parts.auth.spawn_refresh(raft);
         parts.quotas.spawn_counting(submitter.clone(), raft);
         running.leases.spawn_expiry(tasks, submitter.clone());
-        parts.changes.get_or_init(|| Changes::start(tasks, raft));
+        parts.changes.get_or_init(|| Changes::start(tasks, raft, parts.watch_cache_bytes));
         let verifier = parts.verifier.get().expect("the verifier is opened first");
         verifier.spawn(tasks, parts.alarms.clone(), self.new_transfers(raft));
         let monitor = Monitor {

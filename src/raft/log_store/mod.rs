@@ -381,6 +381,15 @@ impl LogStore {
         self.inner.wal.read().log.marks().last
     }
 
+    /// Drops the cached entries, except those of the open chunk. Does nothing while the log is being written.
+    pub(super) fn evict_cache(&self) {
+        if let Some(wal) = self.inner.wal.try_read()
+            && let Journal::Disk(log) = &wal.log
+        {
+            log.drain_cache_evictable();
+        }
+    }
+
     /// The last entry that was purged.
     #[must_use]
     pub fn purged(&self) -> Option<LogPosition> {

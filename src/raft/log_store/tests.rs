@@ -343,3 +343,16 @@ async fn metrics_are_registered() {
         assert!(text.contains(line), "{line} is missing from\n{text}");
     }
 }
+
+#[tokio::test]
+async fn entries_that_were_evicted_from_the_cache_are_read_from_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LogStore::open(dir.path(), LogConfig { chunk_bytes: 2_000, ..LogConfig::default() }).unwrap();
+    let entries: Vec<_> = (0..60).map(|index| entry(1, index)).collect();
+    append(&mut store, entries.clone()).await.unwrap();
+    store.sync().await.unwrap();
+    assert_eq!((all(&mut store).await, store.metrics().cold_reads.get()), (entries.clone(), 0));
+    store.evict_cache();
+    assert_eq!(all(&mut store).await, entries);
+    assert!(store.metrics().cold_reads.get() > 0);
+}

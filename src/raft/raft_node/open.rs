@@ -19,6 +19,7 @@ use crate::raft::early_commit::EarlyCommit;
 use crate::raft::election::failover::Failover;
 use crate::raft::election::votes::VoteGate;
 use crate::raft::fatal::Fatal;
+use crate::raft::idle;
 use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
 use crate::raft::leadership::Leadership;
 use crate::raft::log_store::{LogError, LogStore};
@@ -166,6 +167,7 @@ impl RaftNode {
         tasks.spawn(proposer_loop.run());
         tasks.spawn(barrier_loop.run());
         maintenance(config, &server, &barrier, holds, &fatal).spawn(&tasks, &shutdown);
+        idle::spawn(server.log.clone(), server.state.clone(), &tasks, &shutdown);
         watch_leadership(&leadership, &raft, timers, peers, &tasks, &shutdown);
         let may_campaign = spawn_latency_tasks(&server, &counters);
         tasks.close();

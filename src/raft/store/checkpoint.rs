@@ -30,7 +30,10 @@ const SIMULATED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Compaction that does not lag pauses for this multiple of the time that it worked.
 const COMPACTION_PAUSE_FACTOR: u32 = 3;
 
-/// The longest pause between compaction steps, because a checkpoint may be waiting.
+/// How often a pause between compaction steps checks whether a checkpoint is due.
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The longest pause between compaction steps.
 const COMPACTION_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// How often a checkpoint that does not fit checks the free disk space.
@@ -161,6 +164,14 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
         Ok(())
     }
 
+    /// Sleeps for `pause`, or until a checkpoint is due.
+    fn rest(&self, mut pause: Duration) {
+        while !pause.is_zero() && self.checkpointer.poll_work() != Some(Some(CheckpointWork::Checkpoint)) {
+            thread::sleep(pause.min(PAUSE_CHECK_INTERVAL));
+            pause = pause.saturating_sub(PAUSE_CHECK_INTERVAL);
+        }
+    }
+
     fn pause_compaction(&self) {
         if !self.is_compaction_postponed.replace(true) {
             tracing::warn!("no disk space for the next step of compaction; free disk space, or delete more keys");
@@ -175,7 +186,7 @@ impl<C: Fn(&storage::Error)> CheckpointWorker<C> {
             // This removes the value files that are empty.
             self.checkpointer.flush()?;
         }
-        // At this lag, compaction takes priority and would starve checkpoints.
+        // At this lag, compaction takes priority and would starve requested checkpoints.
         if self.checkpointer.compaction_lag_percent() >= 100 { self.checkpoint() } else { Ok(()) }
     }
 
@@ -233,7 +244,7 @@ impl CheckpointThread {
                     if work != Some(CheckpointWork::Checkpoint) {
                         let ease_percent = 100_u32.saturating_sub(worker.checkpointer.compaction_lag_percent());
                         let pause = started.elapsed() * COMPACTION_PAUSE_FACTOR * ease_percent / 100;
-                        thread::sleep(pause.min(COMPACTION_PAUSE_MAX));
+                        worker.rest(pause.min(COMPACTION_PAUSE_MAX));
                     }
                 }
             };

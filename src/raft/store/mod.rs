@@ -10,3 +10,4 @@ pub(super) mod snapshot_store;
 pub(super) mod space;
 pub(super) mod startup;
 pub(super) mod state_store;
+pub(super) mod throttle;

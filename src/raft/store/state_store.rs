@@ -2,6 +2,7 @@
 //!
 //! - All ready entries are applied together and become visible at once, before their writers get a response.
 //! - An entry that may take long is applied on a blocking thread, so that heartbeats and other requests continue.
+//! - The leader pauses between applies while checkpoints or compaction lag (`throttle`).
 //! - A snapshot is pinned between two applies, and written by `snapshot_builder` while writes continue.
 //! - An installed snapshot replaces the state atomically. Readers keep the view that they hold.
 
@@ -24,6 +25,7 @@ use super::generations::{Generation, Generations};
 use super::membership::{decode_membership, encode_membership};
 use super::snapshot_store::{SnapshotHandle, SnapshotStore};
 use super::startup::{StartedMachine, load_snapshot};
+use super::throttle::WriteThrottle;
 use crate::clock;
 use crate::host;
 use crate::latest_value;
@@ -37,7 +39,7 @@ use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, Store
 use crate::state::command::Command;
 use crate::state::{
     Applied, Batch, INLINE_COST_MAX, Level, Mirrors, Outcome, Quotas, StateConfig, StateMachine, StateReader, Targets,
-    Users,
+    Users, WriteBacklog,
 };
 use crate::types::{InternalRevision, LogPosition, Revision};
 
@@ -124,6 +126,7 @@ pub(in crate::raft) struct StateStore {
     membership: StoredMembership,
     generation: Arc<Generation>,
     checkpoint: CheckpointThread,
+    throttle: WriteThrottle,
     generations: Generations,
     origins: Arc<Origins>,
     config: StateConfig,
@@ -185,6 +188,7 @@ impl StateStore {
                 membership,
                 generation,
                 checkpoint,
+                throttle: WriteThrottle::default(),
                 generations,
                 origins,
                 config,
@@ -254,6 +258,14 @@ impl StateStore {
         self.machine.lock().has_capacity()
     }
 
+    /// Waits as long as the throttle demands, and returns the backlog after that.
+    async fn pause_for_backlog(&mut self) -> WriteBacklog {
+        let reader = self.reader.load_full();
+        let waited = self.throttle.wait(|| reader.write_backlog()).await;
+        self.metrics.throttled_seconds.inc_by(waited.as_secs_f64());
+        reader.write_backlog()
+    }
+
     /// Applies the committed log at startup. Returns `false` if it stopped early, because a checkpoint lacks disk
     /// space. openraft's own replay would wait, and the member could neither vote nor serve stale reads meanwhile.
     pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
@@ -285,6 +297,7 @@ impl StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
+        let backlog = self.pause_for_backlog().await;
         let started = clock::now();
         let (mut replies, mut deliveries) = (Vec::new(), Vec::new());
         let (mut count, mut spent) = (0_u32, 0);
@@ -311,6 +324,10 @@ impl StateStore {
         }
         let applied = self.machine.lock().publish();
         self.notify_subscribers(&applied);
+        // Only the leader has replies to send.
+        if !replies.is_empty() {
+            self.throttle.charge(backlog, self.reader.load().write_backlog());
+        }
         for (responder, reply) in replies {
             responder.send(reply);
         }

@@ -90,6 +90,7 @@ impl KeyService {
                 Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(interrupted(deleted, error)),
             }
+            tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
             if clock::now() >= deadline {
                 return Err(interrupted(deleted, ServiceError::DeadlinePassed));
             }

@@ -4,7 +4,7 @@
 //! keys. Each depends on one of those keys being unchanged, so none can reach a newer lease with the same id.
 
 use super::LeaseService;
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
 use crate::service::{Caller, Freshness, Request, ServiceError, Write};
 use crate::state::{Compare, CompareOperator, CompareTarget, OpReply, RequestId, StateView, Txn, TxnOp, TxnReply};
@@ -55,6 +55,7 @@ impl LeaseService {
         let (mut revocation, mut part) = (Revocation::default(), 0_u64);
         while revocation.add(&reply) {
             part += 1;
+            tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
             // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
             // distinct from any key that a client can send.
             let idempotency_key = idempotency_key.as_ref().map(|id| RequestId {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::progress::CopyProgress;
+use super::progress::{CopyProgress, SpaceCompaction};
 use crate::state::record::RemovedRecords;
 use crate::state::store::Store;
 use crate::types::Revision;
@@ -17,12 +17,25 @@ pub(in crate::state) struct CompactionHold {
 impl CompactionHold {
     /// Starts a hold. Also returns what compaction has already removed from each record space.
     pub(in crate::state) fn begin(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
+        let (hold, removed) = Self::begin_without_waiting(store);
+        hold.wait_for_removal();
+        (hold, removed)
+    }
+
+    /// As [`Self::begin`], but never waits for the engine. Records that count as removed may still be in the engine,
+    /// until [`Self::wait_for_removal`] returns.
+    pub(in crate::state) fn begin_without_waiting(store: &Arc<Store>) -> (Self, [RemovedRecords; 2]) {
         let (store, copied) = (Arc::clone(store), Arc::<CopyProgress>::default());
         let mut compaction = store.compaction.lock();
         compaction.copies.push(Arc::clone(&copied));
-        let removed = compaction.removals.each_ref().map(|removal| removal.progress.removed);
+        let removed = compaction.removals.each_ref().map(SpaceCompaction::removed);
         drop(compaction);
         (Self { store, copied }, removed)
+    }
+
+    /// Blocks while the engine commits a batch of removals.
+    pub(in crate::state) fn wait_for_removal(&self) {
+        drop(self.store.removal.lock());
     }
 
     /// Records that the copy has read all records of a space below `revision`, and will not read them again.

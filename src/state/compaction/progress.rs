@@ -24,8 +24,7 @@ const PROGRESS_FORMAT: u8 = 1;
 /// examine. This keeps a store from growing under maximum write load.
 const BACKLOG_PER_RECORD: usize = 2;
 
-/// The larger the backlog, the less compaction pauses. From this size on it runs before checkpoints, and writes wait
-/// for both.
+/// The larger the backlog, the less compaction pauses. From this size on it never pauses, and writes slow down.
 const BACKLOG_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 250_000 };
 
 impl RemovedRecords {
@@ -72,6 +71,8 @@ impl RemovalProgress {
 /// The compaction state of one record space.
 pub(super) struct SpaceCompaction {
     pub(super) progress: RemovalProgress,
+    /// What will have been removed after the batch that the engine is committing now.
+    pub(super) removing: Option<RemovedRecords>,
     /// The compacted revision that readers see, and the one in the engine's marker, where a replay starts.
     pub(super) published: Revision,
     pub(super) durable: Revision,
@@ -86,7 +87,12 @@ impl SpaceCompaction {
         if next.revision == compacted_to && !has_record_from(&*space.engine, next)? {
             progress.examined = compacted_to;
         }
-        Ok(Self { progress, published: compacted_to, durable: compacted_to })
+        Ok(Self { progress, removing: None, published: compacted_to, durable: compacted_to })
+    }
+
+    /// What is removed, or can no longer be kept.
+    pub(super) fn removed(&self) -> RemovedRecords {
+        self.removing.unwrap_or(self.progress.removed)
     }
 
     /// The revision up to which records can be removed, given that everything from `held` on must stay.

@@ -33,11 +33,14 @@ impl TxnContext<'_> {
     /// remain.
     fn end(&mut self, id: LeaseId) -> Result<(u64, bool), TxnAbort> {
         let Some(lease) = self.leases.find(id)? else { return Ok((0, false)) };
-        let stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, KEYS_AT_ONCE + 1)?;
-        let more = stored.len() > KEYS_AT_ONCE;
+        let limit = if lease.is_ending() { self.leases.part_keys } else { KEYS_AT_ONCE };
+        let mut stored = keys_of(self.leases.internal, id, &lease, self.leases.internal_revision, limit + 1)?;
+        let more = stored.len() > limit;
+        if more {
+            stored.truncate(self.leases.part_keys);
+        }
         let own = self.changes.iter().filter(|(_, change)| matches!(change, Change::Put { lease, .. } if *lease == id));
-        let keys: BTreeSet<Bytes> =
-            stored.into_iter().take(KEYS_AT_ONCE).chain(own.map(|(key, _)| key.clone())).collect();
+        let keys: BTreeSet<Bytes> = stored.into_iter().chain(own.map(|(key, _)| key.clone())).collect();
         let mut deleted = 0;
         for key in keys {
             // Skips the keys that this transaction has already detached.

@@ -31,6 +31,9 @@ resources:
     cpu: 500m
     memory: 2Gi
 
+# The memory budget of a member that has neither resources.limits.memory nor config.memory. Keep it at the request.
+defaultMemory: 2GiB
+
 # Keys of the configuration file (docs/reference/configuration.md), such as "rtt: 20ms". A change restarts the pods one at a time.
 config: {}
 

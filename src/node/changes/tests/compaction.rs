@@ -89,7 +89,8 @@ async fn a_watcher_learns_that_a_snapshot_has_skipped_its_history() {
     new.apply(Operation::Compact(Revision::new(4)));
     let reader = Arc::new(Mutex::new(Arc::new(old.machine.reader())));
     let current = Arc::clone(&reader);
-    let changes = Changes::new(move || current.lock().clone(), old.applied.subscribe(), TaskTracker::new());
+    let changes =
+        Changes::new(move || current.lock().clone(), old.applied.subscribe(), TaskTracker::new(), CACHE_BYTES_DEFAULT);
     tokio::spawn(changes.clone().dispatch());
     let mut watcher = changes.watch(one_key(0, 1));
     *reader.lock() = Arc::new(new.machine.reader());

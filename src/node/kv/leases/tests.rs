@@ -27,6 +27,16 @@ fn id(id: u64) -> LeaseId {
 }
 
 #[test]
+fn each_part_of_a_revocation_postpones_the_next_by_a_pause() {
+    let (mut table, start) = (LeaseTable { part_pause: 2 * SECOND, ..LeaseTable::default() }, clock::now());
+    table.set(id(1), &lease(0), start);
+    table.set(id(1), &lease(0), start + SECOND);
+    assert_eq!(table.ask(id(1), true, start + SECOND), None, "the lease has ended");
+    assert_eq!(table.take_due(start + 2 * SECOND), []);
+    assert_eq!(table.take_due(start + 3 * SECOND), [id(1)]);
+}
+
+#[test]
 fn a_lease_expires_one_ttl_after_its_last_keepalive() {
     let (mut table, start) = (LeaseTable::default(), clock::now());
     table.begin(Term::new(1), InternalRevision::ZERO, vec![(id(1), lease(10)), (id(2), lease(20))], start);

@@ -93,6 +93,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- end }}
+            {{- if and .Values.defaultMemory (not .Values.config.memory) (not ((.Values.resources).limits).memory) }}
+            - name: QUORATE_MEMORY
+              value: {{ .Values.defaultMemory | quote }}
+            {{- end }}
             - name: QUORATE_CONFIG
               value: /etc/quorate/config/quorate.toml
             # Not the root of the volume, which belongs to another user and may hold lost+found.

@@ -1,0 +1,155 @@
+//! The memory budget (`--memory`), and its division among the caches and buffers.
+//!
+//! The shares add up to about three quarters of the budget. The rest is for the program, the allocator's overhead,
+//! connections, and maintenance such as loading a snapshot.
+
+use super::error::{ConfigError, invalid};
+use super::values::Size;
+use crate::host::memory::MemoryLimits;
+use crate::types::limits::TXN_BYTES_MAX;
+
+const MIB: u64 = 1024 * 1024;
+
+/// The smallest budget. It has capacity for the largest request.
+const BUDGET_MIN: Size = Size::mib(256);
+
+/// The largest default for a node that has no limit of its own, and so may share its memory with other programs.
+const SHARED_DEFAULT_MAX: u64 = 4_096 * MIB;
+
+/// The state cache and the value cache get their shares of what exceeds this, because the program does not shrink.
+const FIXED_BYTES: u64 = 128 * MIB;
+
+/// The least memory for in-flight requests. The largest request must fit.
+pub(super) const IN_FLIGHT_BYTES_MIN: Size = Size((2 * TXN_BYTES_MAX) as u64);
+
+/// The memory of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemoryBudget {
+    pub(crate) total: Size,
+    limits: MemoryLimits,
+}
+
+/// The sizes of the caches and buffers that have a setting of their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MemoryShares {
+    pub(super) state_cache: Size,
+    pub(super) value_cache: Size,
+    pub(super) write_buffer: Size,
+    pub(super) log_cache: Size,
+    pub(super) in_flight: Size,
+}
+
+fn whole_mib(bytes: u64) -> Size {
+    Size(bytes - bytes % MIB)
+}
+
+impl MemoryBudget {
+    /// The budget of each of the `nodes` in this process. `given` is the memory of them all.
+    pub(super) fn new(given: Option<Size>, nodes: u16, limits: MemoryLimits) -> Result<Self, ConfigError> {
+        let least = Size(BUDGET_MIN.0 * u64::from(nodes));
+        let process = match given {
+            Some(given) if given < least => {
+                let each = if nodes > 1 { format!(", which is {BUDGET_MIN} for each node") } else { String::new() };
+                return invalid(format!("--memory is {given}; it must be at least {least}{each}"));
+            }
+            Some(given) => given.0,
+            None => {
+                let shared = limits.machine.map_or(SHARED_DEFAULT_MAX, |machine| SHARED_DEFAULT_MAX.min(machine / 2));
+                limits.own.unwrap_or(shared).min(limits.lowest().unwrap_or(u64::MAX)).max(least.0)
+            }
+        };
+        Ok(Self { total: whole_mib(process / u64::from(nodes)), limits })
+    }
+
+    /// The defaults of the separate settings. A larger write buffer would only lengthen the replay after a crash.
+    pub(super) fn shares(&self) -> MemoryShares {
+        let total = self.total.0;
+        MemoryShares {
+            state_cache: whole_mib((total - FIXED_BYTES) / 3),
+            value_cache: whole_mib((total - FIXED_BYTES) / 9),
+            write_buffer: whole_mib(total / 8).min(Size::mib(256)),
+            log_cache: whole_mib(total / 16).min(Size::mib(64)),
+            in_flight: whole_mib(total / 32).clamp(IN_FLIGHT_BYTES_MIN, Size::mib(512)),
+        }
+    }
+
+    /// The size of the cache of changes for watches, in bytes.
+    pub(crate) fn watch_cache_bytes(&self) -> usize {
+        whole_mib(self.total.0 / 25).min(Size::mib(160)).0 as usize
+    }
+
+    /// The memory of the caches and buffers when all of them are full.
+    fn sum(&self, shares: MemoryShares) -> Size {
+        let MemoryShares { state_cache, value_cache, write_buffer, log_cache, in_flight } = shares;
+        // The value cache has an overflow table, and a second cache for internal records.
+        let values = (value_cache.0 / 4).saturating_mul(5);
+        // Responses and unread HTTP/2 data have limits that follow from the one for request bodies.
+        let requests = (in_flight.0 / 2).saturating_mul(7);
+        let parts = [state_cache.0, values, write_buffer.0, log_cache.0, requests, self.watch_cache_bytes() as u64];
+        whole_mib(parts.into_iter().fold(0, u64::saturating_add))
+    }
+
+    /// Why a node with these sizes may run out of memory.
+    pub(super) fn warnings(&self, shares: MemoryShares) -> Vec<String> {
+        let (total, sum, mut warnings) = (self.total, self.sum(shares), Vec::new());
+        if let Some(limit) = self.limits.lowest().map(whole_mib).filter(|limit| *limit < total) {
+            let advice = if limit < BUDGET_MIN { "give the node more memory" } else { "lower --memory" };
+            warnings.push(format!("--memory is {total}, but this machine or container has only {limit}; {advice}"));
+        }
+        if sum > total {
+            warnings.push(format!(
+                "the caches and buffers can take {sum}, but --memory is {total}; raise --memory, or remove the \
+                 settings that override its shares, such as --state-cache-bytes"
+            ));
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The arguments are in MiB, and 0 is no limit.
+    fn limits(machine: u64, own: u64, inherited: u64) -> MemoryLimits {
+        let [machine, own, inherited] = [machine, own, inherited].map(|mib| (mib > 0).then_some(mib * MIB));
+        MemoryLimits { machine, own, inherited }
+    }
+
+    #[test]
+    fn the_default_is_the_limit_of_the_container_or_a_bounded_share_of_the_machine() {
+        for (limits, expected) in [
+            (limits(65_536, 1_024, 0), 1_024),
+            (limits(65_536, 16_384, 60_000), 16_384),
+            (limits(65_536, 16_384, 700), 700),
+            (limits(65_536, 0, 700), 700),
+            // All pods of a Kubernetes node share such a limit.
+            (limits(65_536, 0, 60_000), 4_096),
+            (limits(2_048, 0, 0), 1_024),
+            (limits(2_048, 100, 0), 256),
+            (limits(0, 0, 0), 4_096),
+        ] {
+            assert_eq!(MemoryBudget::new(None, 1, limits).unwrap().total, Size::mib(expected), "{limits:?}");
+        }
+    }
+
+    #[test]
+    fn the_shares_leave_a_fifth_of_every_budget_free() {
+        for total in (256..20_000).step_by(37).map(Size::mib).chain([Size(u64::MAX)]) {
+            let budget = MemoryBudget::new(Some(total), 1, MemoryLimits::default()).unwrap();
+            assert!(budget.sum(budget.shares()).0 <= total.0 / 5 * 4, "{total}");
+            assert!(budget.warnings(budget.shares()).is_empty(), "{total}");
+        }
+    }
+
+    #[test]
+    fn a_budget_above_the_limit_is_accepted_with_a_warning() {
+        let warnings = |given, own| {
+            let budget = MemoryBudget::new(given, 1, limits(8_192, own, 0)).unwrap();
+            budget.warnings(budget.shares()).concat()
+        };
+        assert!(warnings(Some(Size::mib(2_048)), 1_024).ends_with("has only 1GiB; lower --memory"));
+        assert!(warnings(None, 100).ends_with("has only 100MiB; give the node more memory"));
+        assert_eq!(warnings(None, 1_024), "");
+    }
+}

@@ -1,0 +1,36 @@
+//! Measures the work that applied writes have left for the checkpointer. `raft` slows writes down by it.
+
+use super::checkpoint::Checkpointer;
+use super::overlay::Layer;
+use super::reader::StateReader;
+
+/// The work that waits for the checkpointer. It differs between replicas, and no result depends on it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WriteBacklog {
+    /// The size of the overlay, and its hard limit.
+    pub(crate) bytes: usize,
+    pub(crate) bytes_max: usize,
+    /// The records in the overlay.
+    pub(crate) records: usize,
+    /// See [`Checkpointer::compaction_lag_percent`].
+    pub(crate) compaction_lag_percent: u32,
+}
+
+impl StateReader {
+    /// Does not wait for the disk.
+    pub(crate) fn write_backlog(&self) -> WriteBacklog {
+        let store = &self.store;
+        let records = store.spaces().map(|space| space.layers().newest_first().map(Layer::len).sum::<usize>());
+        WriteBacklog {
+            bytes: store.overlay_bytes(),
+            bytes_max: store.config.overlay_bytes_hard,
+            records: records.iter().sum(),
+            compaction_lag_percent: store.compaction.lock().compaction_lag_percent(),
+        }
+    }
+
+    /// Requests a checkpoint, which empties the overlay.
+    pub(crate) fn request_checkpoint(&self) {
+        Checkpointer::new(self.store.clone()).request();
+    }
+}

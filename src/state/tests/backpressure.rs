@@ -1,0 +1,107 @@
+//! Tests that compaction and large revocations do not hold up the writer.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::super::*;
+use super::harness::{Harness, command, declare, hash_of, key, operation, put, records};
+use crate::state::command::Operation;
+use crate::storage::{self, Engine, Error, MemoryEngine, Scan};
+use crate::types::{LeaseId, Revision};
+
+/// An engine whose next commit, once `gate` is set, reports that it has begun and waits to be released.
+struct GatedEngine {
+    engine: MemoryEngine,
+    gate: Mutex<Option<(mpsc::SyncSender<()>, mpsc::Receiver<()>)>>,
+}
+
+impl Engine for GatedEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.engine.get(key)
+    }
+
+    fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        self.engine.scan(scan)
+    }
+
+    fn commit(&self, batch: storage::Batch) -> Result<(), Error> {
+        if let Some((begun, released)) = self.gate.lock().take() {
+            begun.send(()).unwrap();
+            released.recv_timeout(Duration::from_secs(60)).expect("the writer does not wait for this commit");
+        }
+        self.engine.commit(batch)
+    }
+
+    fn flush(&self) -> Result<(), Error> {
+        self.engine.flush()
+    }
+
+    fn size_on_disk(&self) -> Result<u64, Error> {
+        self.engine.size_on_disk()
+    }
+}
+
+/// A state with ten versions of a key, which compaction has yet to remove.
+fn lagging_compaction() -> (Harness, Arc<GatedEngine>) {
+    let mut harness = Harness::new();
+    let engine = Arc::new(GatedEngine { engine: harness.engine.clone(), gate: Mutex::default() });
+    harness.machine = StateMachine::open(engine.clone(), StateConfig::new(4_000, 0)).unwrap();
+    harness.done(operation(Operation::Raise(Level::NEWEST)));
+    (0..10).for_each(|_| harness.done(put("a", "1")));
+    harness.done(operation(Operation::Compact(Revision::new(9))));
+    harness.checkpoint().unwrap();
+    (harness, engine)
+}
+
+#[test]
+fn lagging_compaction_does_not_delay_the_checkpoint_of_a_filling_overlay() {
+    let (mut harness, _) = lagging_compaction();
+    let checkpointer = harness.machine.checkpointer();
+    assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Compaction)));
+    harness.done(put("b", vec![0; 1_000]));
+    let backlog = harness.machine.reader().write_backlog();
+    assert!(backlog.compaction_lag_percent > 100 && backlog.records == 1, "{backlog:?}");
+    assert_eq!(checkpointer.poll_work(), Some(Some(CheckpointWork::Checkpoint)));
+}
+
+#[test]
+fn the_writer_publishes_and_pins_while_the_engine_commits_removals() {
+    let (mut harness, engine) = lagging_compaction();
+    let ((begin, begun), (release, released)) = (mpsc::sync_channel(1), mpsc::sync_channel(1));
+    *engine.gate.lock() = Some((begin, released));
+    let checkpointer = harness.machine.checkpointer();
+    let compacting = std::thread::spawn(move || checkpointer.compact().unwrap());
+    begun.recv().unwrap();
+    harness.done(declare("main", "internal record"));
+    harness.done(operation(Operation::Compact(Revision::new(10))));
+    let _history = harness.machine.reader().hold_history();
+    let pinned = harness.machine.pin();
+    release.send(()).unwrap();
+    assert_eq!(hash_of(&records(&pinned)).wrapping_add(pinned.applied().removed.hash), pinned.applied().hash);
+    assert!(compacting.join().unwrap().versions > 0);
+}
+
+#[test]
+fn only_a_lease_that_is_too_large_for_one_revision_is_revoked_in_small_parts() {
+    let parts = |level, keys| {
+        let (mut harness, lease) = (Harness::new(), LeaseId::new(7));
+        let txn = |operation| command(Txn { success: vec![operation], ..Txn::default() });
+        harness.done(operation(Operation::Raise(level)));
+        harness.done(txn(TxnOp::Grant { lease, ttl_ms: 1_000 }));
+        for number in 0..keys {
+            harness.done(txn(TxnOp::Put { key: key(format!("k{number}")), value: Bytes::new(), lease }));
+        }
+        let mut parts = Vec::new();
+        while let Ok(Reply::Txn(reply)) = harness.run(txn(TxnOp::Revoke { lease })) {
+            let [OpReply::Revoked { deleted, .. }] = reply.responses[..] else { panic!("{reply:?}") };
+            parts.push(deleted);
+        }
+        parts
+    };
+    assert_eq!(parts(Level::SMALL_REVOCATIONS, 16), [16]);
+    assert_eq!(parts(Level::SMALL_REVOCATIONS, 17), [8, 8, 1]);
+    assert_eq!(parts(Level::CHECKED_APPLY, 33), [16, 16, 1], "an old log replays as it was applied");
+}

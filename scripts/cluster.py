@@ -134,10 +134,12 @@ class Processes:
             time.sleep(0.1)
         raise Failure(f"{url} was not ready within {seconds_max} s; logs in {self.folder}")
 
-    def cpu_seconds(self):
-        """CPU time of all processes so far."""
+    def cpu_seconds(self, names=None):
+        """CPU time so far of all processes, or of the named ones."""
         total = 0
-        for _, child in self.children:
+        for name, child in self.children:
+            if names is not None and name not in names:
+                continue
             with contextlib.suppress(OSError):
                 fields = Path(f"/proc/{child.pid}/stat").read_text().rsplit(")", 1)[1].split()
                 total += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -24,14 +24,14 @@ def find_etcd(named: str | None) -> Path:
     raise Failure("there is no etcd: apt-get install etcd-server, or name one with --etcd PATH")
 
 
-def build_load(named: Path | None) -> Path:
+def build_load(named: Path | None, package: str = "etcd-load") -> Path:
     """The given load generator, or else a release build of it."""
     if named:
         return named
-    target = ROOT / "target" / "etcd-load"
-    arguments = ["--example", "etcd-load", "--manifest-path", "scripts/etcd-load/Cargo.toml", "--target-dir", target]
+    target = ROOT / "target" / package
+    arguments = ["--example", package, "--manifest-path", f"scripts/{package}/Cargo.toml", "--target-dir", target]
     run(["cargo", "build", "--release", "--locked", *arguments])
-    return target / "release" / "examples" / "etcd-load"
+    return target / "release" / "examples" / package
 
 
 class Etcd:

@@ -17,7 +17,6 @@ use super::accept::{VARY, preference};
 use super::call::Call;
 use super::context::Api;
 use super::problem::{Failure, HttpError};
-use crate::encryption::DataFile;
 use crate::host;
 use crate::service::{Request, TIMEOUT_MAX};
 use crate::telemetry;
@@ -127,8 +126,8 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     let unreadable = |error: io::Error| {
         HttpError::Internal(format!("the snapshot file {} can't be read: {error}", snapshot.path.display()))
     };
-    let path = snapshot.path.clone();
-    let opened = host::blocking(move || DataFile::open(&path)).await;
+    let opening = snapshot.clone();
+    let opened = host::blocking(move || opening.reader()).await;
     let file = opened.map_err(io::Error::from).flatten().map_err(unreadable)?;
     let digest = format!("sha-256=:{}:", STANDARD.encode(snapshot.sha256));
     call.revision = Some(snapshot.revision);
@@ -150,8 +149,8 @@ pub(super) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response,
     Ok(response)
 }
 
-fn pieces_of(file: DataFile) -> impl Stream<Item = io::Result<Vec<u8>>> {
-    let next = |mut file: DataFile| {
+fn pieces_of(file: Box<dyn io::Read + Send>) -> impl Stream<Item = io::Result<Vec<u8>>> {
+    let next = |mut file: Box<dyn io::Read + Send>| {
         let mut piece = vec![0; SNAPSHOT_CHUNK_BYTES];
         let len = file.read(&mut piece)?;
         piece.truncate(len);

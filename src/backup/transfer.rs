@@ -25,7 +25,7 @@ use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::host;
 use crate::state::LogEntry;
-use crate::state::snapshot::SnapshotMeta;
+use crate::state::snapshot::{self, SnapshotMeta};
 use crate::storage::growing_file::GrowingFile;
 use crate::types::{ClusterId, LogPosition};
 
@@ -191,7 +191,7 @@ pub(super) async fn store_again(
     Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..original.clone() })
 }
 
-/// Packs a file and stores it.
+/// Packs a file and stores it. A shared snapshot is stored in its self-contained form.
 async fn store_file<F: Future<Output = ()>>(
     repository: &Repository,
     name: &str,
@@ -201,11 +201,11 @@ async fn store_file<F: Future<Output = ()>>(
 ) -> Result<SealSummary, StoreDataError> {
     let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
     let (file, keys) = (path.to_owned(), recipients.clone());
-    let part_bytes = part_bytes(sealed_bytes_max(fs::metadata(path)?.len()));
+    let part_bytes = part_bytes(sealed_bytes_max(snapshot::export_bytes_max(path)?));
     let packing = host::blocking(move || {
         let sealing = SealWriter::new(PartWriter::new(parts, part_bytes), &keys)?;
         let mut sealing = BufWriter::with_capacity(PART_BYTES / 8, sealing);
-        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, DataFile::open(&file)?), &mut sealing)?;
+        io::copy(&mut BufReader::with_capacity(PART_BYTES / 8, snapshot::export(&file)?), &mut sealing)?;
         let (sealed, mut parts) = sealing.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
         parts.send()?;
         Ok::<_, io::Error>(sealed)

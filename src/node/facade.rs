@@ -154,6 +154,12 @@ impl Node {
     /// # Errors
     /// [`ReadError`], also if the file was not finished by `deadline`.
     pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
+        let snapshot = self.streamed_snapshot(deadline).await?;
+        snapshot.stored(self.0.context.raft().map_err(ReadError::NotReady)?).await
+    }
+
+    /// Like [`Self::snapshot`], for a caller that only uses [`SnapshotFile::reader`]. It needs no temporary file.
+    pub(crate) async fn streamed_snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
         SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
     }
 

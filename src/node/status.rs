@@ -2,10 +2,12 @@
 //!
 //! Reading the node's status never waits for the network.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tempfile::TempPath;
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
@@ -19,7 +21,7 @@ use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::{BarrierError, Leader, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
-use crate::state::Quota;
+use crate::state::{Quota, snapshot};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
 /// The current role of a member.
@@ -152,6 +154,9 @@ pub struct MemberStatus {
     pub version: Option<String>,
 }
 
+/// The free disk space is checked before each this many bytes of an export are stored.
+const EXPORT_STEP_BYTES: u64 = 1024 * 1024;
+
 /// A snapshot file of this node.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
@@ -164,11 +169,14 @@ pub struct SnapshotFile {
     /// SHA-256 of the file.
     pub sha256: [u8; 32],
     /// Keeps the file from being removed.
-    _held: SnapshotHandle,
+    held: SnapshotHandle,
+    /// The stored export of a shared snapshot, which is removed with the last clone.
+    _export: Option<Arc<TempPath>>,
 }
 
 impl SnapshotFile {
-    /// Returns a snapshot that contains at least everything applied before the call.
+    /// Returns a snapshot that contains at least everything applied before the call. Read it with [`Self::reader`]:
+    /// the file at its path may be a shared snapshot.
     pub(super) async fn take(raft: &RaftNode, deadline: Instant) -> Result<Self, ReadError> {
         let handle = raft.snapshot(deadline).await.map_err(|error| match error {
             BarrierError::Lagging => {
@@ -176,24 +184,53 @@ impl SnapshotFile {
             }
             error => barrier_error(error),
         })?;
-        // For a snapshot from before the last restart, computing the SHA-256 reads the whole file.
+        // For a shared snapshot, or one from before the last restart, computing the SHA-256 reads all data.
         let file = host::blocking(move || Self::open(handle)).await;
         file.map_err(|error| ReadError::NotReady(error.to_string()))?
     }
 
     /// Opens the file for reading its plaintext. Blocks on the disk.
     pub(crate) fn reader(&self) -> io::Result<Box<dyn io::Read + Send>> {
-        Ok(Box::new(DataFile::open(&self.path)?))
+        snapshot::export(&self.path)
+    }
+
+    /// Makes the file at the path self-contained. A shared snapshot is exported to a temporary file beside it.
+    pub(super) async fn stored(self, raft: &RaftNode) -> Result<Self, ReadError> {
+        if !self.held.is_shared() {
+            return Ok(self);
+        }
+        let disk = raft.disk().clone();
+        let store = move || {
+            let folder = self.path.parent().unwrap_or(&self.path);
+            // Startup removes a leftover file with this suffix.
+            let path = tempfile::Builder::new()
+                .prefix("export-")
+                .suffix(".snapshot.tmp")
+                .tempfile_in(folder)?
+                .into_temp_path();
+            let (mut from, mut to, mut step) = (self.reader()?, DataFile::create(&path)?, Vec::new());
+            let mut left = self.size;
+            while from.by_ref().take(EXPORT_STEP_BYTES).read_to_end(&mut step)? > 0 {
+                disk.check_snapshot(folder, left)?;
+                io::Write::write_all(&mut to, &step)?;
+                left = left.saturating_sub(step.len() as u64);
+                step.clear();
+            }
+            Ok(Self { path: path.to_path_buf(), _export: Some(Arc::new(path)), ..self })
+        };
+        let stored = host::blocking(store).await.map_err(io::Error::from).flatten();
+        stored.map_err(|error| ReadError::NotReady(format!("can't export the snapshot: {error}")))
     }
 
     fn open(handle: SnapshotHandle) -> Result<Self, ReadError> {
-        let sha256 = handle.sha256().map_err(|error| ReadError::NotReady(error.to_string()))?;
+        let (size, sha256) = handle.export_digest().map_err(|error| ReadError::NotReady(error.to_string()))?;
         Ok(Self {
             path: handle.path().to_owned(),
-            size: handle.file_bytes(),
+            size,
             revision: handle.meta().revision,
             sha256,
-            _held: handle,
+            held: handle,
+            _export: None,
         })
     }
 }

@@ -4,6 +4,8 @@
 //! - A snapshot is triggered when the log exceeds both the configured size and the last snapshot, so snapshots at most
 //!   double the bytes written. It is also triggered when the state has become much smaller than the last snapshot,
 //!   and when an idle node has a log that is several times as large as that snapshot.
+//! - Values that a snapshot shares with the state do not count as its size. Such a snapshot is also replaced when it
+//!   keeps many files that the state has removed.
 //! - Only this module purges the log, which stays within a small multiple of that size (`store::retention`).
 //! - The free disk space is measured (`store::space`). When it is tight, snapshots come sooner, only the newest is
 //!   kept, and the log is purged up to it.
@@ -28,13 +30,13 @@ use super::read::barrier::ReadBarrier;
 use super::replication::network::Peers;
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
 use super::store::retention::{self, Follower, LogActivity, LogView, Pressure};
-use super::store::snapshot_store::SnapshotHandle;
+use super::store::snapshot_store::{SnapshotHandle, SnapshotSizes};
 use super::store::space::{self, DataSizes, DiskUsage};
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::TypeConfig;
 use crate::clock;
 use crate::host;
-use crate::types::NodeId;
+use crate::types::{LogPosition, NodeId};
 
 /// The interval between checks of the log's size.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,12 +124,11 @@ impl LogKeeper {
         let mut written_at_check = written();
         let mut activity = LogActivity { at: clock::now(), written: written() };
         let (mut newest_since, mut was_freeing) = (clock::now(), false);
+        self.review_snapshots(Pressure::None).await;
         loop {
             ticks.tick().await;
             let written_before = std::mem::replace(&mut written_at_check, written());
-            // Copy the position and size only. Holding the snapshot's handle would keep its file from being removed.
-            let newest = self.state.snapshots.newest().map(|file| (file.meta().position, file.file_bytes()));
-            let (newest_position, newest_bytes) = (newest.map(|file| file.0), newest.map_or(0, |file| file.1));
+            let (newest_position, SnapshotSizes { rewrite: newest_bytes, data }) = self.newest();
             if newest_position != position {
                 (position, newest_since) = (newest_position, clock::now());
                 covered = written_at_trigger.take().unwrap_or(written_before);
@@ -145,7 +146,7 @@ impl LogKeeper {
             let mut due_bytes = retention::due_bytes(self.snapshot_log_bytes, newest_bytes, self.me);
             let is_idle = activity.is_idle(clock::now(), written(), self.snapshot_log_bytes);
             let idle_bytes_max = is_idle.then(|| retention::idle_bytes_max(self.snapshot_log_bytes, newest_bytes));
-            let removable = self.removable(due_bytes, newest_bytes, idle_bytes_max, pressure);
+            let removable = self.removable(due_bytes, data, idle_bytes_max, pressure);
             if let Some(index) = removable {
                 if self.raft.trigger().purge_log(index).await.is_err() {
                     return;
@@ -169,7 +170,11 @@ impl LogKeeper {
             }
             let mut due = !is_current && uncovered >= due_bytes.min(idle_bytes_max.unwrap_or(u64::MAX))
                 || is_short && self.has_compacted_since(is_current);
-            if clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL {
+            let is_check_due = clock::now().duration_since(state_checked_at) >= STATE_CHECK_INTERVAL;
+            if (is_check_due || is_short) && self.review_snapshots(pressure).await {
+                due = due || self.state.snapshots.newest().is_some_and(|newest| newest.mark_outgrown());
+            }
+            if is_check_due {
                 self.state.reader().check_for_purged_chunks();
                 due = due || self.state.snapshots.newest().is_some_and(|newest| self.is_outgrown(&newest));
                 state_checked_at = clock::now();
@@ -185,6 +190,18 @@ impl LogKeeper {
         }
     }
 
+    /// The position and sizes of the newest snapshot. Holding its handle would keep its file from being removed.
+    fn newest(&self) -> (Option<Option<LogPosition>>, SnapshotSizes) {
+        let snapshots = &self.state.snapshots;
+        snapshots.newest().map(|file| (Some(file.meta().position), snapshots.sizes_of(&file))).unwrap_or_default()
+    }
+
+    /// Removes older snapshots that keep too many values beside the state's. Returns whether the newest does so too.
+    async fn review_snapshots(&self, pressure: Pressure) -> bool {
+        let (reader, snapshots) = (self.state.reader(), Arc::clone(&self.state.snapshots));
+        host::blocking(move || snapshots.review(&reader, pressure)).await.unwrap_or(false)
+    }
+
     /// Measures the disk, and removes older snapshots if space is tight. `None` if its size is unknown, as in a
     /// simulation.
     async fn measure_disk(&self, newest_bytes: u64, uncovered: u64) -> Option<DiskCheck> {
@@ -198,7 +215,8 @@ impl LogKeeper {
         let measure = move || {
             let (overlay, state) = (reader.overlay_bytes() as u64, reader.engine_bytes().unwrap_or(0));
             let rows = reader.row_bytes().unwrap_or(state);
-            let sizes = DataSizes { log, state, rows, overlay, next_snapshot };
+            let sizes =
+                DataSizes { log, state: state + snapshots.retained_value_bytes(), rows, overlay, next_snapshot };
             let data_dir = space::data_dir_of(snapshots.dir());
             let mut usage = DiskUsage::measure(&data_dir, sizes)?;
             if usage.is_tight() && snapshots.keep_only_newest() {
@@ -221,7 +239,7 @@ impl LogKeeper {
     /// Whether a new snapshot would be much smaller than the newest, and may replace it.
     fn is_outgrown(&self, newest: &SnapshotHandle) -> bool {
         let state_bytes = || self.state.reader().engine_bytes().unwrap_or(u64::MAX);
-        let is_outgrown = |state_bytes| retention::is_outgrown(newest.file_bytes(), state_bytes);
+        let is_outgrown = |state_bytes| retention::is_outgrown(newest.data_bytes(), state_bytes);
         is_outgrown(0) && !self.state.reader().is_compacting() && is_outgrown(state_bytes()) && newest.mark_outgrown()
     }
 
@@ -229,12 +247,12 @@ impl LogKeeper {
     fn removable(
         &self,
         due_bytes: u64,
-        newest_bytes: u64,
+        data_bytes: u64,
         idle_bytes_max: Option<u64>,
         pressure: Pressure,
     ) -> Option<u64> {
         let usual_due_bytes =
-            retention::due_bytes(self.snapshot_log_bytes, newest_bytes.max(self.snapshot_log_bytes), self.me);
+            retention::due_bytes(self.snapshot_log_bytes, data_bytes.max(self.snapshot_log_bytes), self.me);
         let purged = self.log.purged().map(|position| position.index.get());
         let files = self.state.snapshots.all();
         let mut snapshots: Vec<u64> =

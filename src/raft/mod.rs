@@ -57,6 +57,7 @@ pub use replication::lost_entries::LostEntries;
 pub use replication::messages::vote_given;
 pub use store::generations::Engines;
 pub use store::membership::MembershipError;
+pub(crate) use store::snapshot_store::ExportReader;
 pub use store::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
 pub(crate) use store::space::{DiskGauge, DiskReport, DiskUsage};
 pub use store::startup::StartupError;

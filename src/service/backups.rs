@@ -69,7 +69,7 @@ impl BackupService {
     pub(crate) async fn snapshot(&self, request: Request<()>) -> Result<(SnapshotFile, Permit), ServiceError> {
         let permit = self.context.admission.streams.enter(1)?;
         self.context.authorize_export(&request.caller, request.deadline).await?;
-        let snapshot = self.context.node.snapshot(request.deadline).await?;
+        let snapshot = self.context.node.streamed_snapshot(request.deadline).await?;
         // Authorize again: the snapshot may include writes made after the caller lost the permission.
         self.context.authorize_export(&request.caller, request.deadline).await?;
         Ok((snapshot, permit))

@@ -95,7 +95,7 @@ pub(super) fn external_value(
 ) -> Result<Bytes, Error> {
     match external {
         ExternalValue::Parts(len) => value_in_parts(engine, record_id, len),
-        ExternalValue::File(location) => value_in_file(engine, record_id, location),
+        ExternalValue::File(file_ref) => value_in_file(engine, record_id, file_ref.location),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Loads a copy of the state, from a snapshot or a backup, into an empty engine.
 //!
 //! The applied marker is written only if all records arrived in order and match the expected hash.
-//! [`StateMachine::open`](super::StateMachine::open) treats an engine without a marker as empty. Memory use is bounded
-//! for any state size.
+//! [`StateMachine::open`](super::StateMachine::open) treats an engine without a marker as empty. Queues and buffers take
+//! about 60 MiB for any state size, unless single values have several MiB.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -35,15 +35,14 @@ const CHUNK_BYTES: usize = if cfg!(test) { 2_000 } else { 2 * 1024 * 1024 };
 const RECORD_EXTRA_BYTES: usize = 320;
 
 /// The capacity of each of the two queues of chunks between threads.
-const CHUNKS_WAITING: usize = 8;
+const CHUNKS_WAITING: usize = 3;
 
-/// The capacity of the queue of batches: enough to continue during a flush. A batch has half a megabyte unless keys are
-/// long.
-const BATCHES_WAITING: usize = 128;
+/// The capacity of the queue of batches. A batch has at most half a megabyte unless keys are long.
+const BATCHES_WAITING: usize = 24;
 
 /// Pointers are buffered up to this estimated size, then written in key order. Records arrive in an order that writes
 /// each page once, but the pages of pointers would be rewritten for each chunk.
-const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 64 * 1024 * 1024 };
+const POINTERS_BYTES: usize = if cfg!(test) { 2_000 } else { 24 * 1024 * 1024 };
 
 /// The memory of a buffered pointer in addition to its bytes.
 const POINTER_EXTRA_BYTES: usize = 112;

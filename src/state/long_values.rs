@@ -164,6 +164,16 @@ impl FileTable {
         self.files.extend(usage);
     }
 
+    /// The bytes of all values that a record refers to.
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.files.values().map(|used| used.live).sum()
+    }
+
+    /// The files with live values, newest first.
+    pub(super) fn live_files(&self) -> Vec<u64> {
+        self.files.iter().rev().filter(|(_, used)| used.live > 0).map(|(file, _)| *file).collect()
+    }
+
     /// Whether a file can be removed, or has garbage to collect.
     pub(super) fn has_work(&self) -> bool {
         self.has_empty() || self.mostly_garbage().is_some()

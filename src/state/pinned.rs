@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use super::checkpoint::Checkpointer;
 use super::compaction::CompactionHold;
 use super::record::VersionedRecord;
+use super::rows::ShallowRecord;
 use super::scan::ChangeScan;
 use super::schema::Applied;
 use super::store::Store;
@@ -21,7 +22,7 @@ const PROGRESS_STEP: usize = if cfg!(test) { 1 } else { 4_096 };
 
 /// The state after one log entry.
 pub struct PinnedState {
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     applied: Applied,
     keys: OnceLock<u64>,
     hold: CompactionHold,
@@ -36,7 +37,7 @@ impl fmt::Debug for PinnedState {
 impl PinnedState {
     /// `applied` is called after compaction has been held back.
     pub(super) fn new(store: Arc<Store>, applied: impl FnOnce() -> Applied) -> Self {
-        let (hold, [users, internal]) = CompactionHold::begin(&store);
+        let (hold, [users, internal]) = CompactionHold::begin_without_waiting(&store);
         let mut applied = applied();
         (applied.removed, applied.internal.removed) = (users, internal);
         Self { store, applied, keys: OnceLock::new(), hold }
@@ -49,9 +50,14 @@ impl PinnedState {
         &self.applied
     }
 
+    /// Whether the engine durably has this state.
+    pub(crate) fn is_checkpointed(&self) -> bool {
+        self.store.checkpointed.load().position >= self.applied.position
+    }
+
     /// Requests a checkpoint of this state, and returns the size of the overlay; `None` once the engine has this state.
     pub(crate) fn request_checkpoint(&self) -> Option<u64> {
-        if self.store.checkpointed.load().position >= self.applied.position {
+        if self.is_checkpointed() {
             return None;
         }
         Checkpointer::new(Arc::clone(&self.store)).request();
@@ -67,6 +73,7 @@ impl PinnedState {
         if let Some(keys) = self.keys.get() {
             return Ok(*keys);
         }
+        self.hold.wait_for_removal();
         let (revision, internal_revision) = (self.applied.revision, self.applied.internal.turn);
         let view = StateView::new(Arc::clone(&self.store), self.store.read_epoch(), revision, internal_revision);
         let keys = view.count_by_reading(&KeyRange::all())?;
@@ -81,6 +88,7 @@ impl PinnedState {
 
     /// Like [`Self::records`], but user records start at `revision`.
     pub fn records_from(&self, revision: Revision) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
+        self.hold.wait_for_removal();
         let users = ChangeScan::new(&self.store.users, revision, self.applied.revision);
         let internal = ChangeScan::new(&self.store.internal, Revision::ZERO, self.applied.internal.revision());
         let mut has_failed = false;
@@ -93,14 +101,26 @@ impl PinnedState {
     /// # Errors
     /// The local disk failed.
     pub fn records_once(&self) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
-        let records = self.records().enumerate().map(|(at, record)| {
-            if let Ok(record) = &record
-                && at.is_multiple_of(PROGRESS_STEP)
-            {
-                self.hold.release_before(usize::from(record.is_internal()), record.revision);
-            }
-            record
-        });
+        let records =
+            self.records().enumerate().map(|(at, record)| record.inspect(|record| self.note_progress(at, record)));
         Ok((self.keys()?, records))
+    }
+
+    /// Like [`Self::records_once`], with references instead of the values that are in files. The caller must stop at an
+    /// error.
+    pub(super) fn shallow_records_once(
+        &self,
+    ) -> Result<(u64, impl Iterator<Item = Result<ShallowRecord, Error>>), Error> {
+        let keys = self.keys()?;
+        let users = ChangeScan::new(&self.store.users, Revision::ZERO, self.applied.revision);
+        let internal = ChangeScan::new(&self.store.internal, Revision::ZERO, self.applied.internal.revision());
+        let records = users.shallow().chain(internal.shallow()).enumerate();
+        Ok((keys, records.map(|(at, record)| record.inspect(|shallow| self.note_progress(at, &shallow.record)))))
+    }
+
+    fn note_progress(&self, records_read: usize, record: &VersionedRecord) {
+        if records_read.is_multiple_of(PROGRESS_STEP) {
+            self.hold.release_before(usize::from(record.is_internal()), record.revision);
+        }
     }
 }

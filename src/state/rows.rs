@@ -51,13 +51,45 @@ pub(super) struct FileRef {
     pub(super) hash: u128,
 }
 
+/// A record, and the reference to its value if that was left in its file. The record's own value is then empty.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ShallowRecord {
+    pub(super) record: VersionedRecord,
+    pub(super) file_ref: Option<FileRef>,
+}
+
+impl ShallowRecord {
+    pub(super) fn id(&self) -> RecordId {
+        RecordId { revision: self.record.revision, sub: self.record.sub }
+    }
+
+    /// The hash of the complete record.
+    pub(super) fn hash(&self) -> u128 {
+        self.file_ref.map_or_else(|| self.record.hash(), |file_ref| file_ref.hash)
+    }
+
+    /// The complete record, given the value that was read from the file.
+    pub(super) fn with_value(mut self, read: Bytes) -> VersionedRecord {
+        if let Change::Put { value, .. } = &mut self.record.change {
+            *value = read;
+        }
+        self.record
+    }
+}
+
+impl From<VersionedRecord> for ShallowRecord {
+    fn from(record: VersionedRecord) -> Self {
+        Self { record, file_ref: None }
+    }
+}
+
 /// The location of a value that is stored outside its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExternalValue {
     /// In parts, with this total length.
     Parts(u64),
     /// In a file.
-    File(Location),
+    File(FileRef),
 }
 
 /// A record as the engine has it.
@@ -168,7 +200,7 @@ pub(super) fn decode_record(
     let (head, value) = decode_head(body)?;
     let change = match head.put {
         Some(PutHead { create_revision, version, lease, external: None }) if body[0] == FILE_REF_FORMAT => {
-            let value = external(ExternalValue::File(parse_file_ref(body, value)?.location))?;
+            let value = external(ExternalValue::File(parse_file_ref(body, value)?))?;
             Change::Put { create_revision, version, lease, value }
         }
         Some(PutHead { create_revision, version, lease, external: None }) => {
@@ -366,7 +398,7 @@ mod tests {
         let body = Bytes::from(encode_with_file_ref(b"k", &put(b"in file"), links(), file_ref));
         assert_eq!(body, &b"\x03\x01k\x01\xAC\x02\x01\x01\x02\0\x01\x03\x04\x05\0\x06\xAC\x02\x07\x80\x01"[..]);
         let fetch = |requested| {
-            assert_eq!(requested, ExternalValue::File(file_ref.location));
+            assert_eq!(requested, ExternalValue::File(file_ref));
             Ok(Bytes::from_static(b"in file"))
         };
         assert_eq!(decode_record(record_id(310, 2), &body, fetch).unwrap().record.change, put(b"in file"));

@@ -16,7 +16,7 @@ use super::gaps::{DeletedRun, DeletedSince, Gap};
 use super::history;
 use super::interval::{Interval, edge_after};
 use super::record::VersionedRecord;
-use super::rows::{Pointer, decode_links, decode_record};
+use super::rows::{ExternalValue, Pointer, ShallowRecord, decode_links, decode_record};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
 use super::space::{LiveValue, Overlay, RecordSpace};
 use super::version_chain::RecordId;
@@ -321,18 +321,46 @@ pub(super) struct ChangeScan<'a> {
     to: Revision,
     /// The first byte of the wanted keys; `None` for all keys.
     kind: Option<u8>,
-    ready: std::vec::IntoIter<VersionedRecord>,
+    /// Whether values in files are left there.
+    is_shallow: bool,
+    ready: std::vec::IntoIter<ShallowRecord>,
 }
 
 impl<'a> ChangeScan<'a> {
     /// Every revision up to `to` must have been applied.
     pub(super) fn new(store: &'a RecordSpace, from: Revision, to: Revision) -> Self {
-        Self { store, next: Some(RecordId::first_of(from)), to, kind: None, ready: Vec::new().into_iter() }
+        Self {
+            store,
+            next: Some(RecordId::first_of(from)),
+            to,
+            kind: None,
+            is_shallow: false,
+            ready: Vec::new().into_iter(),
+        }
     }
 
     /// Restricts the scan to keys whose first byte is `kind`. The values of other keys are not read.
     pub(super) fn only(self, kind: u8) -> Self {
         Self { kind: Some(kind), ..self }
+    }
+
+    /// The records with references instead of the values that are in files.
+    pub(super) fn shallow(mut self) -> impl Iterator<Item = Result<ShallowRecord, Error>> {
+        self.is_shallow = true;
+        std::iter::from_fn(move || self.next_shallow())
+    }
+
+    fn next_shallow(&mut self) -> Option<Result<ShallowRecord, Error>> {
+        loop {
+            if let Some(record) = self.ready.next() {
+                return Some(Ok(record));
+            }
+            let from = self.next.take().filter(|from| from.revision <= self.to)?;
+            if let Err(error) = self.fill(from) {
+                self.next = None;
+                return Some(Err(error));
+            }
+        }
     }
 
     fn is_wanted(&self, key: &[u8]) -> bool {
@@ -342,7 +370,7 @@ impl<'a> ChangeScan<'a> {
     /// Reads the next chunk. The overlay has every record from its oldest one on, and the engine has the earlier ones.
     /// Records that move meanwhile are in both.
     fn fill(&mut self, from: RecordId) -> Result<(), Error> {
-        let mut chunk: Vec<VersionedRecord> = Vec::new();
+        let mut chunk = Vec::new();
         let (next, end) = {
             let layers = self.store.layers();
             match layers.first() {
@@ -365,7 +393,7 @@ impl<'a> ChangeScan<'a> {
         &self,
         layers: &Overlay,
         from: RecordId,
-        chunk: &mut Vec<VersionedRecord>,
+        chunk: &mut Vec<ShallowRecord>,
     ) -> Result<Option<RecordId>, Error> {
         for layer in layers.oldest_first() {
             for (record_id, key) in layer.changes_from(from).iter().take_while(|row| row.0.revision <= self.to) {
@@ -377,7 +405,7 @@ impl<'a> ChangeScan<'a> {
                     && let Some(version) = layer.version(key, revision)
                 {
                     let change = version.change.clone();
-                    chunk.push(VersionedRecord { key: stored_key(key.clone())?, revision, sub, change });
+                    chunk.push(VersionedRecord { key: stored_key(key.clone())?, revision, sub, change }.into());
                 }
             }
         }
@@ -389,7 +417,7 @@ impl<'a> ChangeScan<'a> {
         &self,
         from: RecordId,
         end: RecordId,
-        chunk: &mut Vec<VersionedRecord>,
+        chunk: &mut Vec<ShallowRecord>,
     ) -> Result<Option<RecordId>, Error> {
         if from >= end {
             return Ok(None);
@@ -403,16 +431,24 @@ impl<'a> ChangeScan<'a> {
             bytes_max: RECORD_CHUNK_BYTES_MAX,
         })?;
         let (mut bytes, mut last) = (0, None);
+        chunk.reserve(pairs.len());
         for (key, body) in &pairs {
             let (engine, record_id) = (&*self.store.engine, decode_record_key(key)?);
             last = Some(record_id.next());
             if self.kind.is_some() && !self.is_wanted(decode_links(body)?.0) {
                 continue;
             }
-            let record =
-                decode_record(record_id, body, |external| history::external_value(engine, record_id, external))?.record;
+            let mut file_ref = None;
+            let read = |external| match external {
+                ExternalValue::File(found) if self.is_shallow => {
+                    file_ref = Some(found);
+                    Ok(Bytes::new())
+                }
+                external => history::external_value(engine, record_id, external),
+            };
+            let record = decode_record(record_id, body, read)?.record;
             bytes += record.payload_len();
-            chunk.push(record);
+            chunk.push(ShallowRecord { record, file_ref });
             if bytes >= RECORD_CHUNK_BYTES_MAX {
                 return Ok(last);
             }
@@ -428,15 +464,6 @@ impl Iterator for ChangeScan<'_> {
     type Item = Result<VersionedRecord, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            if let Some(record) = self.ready.next() {
-                return Some(Ok(record));
-            }
-            let from = self.next.take().filter(|from| from.revision <= self.to)?;
-            if let Err(error) = self.fill(from) {
-                self.next = None;
-                return Some(Err(error));
-            }
-        }
+        Some(self.next_shallow()?.map(|shallow| shallow.record))
     }
 }

@@ -17,7 +17,7 @@ use super::history;
 use super::interval::Interval;
 use super::overlay::{Layer, Version};
 use super::record::{Change, RecordMeta, VersionedRecord};
-use super::rows::Pointer;
+use super::rows::{FILE_VALUE_BYTES_MIN, Pointer};
 use super::schema::{Applied, StorageKey};
 use super::sweep_plan::SweepPlan;
 use super::value_origins::ValueOrigins;
@@ -311,7 +311,8 @@ impl RecordSpace {
         for (key, versions) in frozen.layer.iter() {
             let Version { revision, change, .. } = versions.newest();
             match LiveValue::from_version(*revision, change) {
-                Some(LiveValue { meta, value: ValueSource::Here(value) }) => {
+                // A long value is cached when it is read. Until then the page cache has its file.
+                Some(LiveValue { meta, value: ValueSource::Here(value) }) if value.len() < FILE_VALUE_BYTES_MIN => {
                     self.cache.set(key.clone(), CachedRecord { meta, value });
                     self.cache.write_out();
                 }

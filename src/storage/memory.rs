@@ -15,7 +15,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::engine::{self, Batch, Engine, Error, Order, Scan, Write};
+use super::value_files::write_value_file;
 use super::values::{Location, PREAMBLE_BYTES, ValueOwner, Values};
+use crate::encryption;
 
 /// A value file of this size takes no more values. Tests use many small files.
 const FILE_BYTES: u64 = if cfg!(test) { 500 } else { 64 * 1024 };
@@ -332,6 +334,16 @@ impl Values for MemoryEngine {
         let Some(values) = state.values.files.get(&at.file) else { return Ok(None) };
         let found = values.get(&at.offset).filter(|(is, value)| is == owner && value.len() as u64 == u64::from(at.len));
         found.map(|(_, value)| Some(value.clone())).ok_or_else(|| Error::Damaged(format!("no value at {at:?}")))
+    }
+
+    /// Writes a copy, because there is no file to link. An encrypted directory must not get the plaintext.
+    fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
+        if encryption::keyring_of(folder).is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let state = self.state.read();
+        let values = state.values.files.get(&file).ok_or(io::ErrorKind::NotFound)?;
+        write_value_file(&folder.join(file.to_string()), values.values())
     }
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {

@@ -9,9 +9,12 @@
 
 pub mod conformance;
 mod encrypted;
+mod encrypted_values;
 mod engine;
 pub(crate) mod growing_file;
+mod layout;
 mod memory;
+mod paged;
 mod section;
 mod sled;
 mod spill;
@@ -20,13 +23,19 @@ mod value_files;
 mod values;
 mod watchdog;
 
-pub use encrypted::{EncryptedEngine, open};
+pub use encrypted::EncryptedEngine;
 pub use engine::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
+pub use layout::open;
+pub(crate) use layout::{copy_store, open_with_cache};
 pub use memory::{FaultPoint, MemoryEngine, MemoryEngines};
+#[cfg(test)]
+pub(crate) use paged::PagedEngine;
+pub(crate) use paged::SharedCache;
 pub use section::Section;
 pub use sled::{SledConfig, SledEngine};
-pub(crate) use sled::{allocated_bytes, largest_page_bytes};
+pub(crate) use sled::{allocated_bytes, has_row_layout, largest_page_bytes};
 pub use spill::Spill;
+pub(crate) use value_files::{SharedValues, open_value_files_max};
 pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
 
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! [`SledEngine`]: the engine on one tree of sled 1.0.0-alpha.124.
+//! [`SledStore`]: one tree of sled 1.0.0-alpha.124 with its value files, on which the engines are built.
 //!
 //! After a panic or an error in any call, the engine rejects all later calls. It is opened on a separate thread,
 //! because sled panics or spins on some corrupt files. The store is only a checkpoint: on [`Error::Damaged`], the
@@ -34,32 +34,12 @@
 //!   sync those after opening.
 //! - Each opening runs the `sync` program twice, and so waits for every file system of the host. `opening` prevents
 //!   that, and syncs only the store's files.
-//!
-//! # Tuning
-//!
-//! Measured on the busy reference machine (±15 %): 245,760 versioned records of 100 to 256 half-random bytes over
-//! 20,000 keys. They were written in sorted batches of 512 with a flush every 16 batches, so each flush rewrites nearly
-//! every leaf. CPU time is per record and includes the flushes. `next` reads the first pair of a range.
-//!
-//! | fan-out, zstd | CPU µs | disk MB | get µs | `next` µs | scan warm / cold ns a record |
-//! |---|---|---|---|---|---|
-//! | 32, -3 | 17.0 | 80 | 0.9 | 3.7 | 125 / 770 |
-//! | **64, -3** | 16.6 | 89 | 0.9 | 4.3 | 115 / 630 |
-//! | 128, -3 | 17.5 | 100 | 0.9 | 5.8 | 80 / 400 |
-//! | 64, -5 | 15.8 | 90 | 0.9 | 4.3 | 115 / 780 |
-//! | 64, 1 | 21.0 | 58 | 0.9 | 4.3 | 115 / 650 |
-//! | 64, 3 | 23.4 | 58 | 0.9 | 4.3 | 92 / 730 |
-//! | 256, 1 | 21.5 | 63 | 0.8 | 15.9 | 91 / 1870 |
-//! | 1024, 1 | 15.2 | 69 | 0.9 | 39 | 76 / 625 |
-//!
-//! The fan-out hardly affects the cost of writing. A small one keeps leaves with large values and short range reads
-//! cheap. The fast zstd level saves a fifth of the CPU time for 50 % more disk space, which is cheaper.
 
 mod opening;
+mod rows;
 mod scan;
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -68,30 +48,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
+use ::sled::Db;
 use parking_lot::{Mutex, RwLock};
 use thread_local::ThreadLocal;
 
 use self::opening::Failure;
-use super::engine::{self, Batch, Engine, Error, Scan, Write};
-use super::spill::Spill;
+pub use self::rows::SledEngine;
+pub(crate) use self::rows::has_row_layout;
+use super::engine::Error;
 use super::stamps;
 use super::value_files::ValueFiles;
-use super::values::Values;
 use super::watchdog::Watchdog;
+use crate::clock;
 use crate::host::page_cache;
 
-/// The most records in a leaf. Part of the stored format: sled rejects a directory created with another value.
-const LEAF_FANOUT: usize = 64;
-
-/// The zstd level of leaves on disk; negative ones trade size for speed.
+/// The zstd level of leaves on disk. Compared with level 1, it saves a fifth of the CPU time and takes 50 % more
+/// space.
 const ZSTD_LEVEL: i32 = -3;
-
-/// Memory that a leaf takes besides its keys and values: its fixed array of pairs and the index around it, in bytes.
-const LEAF_FIXED_BYTES: u64 = 16 * LEAF_FANOUT as u64 + 512;
-
-/// A low estimate of the bytes of keys and values in memory per compressed byte on disk.
-const EXPANSION: u64 = 3;
 
 /// sled's flush interval in milliseconds: about 292 million years, so that it never expires (see above).
 const FLUSH_EVERY_MS_NEVER: usize = i64::MAX as usize;
@@ -111,8 +84,6 @@ const CUT_LENGTH_AT: u64 = CUT_SLOT_BYTES - 8;
 
 /// The unit of `st_blocks`, whatever the block size of the file system.
 const BLOCK_BYTES: u64 = 512;
-
-type Db = ::sled::Db<LEAF_FANOUT>;
 
 /// How a sled directory is opened.
 #[derive(Debug, Clone)]
@@ -156,41 +127,18 @@ impl Default for SledConfig {
 }
 
 /// sled's handle is `Send` but not `Sync`, so each calling thread gets a clone. Clones of exited threads are reused.
-struct Handles {
-    local: ThreadLocal<Db>,
-    prototype: Mutex<Db>,
+struct Handles<const FANOUT: usize> {
+    local: ThreadLocal<Db<FANOUT>>,
+    prototype: Mutex<Db<FANOUT>>,
 }
 
-impl Handles {
-    fn new(db: Db) -> Self {
+impl<const FANOUT: usize> Handles<FANOUT> {
+    fn new(db: Db<FANOUT>) -> Self {
         Self { local: ThreadLocal::new(), prototype: Mutex::new(db) }
     }
 
-    fn db(&self) -> &Db {
+    fn db(&self) -> &Db<FANOUT> {
         self.local.get_or(|| self.prototype.lock().clone())
-    }
-}
-
-/// The totals of all flushes since the store was opened.
-#[derive(Debug, Default)]
-struct FlushTotals {
-    leaves: u64,
-    compressed_bytes: u64,
-    /// The uncompressed size of the written keys and values. Compressible values take far more memory than disk space.
-    plain_bytes: u64,
-}
-
-impl FlushTotals {
-    fn add(&mut self, stats: &::sled::FlushStats) {
-        self.leaves += stats.objects_flushed;
-        self.compressed_bytes += stats.write_batch.heap_bytes_written;
-    }
-
-    /// Estimates the memory for `compressed_bytes` from the mean leaf of the flushes.
-    fn memory_bytes(&self, compressed_bytes: u64) -> u64 {
-        let mean = (self.compressed_bytes / self.leaves.max(1)).max(1);
-        let expansion = (self.plain_bytes / self.compressed_bytes.max(1)).max(EXPANSION);
-        (compressed_bytes / mean * LEAF_FIXED_BYTES).saturating_add(compressed_bytes.saturating_mul(expansion))
     }
 }
 
@@ -227,46 +175,31 @@ impl FirstFailure {
     }
 }
 
-/// An [`Engine`] on a directory of sled.
-pub struct SledEngine {
+/// An open directory of sled. Its owner serializes writes and flushes. `FANOUT` is the most entries in a leaf: sled
+/// rejects a directory that was created with another.
+pub(super) struct SledStore<const FANOUT: usize> {
     /// `None` only while the store is reopened, or after that failed. Calls lock it shared, and reopening exclusively.
-    handles: RwLock<Option<Handles>>,
-    /// Held over a whole commit and a whole flush; the order of commits is the order of this lock.
-    writer: Mutex<FlushTotals>,
+    handles: RwLock<Option<Handles<FANOUT>>>,
     /// Why the engine may not be used any more.
     broken: Arc<OnceLock<FirstFailure>>,
     /// Watches the reads and commits in progress.
     calls: Watchdog,
     /// The files of large values. They are synced before each flush, because the flushed rows may refer to them.
-    values: ValueFiles,
-    path: PathBuf,
+    pub(super) values: Arc<ValueFiles>,
+    pub(super) path: PathBuf,
     config: SledConfig,
 }
 
-impl std::fmt::Debug for SledEngine {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let broken = self.broken.get();
-        formatter.debug_struct("SledEngine").field("path", &self.path).field("broken", &broken).finish_non_exhaustive()
-    }
-}
-
-impl SledEngine {
-    /// Opens the directory, creating it if it is missing. Blocks on the disk, and for up to `lock_timeout`.
-    ///
-    /// # Errors
-    /// [`Error::InUse`] if another process holds the directory for longer than `lock_timeout`. [`Error::Damaged`] if
-    /// sled finds corruption, panics or spins for `open_timeout`. [`Error::Io`] for an I/O error.
-    /// Corruption that truncates sled's own log can also open as an *older* store, so compare the applied marker with
-    /// the log.
-    pub fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
+impl<const FANOUT: usize> SledStore<FANOUT> {
+    /// See [`SledEngine::open`].
+    pub(super) fn open(path: &Path, config: &SledConfig) -> Result<Self, Error> {
         let db = open_with_retry(path, config, opening::sync_files)?;
         let broken = Arc::new(OnceLock::new());
         let engine = Self {
             handles: RwLock::new(Some(Handles::new(db))),
-            writer: Mutex::new(FlushTotals::default()),
             calls: watch(path, config, &broken)?,
             broken,
-            values: ValueFiles::open(path)?,
+            values: Arc::new(ValueFiles::open(path)?),
             path: path.to_owned(),
             config: config.clone(),
         };
@@ -292,7 +225,7 @@ impl SledEngine {
     }
 
     /// Runs one call into sled. A panic or an error breaks the engine, because sled's state is unknown afterwards.
-    fn call<T>(&self, action: &str, work: impl FnOnce(&Db) -> io::Result<T>) -> Result<T, Error> {
+    fn call<T>(&self, action: &str, work: impl FnOnce(&Db<FANOUT>) -> io::Result<T>) -> Result<T, Error> {
         let handles = self.handles.read();
         let handles = match (self.broken.get(), handles.as_ref()) {
             (None, Some(handles)) => handles,
@@ -306,16 +239,18 @@ impl SledEngine {
     }
 
     /// Like [`Self::call`], under the watchdog. For calls that should be short.
-    fn short_call<T>(&self, action: &str, work: impl FnOnce(&Db) -> io::Result<T>) -> Result<T, Error> {
+    pub(super) fn short_call<T>(
+        &self,
+        action: &str,
+        work: impl FnOnce(&Db<FANOUT>) -> io::Result<T>,
+    ) -> Result<T, Error> {
         let _call = self.calls.begin();
         self.call(action, work)
     }
 
     /// Calls `how` to record the sizes and modification times of sled's files, unless the engine is broken.
     fn stamp(&self, how: fn(&Path) -> io::Result<()>) -> Result<(), Error> {
-        if let Some(failure) = self.broken.get() {
-            return Err(failure.repeat_error());
-        }
+        self.check()?;
         how(&self.path).map_err(|source| self.mark_broken(classify(&self.path, "record the file stamps of", source)))
     }
 
@@ -325,8 +260,8 @@ impl SledEngine {
         self.values.sync().map_err(|source| self.mark_broken(classify(&self.path, "sync the values of", source)))
     }
 
-    /// Flushes, and checks that no leaf was truncated. The caller holds the `writer` lock.
-    fn flush_checked(&self) -> Result<::sled::FlushStats, Error> {
+    /// Flushes, and checks that no leaf was truncated. [`Self::finish_flush`] or [`Self::reopen`] must follow.
+    pub(super) fn flush_checked(&self) -> Result<::sled::FlushStats, Error> {
         self.before_flush()?;
         let stats = self.call("flush", flush)?;
         let cut =
@@ -339,21 +274,36 @@ impl SledEngine {
         Ok(stats)
     }
 
+    /// Records that sled's files are at rest.
+    pub(super) fn finish_flush(&self, stats: &::sled::FlushStats) -> Result<(), Error> {
+        self.stamp(if stats.write_batch.truncated_files > 0 { stamps::sync_and_record } else { stamps::record })
+    }
+
+    pub(super) fn evict_from_page_cache(&self) {
+        page_cache::evict(&self.path.join("slabs"));
+        self.values.forget_pages();
+    }
+
+    /// Fails if the engine is broken.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        self.broken.get().map_or(Ok(()), |failure| Err(failure.repeat_error()))
+    }
+
     /// Marks the engine as broken. Later calls report the first failure.
-    fn mark_broken(&self, error: Error) -> Error {
+    pub(super) fn mark_broken(&self, error: Error) -> Error {
         let _ = self.broken.set(FirstFailure::of(&error));
         error
     }
 
     /// Bytes that the file system has allocated for a folder of the store.
-    fn bytes_below(&self, folder: &str) -> Result<u64, Error> {
+    pub(super) fn bytes_below(&self, folder: &str) -> Result<u64, Error> {
         allocated_bytes(&self.path.join(folder))
             .map_err(|source| Error::Io { action: format!("measure {}", self.path.display()), source })
     }
 
     /// Closes the flushed store and reopens it, so that sled releases its memory. Calls wait meanwhile.
-    fn reopen(&self) -> Result<(), Error> {
-        let mut handles = self.handles.write();
+    pub(super) fn reopen(&self) -> Result<(), Error> {
+        let (mut handles, started) = (self.handles.write(), clock::now());
         let old = handles.take();
         // After a panic here, a leaked handle may still hold the lock. Opening then reports that.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(old)));
@@ -361,11 +311,12 @@ impl SledEngine {
         let unverified = SledConfig { verify: false, ..self.config.clone() };
         let db = open_with_retry(&self.path, &unverified, |_| Ok(())).map_err(|error| self.mark_broken(error))?;
         *handles = Some(Handles::new(db));
+        tracing::debug!(seconds = started.elapsed().as_secs_f64(), "reopened the store to free memory");
         Ok(())
     }
 }
 
-impl Drop for SledEngine {
+impl<const FANOUT: usize> Drop for SledStore<FANOUT> {
     /// Flushes and closes. If the flush fails, the next start replays the missing writes from the log.
     fn drop(&mut self) {
         let flushed = self.before_flush().and_then(|()| self.call("flush", flush));
@@ -432,7 +383,11 @@ fn watch(path: &Path, config: &SledConfig, broken: &Arc<OnceLock<FirstFailure>>)
 }
 
 /// Opens, waiting for a lock that another process may be about to release.
-fn open_with_retry(path: &Path, config: &SledConfig, sync: SyncFiles) -> Result<Db, Error> {
+fn open_with_retry<const FANOUT: usize>(
+    path: &Path,
+    config: &SledConfig,
+    sync: SyncFiles,
+) -> Result<Db<FANOUT>, Error> {
     let mut waited = Duration::ZERO;
     loop {
         match prepare(path, sync).and_then(|()| open_once(path, config)) {
@@ -446,7 +401,7 @@ fn open_with_retry(path: &Path, config: &SledConfig, sync: SyncFiles) -> Result<
 }
 
 /// One attempt at opening, on its own thread, because sled may panic or spin on corrupt files.
-fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
+fn open_once<const FANOUT: usize>(path: &Path, config: &SledConfig) -> Result<Db<FANOUT>, Error> {
     let settings = ::sled::Config::new()
         .path(path)
         .cache_capacity_bytes(config.cache_bytes)
@@ -458,11 +413,11 @@ fn open_once(path: &Path, config: &SledConfig) -> Result<Db, Error> {
     let times = u32::try_from(1 + metadata_bytes / METADATA_BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
     let cpu_max = config.open_timeout.saturating_mul(times);
     let opened = opening::run(cpu_max, move |note_progress| {
-        let db = opening::without_programs(|| settings.open::<LEAF_FANOUT>())?;
+        let db = opening::without_programs(|| settings.open::<FANOUT>())?;
         if verify {
             db.iter().try_for_each(|pair| pair.map(|_| note_progress()))?;
         }
-        Ok::<Db, io::Error>(db)
+        Ok::<Db<FANOUT>, io::Error>(db)
     });
     match opened {
         Ok(Ok(db)) => Ok(db),
@@ -517,59 +472,7 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "no message".to_owned())
 }
 
-/// Copies out of sled: a reference would keep memory of an evicted leaf, and most values are small.
-fn copied(array: &::sled::InlineArray) -> Bytes {
-    Bytes::copy_from_slice(array)
-}
-
-/// Applies the puts in one sled batch, then the deletes one by one, so that empty leaves are merged (see the top of the
-/// file).
-fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
-    if let Some(puts) = as_sorted_puts(batch) {
-        db.check_error()?;
-        return db.apply_batch(puts);
-    }
-    // Puts and deletes are applied separately below, so keep only the last write of each key.
-    let last: BTreeMap<&[u8], Option<&[u8]>> = batch
-        .iter()
-        .map(|write| match write {
-            Write::Put(key, value) => (&key[..], Some(&value[..])),
-            Write::Delete(key) => (&key[..], None),
-        })
-        .collect();
-    let mut puts = ::sled::Batch::default();
-    for (key, value) in &last {
-        if let Some(value) = value {
-            puts.insert(*key, *value);
-        }
-    }
-    // Unlike sled's other calls, `apply_batch` does not check for an error of the background thread.
-    db.check_error()?;
-    db.apply_batch(puts)?;
-    for (key, value) in &last {
-        if value.is_none() {
-            db.remove(key)?;
-        }
-    }
-    Ok(())
-}
-
-/// The batch for sled, if it has only puts of distinct keys in order, as checkpoints nearly always write.
-fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
-    let (mut puts, mut last) = (::sled::Batch::default(), None);
-    // In reverse, because the batch is a B-tree whose nodes are searched from the left. A new smallest key is found
-    // fastest.
-    for write in batch.iter().rev() {
-        let Write::Put(key, value) = write else { return None };
-        if last.replace(key).is_some_and(|last| last <= key) {
-            return None;
-        }
-        puts.insert(&key[..], &value[..]);
-    }
-    Some(puts)
-}
-
-fn flush(db: &Db) -> io::Result<::sled::FlushStats> {
+fn flush<const FANOUT: usize>(db: &Db<FANOUT>) -> io::Result<::sled::FlushStats> {
     let stats = db.flush()?;
     // `flush` does not return an error of sled's background thread.
     db.check_error()?;
@@ -612,72 +515,6 @@ pub(crate) fn largest_page_bytes(directory: &Path) -> u64 {
     let slabs = std::fs::read_dir(directory.join("slabs")).into_iter().flatten().flatten();
     let used = slabs.filter(|slab| slab.metadata().is_ok_and(|metadata| metadata.len() > 0));
     used.filter_map(|slab| slab.file_name().to_str()?.parse().ok()).max().unwrap_or(0)
-}
-
-impl Engine for SledEngine {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.short_call("read a key of", |db| Ok(db.get(key)?.as_ref().map(copied)))
-    }
-
-    fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        if engine::is_empty_range(scan.start, scan.end) {
-            return Ok(Vec::new());
-        }
-        self.short_call("scan", |db| scan::page(db, &scan))
-    }
-
-    fn commit(&self, batch: Batch) -> Result<(), Error> {
-        engine::check_batch(&batch)?;
-        let mut flushed = self.writer.lock();
-        for write in &batch {
-            if let Write::Put(key, value) = write {
-                flushed.plain_bytes += (key.len() + value.len()) as u64;
-            }
-        }
-        self.short_call("commit a batch to", |db| apply(db, &batch))
-    }
-
-    fn flush(&self) -> Result<(), Error> {
-        let mut flushed = self.writer.lock();
-        let stats = self.flush_checked()?;
-        flushed.add(&stats);
-        // The flush totals overestimate, because they count a leaf again each time it is rewritten. So reopen only if
-        // the estimate from the size on disk exceeds the limit too.
-        let limit = self.config.pinned_bytes;
-        if flushed.memory_bytes(flushed.compressed_bytes) > limit
-            && flushed.memory_bytes(self.bytes_below("slabs")?) > limit
-        {
-            self.reopen()?;
-            *flushed = FlushTotals::default();
-            return Ok(());
-        }
-        self.stamp(if stats.write_batch.truncated_files > 0 { stamps::sync_and_record } else { stamps::record })
-    }
-
-    /// Bytes that the file system has allocated; about a hundred `stat` calls.
-    fn size_on_disk(&self) -> Result<u64, Error> {
-        self.bytes_below("")
-    }
-
-    /// sled can't evict the leaves that it has written, so the store is reopened.
-    fn drop_caches(&self) -> Result<(), Error> {
-        let mut flushed = self.writer.lock();
-        self.flush_checked()?;
-        self.reopen()?;
-        *flushed = FlushTotals::default();
-        drop(flushed);
-        page_cache::evict(&self.path.join("slabs"));
-        self.values.forget_pages();
-        Ok(())
-    }
-
-    fn values(&self) -> Option<&dyn Values> {
-        Some(&self.values)
-    }
-
-    fn spill(&self, bytes: u64) -> Option<Spill> {
-        Spill::new(&self.path, bytes)
-    }
 }
 
 #[cfg(test)]

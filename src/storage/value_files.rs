@@ -8,10 +8,11 @@
 //! Numbers are little-endian. A value is written with one system call, together with others if possible, and read with
 //! one, without copies in memory. A value that differs from what was written gives [`Error::Damaged`].
 //!
-//! Only the files being written or recently read are open, so a large store needs no more descriptors than a small one.
-//! Each opening starts a new file, so nothing is appended after a torn tail.
+//! Files stay open for reading, up to [`open_value_files_max`]. Each opening starts a new file, so nothing is appended
+//! after a torn tail.
 
 mod linked;
+mod shared;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,8 +22,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
+use rustix::process::{Resource, getrlimit};
 
+pub(crate) use self::shared::SharedValues;
+pub(super) use self::shared::write_value_file;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
 use crate::host::page_cache;
@@ -42,6 +46,19 @@ const SYNC_EVERY_BYTES: u64 = 2 * 1024 * 1024;
 /// The step between fsyncs during a bulk load. With small steps, the disk and the writer wait for each other in turn.
 const BULK_SYNC_EVERY_BYTES: u64 = 32 * 1024 * 1024;
 
+/// The descriptors of a process that are never used to keep more value files open.
+const DESCRIPTORS_EXEMPT: u64 = 1024;
+
+/// A store keeps one value file open for each this many further descriptors, up to enough for 64 GiB of values.
+const DESCRIPTORS_PER_OPEN_FILE: u64 = 32;
+const OPEN_FILES_MAX: u64 = 1024;
+
+/// How many value files a store keeps open for reading. Each takes up to two descriptors.
+pub(crate) fn open_value_files_max() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (limit.saturating_sub(DESCRIPTORS_EXEMPT) / DESCRIPTORS_PER_OPEN_FILE).clamp(1, OPEN_FILES_MAX) as usize
+}
+
 const HEAD: usize = HEAD_BYTES as usize;
 type ValueHead = [u8; HEAD];
 
@@ -49,19 +66,27 @@ type ValueHead = [u8; HEAD];
 pub(super) struct ValueFiles {
     directory: PathBuf,
     writing: Mutex<WriterState>,
-    /// The file that was read last stays open, because snapshots and watchers read consecutive values.
-    last_read: Mutex<Option<Arc<OpenFile>>>,
+    /// The files that are open for reading, by number; at most `open_max`.
+    open: RwLock<BTreeMap<u64, Arc<OpenFile>>>,
+    open_max: usize,
 }
 
 /// A file that is open to be read.
 struct OpenFile {
-    number: u64,
     file: File,
     /// The `.heads` file with the value headers, if this file is a hard link to a Raft log chunk.
     heads: Option<File>,
 }
 
 impl OpenFile {
+    /// Returns `None` if there is no such file.
+    fn open(path: &Path) -> io::Result<Option<Self>> {
+        // Open the `.heads` file first, because it is removed last. A linked log chunk is then never mistaken for a
+        // plain value file.
+        let heads = none_if_missing(File::open(linked::heads_of(path)))?;
+        Ok(none_if_missing(File::open(path))?.map(|file| Self { file, heads }))
+    }
+
     /// Reads a value together with its header.
     fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(into, offset)?;
@@ -102,7 +127,8 @@ impl ValueFiles {
             failed: None,
             sync_every: SYNC_EVERY_BYTES,
         });
-        let files = Self { directory: store.join(NAME), writing, last_read: Mutex::default() };
+        let files =
+            Self { directory: store.join(NAME), writing, open: RwLock::default(), open_max: open_value_files_max() };
         linked::remove_orphaned_heads(&files.directory)
             .map_err(|source| Error::Io { action: format!("clean up {}", files.directory.display()), source })?;
         if let Some((last, _)) = files.files()?.last_key_value() {
@@ -120,6 +146,8 @@ impl ValueFiles {
 
     /// Makes the next reads come from the disk.
     pub(super) fn forget_pages(&self) {
+        // An open file would stay readable after it was deleted or replaced.
+        self.open.write().clear();
         page_cache::evict(&self.directory);
     }
 
@@ -133,15 +161,18 @@ impl ValueFiles {
 
     /// Opens a file to read; `None` if there is none.
     fn opened(&self, number: u64) -> io::Result<Option<Arc<OpenFile>>> {
-        let mut last = self.last_read.lock();
-        if last.as_ref().is_none_or(|last| last.number != number) {
-            // Open the `.heads` file first, because it is removed last. A linked log chunk is then never mistaken for a
-            // plain value file.
-            let heads = none_if_missing(File::open(linked::heads_of(&self.path(number))))?;
-            let Some(file) = none_if_missing(File::open(self.path(number)))? else { return Ok(None) };
-            *last = Some(Arc::new(OpenFile { number, file, heads }));
+        if let Some(file) = self.open.read().get(&number) {
+            return Ok(Some(Arc::clone(file)));
         }
-        Ok(last.clone())
+        // Opened under the lock, so that a file that is removed meanwhile does not stay open.
+        let mut open = self.open.write();
+        if open.len() >= self.open_max {
+            // The oldest file has the fewest live values.
+            open.pop_first();
+        }
+        let file = OpenFile::open(&self.path(number))?.map(Arc::new);
+        open.extend(file.clone().map(|file| (number, file)));
+        Ok(file)
     }
 
     fn create_directory(&self) -> io::Result<()> {
@@ -224,6 +255,29 @@ fn decode_head(head: &ValueHead) -> Option<(ValueOwner, u32)> {
     (crc32c::crc32c(fields) == u32::from_le_bytes(*sum)).then(|| (*owner, u32::from_le_bytes(*len)))
 }
 
+/// Verifies and returns a value of a file in `directory`. `read` reads the value together with its header.
+fn read_value(
+    directory: &Path,
+    owner: &ValueOwner,
+    at: Location,
+    read: impl FnOnce(&mut [u8]) -> io::Result<()>,
+) -> Result<Bytes, Error> {
+    let path = || directory.join(at.file.to_string());
+    let error = |source| Error::Io { action: format!("read {}", path().display()), source };
+    let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
+    let mut bytes = vec![0; stored];
+    let is_intact = match read(&mut bytes) {
+        Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
+        Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
+        Err(source) => return Err(error(source)),
+    };
+    if !is_intact {
+        let Location { offset, len, .. } = at;
+        return Err(Error::Damaged(format!("the value of {len} bytes at {offset} in {}", path().display())));
+    }
+    Ok(Bytes::from(bytes).slice(HEAD..))
+}
+
 impl Values for ValueFiles {
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
         let mut writing = self.writing.lock();
@@ -269,18 +323,11 @@ impl Values for ValueFiles {
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
         let error = |source| self.error("read", at.file, source);
         let Some(file) = self.opened(at.file).map_err(error)? else { return Ok(None) };
-        let stored = usize::try_from(at.stored_bytes()).map_err(|_| error(io::ErrorKind::OutOfMemory.into()))?;
-        let mut bytes = vec![0; stored];
-        let is_intact = match file.read(&mut bytes, at.offset) {
-            Ok(()) => bytes[..HEAD] == head(owner, at.len, &bytes[HEAD..]),
-            Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => false,
-            Err(source) => return Err(error(source)),
-        };
-        if !is_intact {
-            let (path, Location { offset, len, .. }) = (self.path(at.file), at);
-            return Err(Error::Damaged(format!("the value of {len} bytes at {offset} in {}", path.display())));
-        }
-        Ok(Some(Bytes::from(bytes).slice(HEAD..)))
+        read_value(&self.directory, owner, at, |into| file.read(into, at.offset)).map(Some)
+    }
+
+    fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
+        shared::link(&self.path(file), &folder.join(file.to_string()))
     }
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
@@ -325,7 +372,7 @@ impl Values for ValueFiles {
         let removed = paths.iter().try_for_each(|path| none_if_missing(fs::remove_file(path)).map(drop));
         // Close the cached handle of the removed file only after the lock is released, because freeing its space is
         // slow.
-        let _open = self.last_read.lock().take_if(|last| last.number == file);
+        let _open = self.open.write().remove(&file);
         removed.map_err(|source| self.error("remove", file, source))
     }
 }
@@ -333,6 +380,21 @@ impl Values for ValueFiles {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_stay_open_up_to_the_limit_until_they_are_removed() {
+        let store = tempfile::tempdir().unwrap();
+        let append = |byte| ValueFiles::open(store.path()).unwrap().append(&[([0; 12], vec![byte].into())]).unwrap()[0];
+        let locations = [0, 1, 2].map(append);
+        let files = ValueFiles { open_max: 2, ..ValueFiles::open(store.path()).unwrap() };
+        let open = || files.open.read().keys().copied().collect::<Vec<_>>();
+        for byte in [0_u8, 1, 2, 0] {
+            assert_eq!(files.read(&[0; 12], locations[usize::from(byte)]).unwrap().unwrap(), vec![byte]);
+        }
+        assert_eq!(open(), [1, 3]);
+        files.remove(3).unwrap();
+        assert_eq!((files.read(&[0; 12], locations[2]).unwrap(), open()), (None, vec![1]));
+    }
 
     #[test]
     fn a_failed_intermediate_sync_fails_all_later_syncs() {

@@ -5,7 +5,8 @@
 //! large and which are still live.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,6 +27,11 @@ pub const LINKED_BYTES_MIN: usize = 2048;
 /// A tag of the caller's choice that identifies a value's owner. It is stored with the value, and compared when the
 /// value is read.
 pub type ValueOwner = [u8; 12];
+
+/// The associated data with which a value is encrypted at rest.
+pub(super) fn value_context(owner: &ValueOwner) -> Vec<u8> {
+    [b"v", &owner[..]].concat()
+}
 
 /// The location of a value in a value file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +139,14 @@ pub trait Values: Send + Sync {
     /// [`Error`], local and fatal.
     fn linked(&self) -> Result<BTreeMap<u64, LinkedFile>, Error> {
         Ok(BTreeMap::new())
+    }
+
+    /// Hard-links a file into the folder of a snapshot, where its values outlive [`Self::remove`]. Fsyncs nothing.
+    ///
+    /// # Errors
+    /// The file was removed, or can't be linked there. The engine stays usable.
+    fn share(&self, _file: u64, _folder: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// The value at a location; `None` if its file was removed.

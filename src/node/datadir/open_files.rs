@@ -3,8 +3,9 @@
 //! The log can always open its next file, and a snapshot can be loaded next to the live state.
 
 use crate::host::files::ReservedFiles;
+use crate::storage::open_value_files_max;
 
-/// The open files of one state store: sled has one per object size class, and a few more.
+/// The open files of one state store: sled has one per object size class, and a few more. It includes one value file.
 const STATE_FILES: usize = 82;
 
 /// The states open at once: one serves requests while a snapshot is loaded into the other.
@@ -47,6 +48,7 @@ impl OpenFiles {
         let log = usize::try_from(log_bytes / self.log_file_bytes.max(1)).unwrap_or(usize::MAX);
         let log = LOG_FILES.max(log.saturating_add(log / LOG_GROWTH_PART));
         let connections = peers.max(PEERS_MIN) * CONNECTIONS_PER_MEMBER;
-        self.reserved.set(STATES * STATE_FILES + OTHER_FILES + connections + log, connections);
+        let state = STATE_FILES + 2 * (open_value_files_max() - 1);
+        self.reserved.set(STATES * state + OTHER_FILES + connections + log, connections);
     }
 }

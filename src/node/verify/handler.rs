@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,10 +16,9 @@ use super::messages::{Request, Response, TRANSFER_TIMEOUT};
 use super::verdict::Finding;
 use super::{DigestScope, Verifier};
 use crate::clock::{self, Instant};
-use crate::encryption::DataFile;
 use crate::host;
 use crate::node::peer_call::{PeerRequest, Route};
-use crate::raft::SnapshotHandle;
+use crate::raft::{ExportReader, SnapshotHandle};
 use crate::rate_limit::ByteRateLimiter;
 use crate::state::{Slice, SliceContents};
 use crate::types::{LogPosition, NodeId};
@@ -44,8 +43,16 @@ pub(super) struct Donor {
 /// A snapshot that is kept while another member downloads it for a repair.
 struct Offer {
     file: SnapshotHandle,
-    sha256: [u8; 32],
+    /// `None` while the digest is computed.
+    export: Option<Arc<OfferedExport>>,
     used_at: Instant,
+}
+
+/// The self-contained form of an offered snapshot.
+struct OfferedExport {
+    reader: Mutex<ExportReader>,
+    file_bytes: u64,
+    sha256: [u8; 32],
 }
 
 impl Donor {
@@ -64,19 +71,35 @@ impl Donor {
     }
 
     async fn part(&self, member: NodeId, sha256: [u8; 32], offset: u64) -> io::Result<Response> {
-        let file = self.offers.lock().get_mut(&member).filter(|offer| offer.sha256 == sha256).map(|offer| {
-            offer.used_at = clock::now();
-            offer.file.clone()
+        let export = self.offers.lock().get_mut(&member).and_then(|offer| {
+            offer.export.clone().filter(|export| export.sha256 == sha256).inspect(|_| offer.used_at = clock::now())
         });
-        let file = file.ok_or_else(|| io::Error::other("this snapshot is no longer offered"))?;
-        let len = file.file_bytes().saturating_sub(offset).min(self.part_bytes);
+        let export = export.ok_or_else(|| io::Error::other("this snapshot is no longer offered"))?;
+        let len = export.file_bytes.saturating_sub(offset).min(self.part_bytes);
         self.bandwidth.turn(len).await;
-        let read = move || {
-            let mut bytes = vec![0; len as usize];
-            DataFile::open(file.path())?.read_exact_at(&mut bytes, offset)?;
-            Ok(Response::Part(bytes.into()))
+        host::blocking(move || export.reader.lock().part(offset, len as usize).map(Response::Part)).await?
+    }
+
+    /// The snapshot whose digest was not ready for the member's last request, if it covers `position`.
+    fn pending(&self, member: NodeId, position: Option<LogPosition>) -> Option<SnapshotHandle> {
+        let offer = self.offers.lock().remove(&member)?;
+        (offer.export.is_none() && offer.file.meta().position >= position).then_some(offer.file)
+    }
+
+    /// Offers a snapshot. The digest of a large one takes longer than a request may, and the member then asks again.
+    async fn offer(&self, member: NodeId, file: SnapshotHandle) -> io::Result<Response> {
+        let exported = file.clone();
+        let opening = host::blocking(move || {
+            let (file_bytes, sha256) = exported.export_digest().map_err(io::Error::other)?;
+            io::Result::Ok(OfferedExport { reader: Mutex::new(ExportReader::open(exported)?), file_bytes, sha256 })
+        });
+        let export = tokio::time::timeout(TRANSFER_TIMEOUT / 3, opening).await.ok().transpose()?.transpose()?;
+        let response = match export {
+            Some(OfferedExport { sha256, file_bytes, .. }) => Response::Offer { sha256, file_bytes },
+            None => Response::Unavailable,
         };
-        host::blocking(read).await?
+        self.offers.lock().insert(member, Offer { file, export: export.map(Arc::new), used_at: clock::now() });
+        Ok(response)
     }
 }
 
@@ -136,6 +159,9 @@ impl Verifier {
         if self.raft.applied().borrow().position < position {
             return Ok(Response::Unavailable);
         }
+        if let Some(file) = self.donor.pending(member, position) {
+            return self.donor.offer(member, file).await;
+        }
         let taken = tokio::select! {
             biased;
             () = self.raft.integrity().wait_for(|status| status.is_fenced || status.snapshot_mismatches > 0) => {
@@ -144,9 +170,6 @@ impl Verifier {
             taken = self.raft.snapshot_of(position, clock::now() + TRANSFER_TIMEOUT / 2) => taken,
         };
         let Ok(file) = taken else { return Ok(Response::Unavailable) };
-        let (hashed, file_bytes) = (file.clone(), file.file_bytes());
-        let sha256 = host::blocking(move || hashed.sha256()).await?.map_err(io::Error::other)?;
-        self.donor.offers.lock().insert(member, Offer { file, sha256, used_at: clock::now() });
-        Ok(Response::Offer { sha256, file_bytes })
+        self.donor.offer(member, file).await
     }
 }

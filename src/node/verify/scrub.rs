@@ -356,7 +356,7 @@ impl Scrub<'_> {
     async fn check_snapshots(&mut self) -> Result<(), Fault> {
         let raft = &self.verifier.raft;
         let files = raft.snapshot_files();
-        let (mut done, total) = (0, files.iter().map(SnapshotHandle::file_bytes).sum());
+        let (mut done, total) = (0, files.iter().map(SnapshotHandle::data_bytes).sum());
         let mut result = Ok(());
         for file in files {
             match self.check_snapshot(&file, (done, total)).await {
@@ -369,31 +369,31 @@ impl Scrub<'_> {
                 }
                 checked => result = result.and(checked),
             }
-            done += file.file_bytes();
+            done += file.data_bytes();
         }
         result
     }
 
     async fn check_snapshot(&mut self, file: &SnapshotHandle, (done, total): (u64, u64)) -> Result<(), Fault> {
-        let path = file.path().to_owned();
+        let file = file.clone();
         let open = move || {
-            page_cache::evict(&path);
-            SnapshotReader::open(&path).map(|reader| Box::new(reader.without_sha256()))
+            file.folder().into_iter().chain([file.path()]).for_each(page_cache::evict);
+            SnapshotReader::open(file.path()).map(|reader| Box::new(reader.without_sha256()))
         };
         let mut reader = self.work(open).await?;
         while reader.summary().is_none() {
-            let before = reader.bytes_read();
+            let before = reader.total_bytes_read();
             self.verifier.set_progress(VerifyPhase::Snapshots, done + before, total);
             let step = move || {
                 for _ in 0..SNAPSHOT_STEP.1 {
-                    if reader.next().transpose()?.is_none() || reader.bytes_read() - before >= SNAPSHOT_STEP.0 {
+                    if reader.next().transpose()?.is_none() || reader.total_bytes_read() - before >= SNAPSHOT_STEP.0 {
                         break;
                     }
                 }
                 Ok::<_, SnapshotError>(reader)
             };
             reader = self.work(step).await?;
-            self.rest(reader.bytes_read() - before, self.is_throttled).await;
+            self.rest(reader.total_bytes_read() - before, self.is_throttled).await;
         }
         Ok(())
     }

@@ -208,10 +208,12 @@ async fn open_state(
     metrics: &Metrics,
     fatal: &Fatal,
 ) -> Result<(StateStore, StateAccess), OpenError> {
-    let snapshots = Arc::new(SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?);
+    let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"), cluster)?;
+    let snapshots = Arc::new(snapshots.with_sharing(config.snapshot_log_bytes));
     let generations = generations(config);
     // Remove leftover temporary states first, because loading a snapshot may need their disk space.
     generations.remove_temporary();
+    generations.upgrade().await;
     let started = open_machine(generations.clone(), &snapshots, log, config.state.clone()).await?;
     let state_metrics = metrics.register(StateMetrics::register);
     Ok(StateStore::new(

@@ -20,16 +20,17 @@ use bytes::Bytes;
 use crate::encryption;
 use crate::host;
 use crate::storage::{
-    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SledConfig,
-    ValueOwner, Values,
+    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngines, Order, Scan, SharedCache,
+    SledConfig, ValueOwner, Values,
 };
 
-/// The read cache gets the engine's memory divided by this. The rest is for freshly written pages. If those exceed it,
-/// a checkpoint reopens the engine, which takes 0.1 to 0.2 s.
-const READ_CACHE_DIVISOR: usize = 5;
+/// The shares of the engine's memory for its cache and for freshly written pages, in percent. The rest is for the index
+/// of pages and for flushes. If written pages exceed their share, a flush reopens sled.
+const CACHE_PERCENT: usize = 65;
+const WRITTEN_PERCENT: usize = 25;
 
-/// The minimum memory for freshly written pages, in bytes. With less, every checkpoint would reopen the engine.
-const WRITTEN_MIN: u64 = 64 * 1024 * 1024;
+/// The minimum memory for freshly written pages, in bytes. With less, every checkpoint would reopen sled.
+const WRITTEN_MIN: usize = 16 * 1024 * 1024;
 
 /// The suffix, after a generation's number, of the file that says why it must not be opened again.
 const CORRUPTION_MARKER: &str = ".condemned";
@@ -54,8 +55,8 @@ pub enum Engines {
 #[derive(Debug, Clone)]
 pub(in crate::raft) struct Generations {
     dir: PathBuf,
-    /// Memory for an engine's pages, in bytes.
-    cache_bytes: usize,
+    config: SledConfig,
+    cache: SharedCache,
     engines: Engines,
 }
 
@@ -86,7 +87,13 @@ impl Drop for TemporaryState {
 
 impl Generations {
     pub(in crate::raft) fn new(dir: &Path, cache_bytes: usize) -> Self {
-        Self { dir: dir.to_owned(), cache_bytes, engines: Engines::Sled }
+        let config = SledConfig {
+            cache_bytes: cache_bytes / 100 * CACHE_PERCENT,
+            pinned_bytes: (cache_bytes / 100 * WRITTEN_PERCENT).max(WRITTEN_MIN) as u64,
+            on_endless: exit_process,
+            ..SledConfig::default()
+        };
+        Self { dir: dir.to_owned(), cache: SharedCache::new(&config), config, engines: Engines::Sled }
     }
 
     /// Selects another storage engine.
@@ -149,6 +156,38 @@ impl Generations {
         self.open(number)
     }
 
+    /// Runs [`Self::convert_layout`] on a blocking thread.
+    pub(in crate::raft) async fn upgrade(&self) {
+        if self.is_on_disk() {
+            let generations = self.clone();
+            // A panic is already logged, and leaves the old generation in place.
+            let _ = host::blocking(move || generations.convert_layout()).await;
+        }
+    }
+
+    /// Copies the newest generation to the next one if it has the row layout. It stays in use if that fails.
+    fn convert_layout(&self) {
+        let convert = || {
+            let Some(number) = self.numbers()?.first().copied() else { return Ok(()) };
+            let path = self.dir.join(number.to_string());
+            if !storage::has_row_layout(&path)? {
+                return Ok(());
+            }
+            tracing::info!(path = %path.display(), "converting the state store to the paged layout");
+            // Each row is read once, so caches would only take memory.
+            let old = Self::new(&self.dir, 0).open(number)?;
+            let (temporary, new) = self.open_temporary()?;
+            storage::copy_store((&*old, &path), (&*new, &temporary.0))?;
+            drop((old, new));
+            self.promote(&temporary)?;
+            remove(&path, &self.engines);
+            Ok::<_, storage::Error>(())
+        };
+        if let Err(error) = convert() {
+            tracing::warn!(%error, "can't convert the state store to the faster paged layout; the next start tries again");
+        }
+    }
+
     fn open(&self, number: u64) -> Result<Arc<Generation>, storage::Error> {
         let path = self.dir.join(number.to_string());
         match std::fs::read_to_string(corruption_marker(&path)) {
@@ -170,13 +209,7 @@ impl Generations {
 
     fn engine_at(&self, path: &Path) -> Result<Box<dyn Engine>, storage::Error> {
         match &self.engines {
-            Engines::Sled => {
-                let read = self.cache_bytes / READ_CACHE_DIVISOR;
-                let pinned_bytes = ((self.cache_bytes - read) as u64).max(WRITTEN_MIN);
-                let config =
-                    SledConfig { cache_bytes: read, pinned_bytes, on_endless: exit_process, ..SledConfig::default() };
-                storage::open(path, &config)
-            }
+            Engines::Sled => storage::open_with_cache(path, &self.config, self.cache.clone()),
             Engines::Memory(engines) => {
                 std::fs::create_dir_all(path).map_err(|source| self.error("create", source))?;
                 Ok(Box::new(engines.open(path)))
@@ -386,6 +419,10 @@ impl Values for Generation {
         self.with_values(|files| files.read(owner, at))
     }
 
+    fn share(&self, file: u64, folder: &Path) -> io::Result<()> {
+        self.engine().values().ok_or(io::ErrorKind::Unsupported)?.share(file, folder)
+    }
+
     fn overhead_bytes(&self) -> u32 {
         self.engine().values().map_or(0, Values::overhead_bytes)
     }
@@ -407,6 +444,40 @@ impl Values for Generation {
 mod tests {
     use super::*;
     use crate::storage::Write;
+
+    #[test]
+    fn a_store_in_the_row_layout_is_converted_once_with_its_rows_and_value_files() {
+        for is_encrypted in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let (path, config) = (Generations::first_in(dir.path()), SledConfig::default());
+            let old: Box<dyn Engine> = if is_encrypted {
+                let keyring = encryption::unlock(dir.path(), encryption::Keyring::ephemeral());
+                Box::new(storage::EncryptedEngine::open(&path, &config, keyring).unwrap())
+            } else {
+                Box::new(storage::SledEngine::open(&path, &config).unwrap())
+            };
+            let keys: Vec<_> = (0..1_200).map(|number| Bytes::from(format!("{number:04}"))).collect();
+            for keys in keys.chunks(400) {
+                old.commit(keys.iter().map(|key| Write::Put(key.clone(), key.clone())).collect()).unwrap();
+            }
+            let location = old.values().unwrap().append(&[([1; 12], "long".into())]).unwrap()[0];
+            drop(old);
+            let generations = Generations::new(dir.path(), 1024 * 1024);
+            let convert = || {
+                generations.convert_layout();
+                let newest = generations.open_newest().unwrap();
+                assert!(keys.iter().all(|key| newest.get(key).unwrap().as_ref() == Some(key)));
+                assert_eq!(newest.read(&[1; 12], location).unwrap().unwrap(), "long");
+                assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+                (newest.number, storage::has_row_layout(&newest.path).unwrap())
+            };
+            // A folder can't be hard-linked.
+            std::fs::create_dir(path.join("values/folder")).unwrap();
+            assert_eq!(convert(), (1, true));
+            std::fs::remove_dir(path.join("values/folder")).unwrap();
+            assert_eq!([convert(), convert()], [(2, false); 2]);
+        }
+    }
 
     #[test]
     fn a_retired_generation_is_removed_after_its_last_user() {

@@ -16,8 +16,8 @@ use crate::types::NodeId;
 const LOG_ENTRIES_KEPT: u64 = 200_000;
 
 /// The log is purged up to a snapshot once it exceeds this multiple of the snapshot threshold. That threshold is at
-/// least a snapshot's size. A member that was away for the duration of a snapshot transfer thus finds the log it needs,
-/// unless writes were faster than `--catchup-limit`.
+/// least a full snapshot's size. A member that was away for the duration of a snapshot transfer thus finds the log it needs,
+/// unless writes were faster than `--catchup-limit`. With shared snapshots, the log is shorter than that.
 const LOG_SIZES_KEPT: u64 = 2;
 
 /// Above this multiple of the usual snapshot threshold, the log is purged even if members or archives still need it.
@@ -66,6 +66,13 @@ const TIGHT_DIVISOR: u64 = 8;
 /// archives.
 pub(in crate::raft) const NEEDED_WHILE_SHORT: Duration = Duration::from_secs(60);
 
+/// Snapshots share the value files once their live values exceed the configured threshold divided by this.
+const SHARED_DIVISOR: u64 = 2;
+
+/// A snapshot may keep the live values divided by this on disk beside the state's files, or divided by the second
+/// number if disk space is tight.
+const RETAINED_DIVISORS: (u64, u64) = (4, 64);
+
 /// How urgently a node needs disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::raft) enum Pressure {
@@ -89,7 +96,7 @@ pub(in crate::raft) struct LogView<'a> {
     pub(in crate::raft) bytes: u64,
     /// The current snapshot threshold, in bytes of log.
     pub(in crate::raft) due_bytes: u64,
-    /// The threshold without the reduction for a small snapshot.
+    /// The threshold without the reduction for a small or a shared snapshot.
     pub(in crate::raft) usual_due_bytes: u64,
     /// The log's size limit, if the node is idle.
     pub(in crate::raft) idle_bytes_max: Option<u64>,
@@ -153,6 +160,20 @@ pub(in crate::raft) fn idle_bytes_max(configured: u64, newest_bytes: u64) -> u64
 /// snapshot.
 pub(in crate::raft) fn tight_due_bytes(configured: u64, newest_bytes: u64) -> u64 {
     (newest_bytes / TIGHT_DIVISOR).max(configured / SMALL_DIVISOR)
+}
+
+/// The bytes of values in files above which a snapshot shares those files, given the configured threshold.
+pub(in crate::raft) fn shared_bytes_min(configured: u64) -> u64 {
+    configured / SHARED_DIVISOR
+}
+
+/// How many bytes of values a snapshot may keep on disk beside the state's files, which hold `value_bytes`.
+pub(in crate::raft) fn retained_bytes_max(configured: u64, value_bytes: u64, pressure: Pressure) -> u64 {
+    match pressure {
+        // Steady overwrites free as many bytes as they log. That alone must not cause snapshots.
+        Pressure::None => (value_bytes / RETAINED_DIVISORS.0).saturating_add(configured.saturating_mul(LOG_SIZES_KEPT)),
+        Pressure::Tight | Pressure::Overdue => value_bytes / RETAINED_DIVISORS.1,
+    }
 }
 
 /// When the log last grew notably, and how many bytes had been written to it by then.

@@ -2,8 +2,12 @@
 //!
 //! The newest two are kept, or only one if the older consists mostly of compacted data or disk space is tight. A file
 //! gets its final name only when it is complete, fsynced and verified. A file is not removed while a [`SnapshotHandle`]
-//! holds it. The format is in `state::snapshot`.
+//! holds it. The format is in `state::snapshot`. A large store's snapshots share its value files (`sharing`).
 
+mod export;
+mod sharing;
+
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,6 +15,9 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
+pub(crate) use self::export::ExportReader;
+pub(in crate::raft) use self::sharing::SnapshotSizes;
+use self::sharing::{LinkedFolder, Sharing};
 use super::copy_marker::CopyMarker;
 use super::membership::{MembershipError, decode_membership};
 use super::preload::PreloadedState;
@@ -20,7 +27,7 @@ use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
 use crate::raft::proposer::clocks::Clocks;
 use crate::raft::types::SnapshotMeta;
-use crate::state::snapshot::{self, SnapshotError};
+use crate::state::snapshot::{self, SnapshotError, SnapshotReader, SnapshotSummary, ValueFolder};
 use crate::state::{PinnedState, VersionedRecord};
 use crate::storage;
 use crate::types::{ClusterId, LogIndex, LogPosition};
@@ -117,6 +124,8 @@ struct SnapshotFile {
     meta: snapshot::SnapshotMeta,
     raft_meta: SnapshotMeta,
     file_bytes: u64,
+    /// `None` if the file is self-contained.
+    folder: Option<LinkedFolder>,
     sha256: OnceLock<[u8; 32]>,
     corrupt: AtomicBool,
     /// Whether the next snapshot replaces it even at the same log position.
@@ -131,15 +140,16 @@ impl SnapshotHandle {
     /// # Errors
     /// The file can't be read, has no valid header, or belongs to another cluster.
     pub(in crate::raft) fn open(path: PathBuf, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
-        let meta = snapshot::inspect(&path)?;
+        let header = SnapshotReader::open(&path)?;
         let size = DataFile::open(&path).and_then(|file| file.size());
         let file_bytes = size.map_err(|source| SnapshotStoreError::Dir { path: path.display().to_string(), source })?;
-        Self::new(path, meta, file_bytes, None, cluster)
+        Self::new(path, header.meta().clone(), header.value_folder(), file_bytes, None, cluster)
     }
 
     fn new(
         path: PathBuf,
         meta: snapshot::SnapshotMeta,
+        folder: Option<ValueFolder>,
         file_bytes: u64,
         sha256: Option<[u8; 32]>,
         cluster: ClusterId,
@@ -152,10 +162,22 @@ impl SnapshotHandle {
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
         let (corrupt, outgrown) = (AtomicBool::new(false), AtomicBool::new(false));
         let preloaded = Mutex::default();
-        Ok(Self(Arc::new(SnapshotFile { path, meta, raft_meta, file_bytes, sha256, corrupt, outgrown, preloaded })))
+        let folder = folder.map(|folder| LinkedFolder::new(folder.path(&path, &meta), folder.value_bytes));
+        Ok(Self(Arc::new(SnapshotFile {
+            path,
+            meta,
+            raft_meta,
+            file_bytes,
+            folder,
+            sha256,
+            corrupt,
+            outgrown,
+            preloaded,
+        })))
     }
 
-    /// The file's path.
+    /// The file's path. A large store's file needs the folder of value files beside it. `Node::snapshot` returns a file
+    /// that can be copied alone.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0.path
@@ -193,7 +215,7 @@ impl SnapshotHandle {
         self.0.corrupt.store(true, Ordering::Release);
     }
 
-    /// Lets the next snapshot replace this one, because most of its contents were compacted. Does nothing while another
+    /// Lets the next snapshot replace this one, because that frees much disk space. Does nothing while another
     /// holder may be sending it. Returns whether it was marked.
     pub(in crate::raft) fn mark_outgrown(&self) -> bool {
         // The two holders are the caller and the store's list.
@@ -205,6 +227,11 @@ impl SnapshotHandle {
     /// Takes the state that was loaded while this file was received.
     pub(in crate::raft) fn take_preloaded(&self) -> Option<PreloadedState> {
         self.0.preloaded.lock().take()
+    }
+
+    /// Whether a handle in the store's list has another holder.
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
     }
 
     fn is_corrupt(&self) -> bool {
@@ -258,6 +285,7 @@ pub struct SnapshotStore {
     /// For the files that were skipped at opening and may be intact: the highest index in their names, and why that
     /// file can't be read.
     unread: Option<(LogIndex, String)>,
+    sharing: Sharing,
     /// Snapshots are timestamped like commands, because point-in-time recovery uses both.
     pub(in crate::raft) clocks: Clocks,
     pub(in crate::raft) disk: DiskGauge,
@@ -275,9 +303,9 @@ impl SnapshotStore {
         std::fs::create_dir_all(dir).map_err(io)?;
         if let Some(parent) = dir.parent() {
             // The log is purged up to the snapshots in this directory, so the directory itself must be durable too.
-            std::fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
+            File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
         }
-        let (mut files, mut unread) = (Vec::new(), None);
+        let (mut files, mut unread, mut skipped) = (Vec::new(), None, Vec::new());
         for entry in std::fs::read_dir(dir).map_err(io)? {
             let path = entry.map_err(io)?.path();
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
@@ -287,6 +315,7 @@ impl SnapshotStore {
                     Err(error @ SnapshotStoreError::OtherCluster { .. }) => return Err(error),
                     Err(error) => {
                         tracing::error!(file = name, %error, "skipping a snapshot that can't be read");
+                        skipped.push(index_of(&name));
                         if !error.is_damage() {
                             unread = unread.max(Some((index_of(&name), error.to_string())));
                         }
@@ -299,9 +328,10 @@ impl SnapshotStore {
             }
         }
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
-        let (clocks, disk) = (Clocks::default(), DiskGauge::default());
+        sharing::remove_orphaned_folders(dir, &files, &skipped).map_err(io)?;
+        let (sharing, clocks, disk) = (Sharing::default(), Clocks::default(), DiskGauge::default());
         let copy_marker = CopyMarker::open(dir).map_err(io)?;
-        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, clocks, disk, copy_marker })
+        Ok(Self { dir: dir.to_owned(), cluster, files: Mutex::new(files), unread, sharing, clocks, disk, copy_marker })
     }
 
     /// Why a snapshot that covers `purged` was skipped, if it may be intact and is unreadable only for this version or
@@ -334,15 +364,22 @@ impl SnapshotStore {
         self.files.lock().iter().any(SnapshotHandle::is_corrupt)
     }
 
-    /// Stops using the files that end before `position`, because the log no longer continues them. They stay on disk.
+    /// Stops using the files that end before `position`, because the log no longer continues them. They stay on disk,
+    /// unless the store is large enough for shared snapshots.
     pub(in crate::raft) fn forget_before(&self, position: LogPosition) {
-        self.files.lock().retain(|file| file.meta().position >= Some(position));
+        let is_old = |file: &SnapshotHandle| file.meta().position < Some(position);
+        let files = self.all();
+        if files.iter().any(SnapshotHandle::is_shared) && !files.iter().all(is_old) {
+            drop(files);
+            self.remove_unused(is_old);
+        }
+        self.files.lock().retain(|file| !is_old(file));
     }
 
-    /// The total size of the snapshot files, in bytes.
+    /// The total size of the snapshot files, and of the value files that only they keep, in bytes.
     #[must_use]
     pub fn size_on_disk(&self) -> u64 {
-        self.files.lock().iter().map(SnapshotHandle::file_bytes).sum()
+        self.files.lock().iter().map(SnapshotHandle::file_bytes).sum::<u64>() + self.retained_value_bytes()
     }
 
     /// Writes a snapshot of a pinned state, fsyncs it, and verifies it by reading it back. The time is proportional to
@@ -359,20 +396,62 @@ impl SnapshotStore {
         }
         let meta = snapshot::SnapshotMeta::of(self.cluster, pinned.applied(), self.clocks.stamp());
         let path = self.dir.join(file_name(&meta));
-        let (keys, records) = pinned.records_once().map_err(snapshot::WriteError::Records)?;
-        let mut unchecked = 0;
-        let records = records.map(|record| {
-            unchecked += record.as_ref().map_or(0, VersionedRecord::payload_len);
-            if unchecked >= SPACE_CHECK_BYTES {
-                unchecked = 0;
-                let full = |source| storage::Error::Io { action: format!("write {}", path.display()), source };
-                self.disk.check_snapshot(&self.dir, 0).map_err(full)?;
-            }
-            record
+        let temporary = path.with_extension(format!("{EXTENSION}.tmp"));
+        let written = self.write_temporary(pinned, &meta, &temporary).and_then(|(summary, folder)| {
+            let handle =
+                SnapshotHandle::new(path, meta, folder, summary.file_bytes, Some(summary.sha256), self.cluster)?;
+            self.publish(&temporary, handle)
         });
-        let summary = snapshot::write(&path, &meta, keys, records)?;
-        let handle = SnapshotHandle::new(path, meta, summary.file_bytes, Some(summary.sha256), self.cluster)?;
-        self.add(handle.clone());
+        // Best effort, to free the space: startup removes it too.
+        written.inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+    }
+
+    /// Writes a shared snapshot if the state is large enough and its files can be linked, and a full one otherwise.
+    fn write_temporary(
+        &self,
+        pinned: &PinnedState,
+        meta: &snapshot::SnapshotMeta,
+        path: &Path,
+    ) -> Result<(SnapshotSummary, Option<ValueFolder>), SnapshotStoreError> {
+        let mut unchecked = 0;
+        let mut check_space = |bytes| {
+            unchecked += bytes;
+            if unchecked < SPACE_CHECK_BYTES {
+                return Ok(());
+            }
+            unchecked = 0;
+            let full = |source| storage::Error::Io { action: format!("write {}", path.display()), source };
+            self.disk.check_snapshot(&self.dir, 0).map_err(full)
+        };
+        if let Some(writer) = self.begin_shared(pinned, meta, path)? {
+            let (summary, folder) = writer.write(check_space)?;
+            return Ok((summary, Some(folder)));
+        }
+        let (keys, records) = pinned.records_once().map_err(snapshot::WriteError::Records)?;
+        let records =
+            records.map(|record| check_space(record.as_ref().map_or(0, VersionedRecord::payload_len)).and(record));
+        Ok((snapshot::write_temporary(path, meta, keys, records)?, None))
+    }
+
+    /// Gives a written file its final name. If a valid file of that name is in use, that one is returned instead,
+    /// because its holder may open it again.
+    fn publish(&self, temporary: &Path, handle: SnapshotHandle) -> Result<SnapshotHandle, SnapshotStoreError> {
+        let io = |source| SnapshotStoreError::Dir { path: handle.path().display().to_string(), source };
+        // Keeps the rename from freeing the old file's space under the lock.
+        let _replaced = File::open(handle.path());
+        let mut files = self.files.lock();
+        let same = files.iter_mut().find(|file| file.path() == handle.path());
+        if let Some(held) = same.as_deref().filter(|file| !file.is_corrupt() && file.is_in_use()).cloned() {
+            drop(files);
+            handle.retire_folder();
+            return std::fs::remove_file(temporary).map(|()| held).map_err(io);
+        }
+        std::fs::rename(temporary, handle.path()).inspect_err(|_| handle.retire_folder()).map_err(io)?;
+        let replaced = same.map(|same| std::mem::replace(same, handle.clone()));
+        drop(files);
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
+        replaced.inspect(SnapshotHandle::retire_folder);
+        self.add(&handle);
         Ok(handle)
     }
 
@@ -425,8 +504,9 @@ impl SnapshotStore {
         for file in &old {
             let kept = quarantine.join(file_name(file.meta()));
             if !kept.exists()
-                && let Err(error) =
-                    std::fs::hard_link(file.path(), &kept).or_else(|_| std::fs::copy(file.path(), &kept).map(drop))
+                && let Err(error) = std::fs::hard_link(file.path(), &kept)
+                    .or_else(|_| std::fs::copy(file.path(), &kept).map(drop))
+                    .and_then(|()| file.link_folder_into(quarantine))
             {
                 tracing::warn!(file = %file.path().display(), %error, "can't keep a snapshot in the quarantine");
             }
@@ -437,8 +517,9 @@ impl SnapshotStore {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => self.files.lock().retain(|listed| listed.path() != file.path()),
             }
+            file.retire_folder();
         }
-        std::fs::File::open(&self.dir)?.sync_all()
+        File::open(&self.dir)?.sync_all()
     }
 
     fn adopt_with(
@@ -453,12 +534,12 @@ impl SnapshotStore {
         }
         let path = self.dir.join(file_name(&meta));
         // Check the cluster id before the rename. Under a final name, another cluster's file would prevent startup.
-        let handle = SnapshotHandle::new(path.clone(), meta, file_bytes, Some(sha256), self.cluster)?;
+        let handle = SnapshotHandle::new(path.clone(), meta, None, file_bytes, Some(sha256), self.cluster)?;
         let io = |source| SnapshotStoreError::Dir { path: path.display().to_string(), source };
         self.copy_marker.set(handle.meta().position.unwrap_or_default().index).map_err(io)?;
         std::fs::rename(incoming, &path).map_err(io)?;
-        std::fs::File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
-        self.add(handle.clone());
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io)?;
+        self.add(&handle);
         Ok(handle)
     }
 
@@ -470,59 +551,72 @@ impl SnapshotStore {
         let incoming = self.dir.join(FOREIGN);
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
         let (mut from, mut to) =
-            (DataFile::open(snapshot.path()).map_err(io)?, DataFile::create(&incoming).map_err(io)?);
+            (snapshot::export(snapshot.path()).map_err(io)?, DataFile::create(&incoming).map_err(io)?);
         std::io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).map_err(io)?;
-        self.adopt(&incoming, snapshot.sha256()?).map(drop)
+        self.adopt(&incoming, snapshot.export_digest()?.1).map(drop)
     }
 
     /// Quarantines the files that were found corrupt, for an operator to inspect.
     pub(in crate::raft) fn quarantine_corrupt(&self) {
-        self.files.lock().retain(|file| {
-            if file.is_corrupt() {
-                let mut quarantined = file.path().as_os_str().to_owned();
-                quarantined.push(QUARANTINE_SUFFIX);
-                if let Err(error) = std::fs::rename(file.path(), &quarantined) {
-                    tracing::warn!(file = %file.path().display(), %error, "can't rename a corrupt snapshot");
-                }
+        let mut files = self.files.lock();
+        let corrupt: Vec<_> = files.extract_if(.., |file| file.is_corrupt()).collect();
+        for file in &corrupt {
+            let mut quarantined = file.path().as_os_str().to_owned();
+            quarantined.push(QUARANTINE_SUFFIX);
+            if let Err(error) = std::fs::rename(file.path(), &quarantined) {
+                tracing::warn!(file = %file.path().display(), %error, "can't rename a corrupt snapshot");
             }
-            !file.is_corrupt()
-        });
+            // Its folder would keep a whole state's value files on disk.
+            file.retire_folder();
+        }
+        drop(files);
     }
 
     /// Adds a file, and removes the oldest ones that are not in use.
-    fn add(&self, handle: SnapshotHandle) {
+    fn add(&self, handle: &SnapshotHandle) {
         let mut files = self.files.lock();
-        files.retain(|file| file.path() != handle.path());
-        files.push(handle);
+        let replaced: Vec<_> = files.extract_if(.., |file| file.path() == handle.path()).collect();
+        files.push(handle.clone());
         files.sort_by_key(|file| std::cmp::Reverse(file.meta().position));
-        Self::remove_old(&mut files, FILES_KEPT);
+        drop(files);
+        replaced.iter().filter(|file| !Arc::ptr_eq(&file.0, &handle.0)).for_each(SnapshotHandle::retire_folder);
+        self.remove_old(FILES_KEPT);
     }
 
     /// Removes all files before the newest that are not in use, to free disk space. Returns whether there were any.
     pub(in crate::raft) fn keep_only_newest(&self) -> bool {
-        let mut files = self.files.lock();
-        let before = files.len();
-        Self::remove_old(&mut files, 1);
-        files.len() < before
+        self.remove_old(1)
     }
 
-    fn remove_old(files: &mut Vec<SnapshotHandle>, kept: usize) {
-        let newest_bytes = files.iter().find(|file| !file.is_corrupt()).map_or(0, SnapshotHandle::file_bytes);
-        let mut rank = 0;
-        files.retain(|file| {
+    fn remove_old(&self, kept: usize) -> bool {
+        let (mut rank, mut newest_bytes) = (0, None);
+        self.remove_unused(|file| {
             // A corrupt snapshot must not displace a valid one.
-            rank += usize::from(!file.is_corrupt());
-            // An older snapshot that consists mostly of compacted data is not worth its disk space.
-            let is_kept = rank <= kept && (file.is_corrupt() || !is_outgrown(file.file_bytes(), newest_bytes));
-            // This list holds one reference. Any further one means that the file is in use.
-            if is_kept || Arc::strong_count(&file.0) > 1 {
-                return true;
+            if file.is_corrupt() {
+                return rank > kept;
             }
+            rank += 1;
+            // An older snapshot that consists mostly of compacted data is not worth its disk space.
+            rank > kept || is_outgrown(file.data_bytes(), *newest_bytes.get_or_insert(file.data_bytes()))
+        })
+    }
+
+    /// Removes the unwanted files that are not in use, and returns whether there were any. `is_unwanted` is called for
+    /// each file, newest first.
+    fn remove_unused(&self, mut is_unwanted: impl FnMut(&SnapshotHandle) -> bool) -> bool {
+        let unlink = |file: SnapshotHandle| {
+            // Freeing the space is slow. While the file is open, that waits until the lock is released.
+            let open = File::open(file.path());
             if let Err(error) = std::fs::remove_file(file.path()) {
                 tracing::warn!(file = %file.path().display(), %error, "can't remove an old snapshot");
             }
-            false
-        });
+            file.retire_folder();
+            (file, open)
+        };
+        let mut files = self.files.lock();
+        let removed: Vec<_> = files.extract_if(.., |file| is_unwanted(file) && !file.is_in_use()).map(unlink).collect();
+        drop(files);
+        !removed.is_empty()
     }
 }
 
@@ -603,8 +697,11 @@ mod tests {
         assert!(!first.mark_outgrown() && Arc::ptr_eq(&first.0, &store.write(&machine.pin()).unwrap().0));
         drop(held);
         assert!(first.mark_outgrown());
+        assert!(Arc::ptr_eq(&first.0, &store.write(&machine.pin()).unwrap().0), "it is held while it is rewritten");
+        let (path, old) = (first.path().to_owned(), Arc::downgrade(&first.0));
+        drop(first);
         let second = store.write(&machine.pin()).unwrap();
-        assert!(!Arc::ptr_eq(&first.0, &second.0) && first.path() == second.path() && store.all().len() == 1);
+        assert!(old.upgrade().is_none() && path == second.path() && store.all().len() == 1);
         second.verify_again().unwrap();
     }
 

@@ -90,6 +90,7 @@ impl RaftConfig {
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::raft) struct DataSizes {
     pub(in crate::raft) log: u64,
+    /// Includes the value files that only snapshots still link.
     pub(in crate::raft) state: u64,
     /// The state without its value files.
     pub(in crate::raft) rows: u64,
@@ -253,7 +254,7 @@ impl DiskGauge {
     }
 
     /// Fails if a snapshot in this folder must not grow by `bytes`.
-    pub(in crate::raft) fn check_snapshot(&self, folder: &Path, bytes: u64) -> io::Result<()> {
+    pub(crate) fn check_snapshot(&self, folder: &Path, bytes: u64) -> io::Result<()> {
         let Some(Measurement { sizes, .. }) = *self.latest.lock() else { return Ok(()) };
         match disk_of(folder) {
             Some(disk) if disk.free < floor(disk, sizes.overlay).saturating_add(bytes) => Err(no_space()),

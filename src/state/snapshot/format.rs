@@ -5,11 +5,13 @@
 
 use bytes::Bytes;
 
+use crate::state::rows::{FileRef, ShallowRecord};
 use crate::state::{Change, VersionedRecord};
+use crate::storage::Location;
 use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING};
 use crate::types::{Key, LeaseId, Revision};
 
-/// The newest format version, which is the one that is written.
+/// The newest format version.
 ///
 /// | version | records | live keys in the footer |
 /// |---|---|---|
@@ -18,15 +20,18 @@ use crate::types::{Key, LeaseId, Revision};
 /// | 3 | as in 2; the backup targets follow the rest of the header | |
 /// | 4 | as in 3; then the format level, the timeline, and what was removed by compaction | |
 /// | 5 | as in 4, without the backup targets; then the internal revision and the quotas; internal records have their own section | |
+/// | 6 | as in 5; then the folder of value files, to which records may refer | |
 ///
 /// Version 3 is written only if backup targets are declared, 4 at format level 2, and 5 from level 3 on. Older programs
-/// can thus read every file whose contents they support.
-pub const FORMAT_VERSION: u8 = 5;
+/// can thus read every file whose contents they support. Version 6 is written only for a shared snapshot.
+pub const FORMAT_VERSION: u8 = 6;
 
-/// The snapshot format versions: without backup targets, with backup targets, and with the format level.
+/// The snapshot format versions: without backup targets, with backup targets, with the format level, and with
+/// internal records.
 pub(super) const FORMAT_PLAIN: u8 = 2;
 pub(super) const FORMAT_TARGETS: u8 = 3;
 pub(super) const FORMAT_LEVELS: u8 = 4;
+pub(super) const FORMAT_INTERNAL: u8 = 5;
 
 /// The maximum size of the header frame, in bytes. The size varies with the membership.
 pub const HEADER_BYTES_MAX: usize = 1024 * 1024;
@@ -92,6 +97,7 @@ const VARINT_BYTES_MAX: usize = 10;
 /// Kinds of a record.
 const KIND_DELETE: u8 = 0;
 const KIND_PUT: u8 = 1;
+const KIND_REFERENCE: u8 = 2;
 
 /// The bytes before the header frame.
 pub(super) fn encode_preamble(frame_len: u32) -> [u8; PREAMBLE_BYTES] {
@@ -213,17 +219,26 @@ pub(super) fn section_of(record: &VersionedRecord) -> u16 {
 /// Appends a record to a block. Keys are written whole: zstd takes shared prefixes out just as well, and a reader can
 /// hand out keys and values that share the memory of the block.
 pub(super) fn put_record(out: &mut Vec<u8>, record: &VersionedRecord) {
+    put_shallow(out, record, None);
+}
+
+/// Like [`put_record`]. With a `file_ref`, that is written instead of the value.
+pub(super) fn put_shallow(out: &mut Vec<u8>, record: &VersionedRecord, file_ref: Option<FileRef>) {
     put_slice(out, record.key.as_bytes());
     put_varint(out, record.revision.get());
     put_varint(out, record.sub.into());
     match &record.change {
         Change::Delete => out.push(KIND_DELETE),
         Change::Put { create_revision, version, lease, value } => {
-            out.push(KIND_PUT);
+            out.push(if file_ref.is_some() { KIND_REFERENCE } else { KIND_PUT });
             for number in [create_revision.get(), *version, lease.get()] {
                 put_varint(out, number);
             }
-            put_slice(out, value);
+            let Some(FileRef { location, hash }) = file_ref else { return put_slice(out, value) };
+            for number in [location.file, location.offset, location.len.into()] {
+                put_varint(out, number);
+            }
+            out.extend_from_slice(&hash.to_le_bytes());
         }
     }
 }
@@ -251,7 +266,7 @@ impl Records {
     }
 
     /// The next record, sharing the memory of the block; `None` if there is no valid one.
-    pub(super) fn take(&mut self) -> Option<VersionedRecord> {
+    pub(super) fn take(&mut self) -> Option<ShallowRecord> {
         let key = Key::new(self.slice()?).ok()?;
         let revision = Revision::new(self.varint()?);
         let sub = u32::try_from(self.varint()?).ok()?;
@@ -259,15 +274,24 @@ impl Records {
         self.at += 1;
         let change = match kind {
             KIND_DELETE => Change::Delete,
-            KIND_PUT => Change::Put {
+            KIND_PUT | KIND_REFERENCE => Change::Put {
                 create_revision: Revision::new(self.varint()?),
                 version: self.varint()?,
                 lease: LeaseId::new(self.varint()?),
-                value: self.slice()?,
+                value: if kind == KIND_PUT { self.slice()? } else { Bytes::new() },
             },
             _ => return None,
         };
-        Some(VersionedRecord { key, revision, sub, change })
+        let file_ref = if kind == KIND_REFERENCE { Some(self.file_ref()?) } else { None };
+        Some(ShallowRecord { record: VersionedRecord { key, revision, sub, change }, file_ref })
+    }
+
+    fn file_ref(&mut self) -> Option<FileRef> {
+        let (file, offset) = (self.varint()?, self.varint()?);
+        let len = u32::try_from(self.varint()?).ok().filter(|len| *len as usize <= BLOCK_BYTES_MAX)?;
+        let hash = u128::from_le_bytes(*self.body.get(self.at..)?.first_chunk()?);
+        self.at += size_of::<u128>();
+        Some(FileRef { location: Location { file, offset, len }, hash })
     }
 
     fn slice(&mut self) -> Option<Bytes> {

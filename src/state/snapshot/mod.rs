@@ -1,7 +1,8 @@
 //! The snapshot file: the whole state at one revision, with its history and checksums.
 //!
 //! The same format rebuilds a node, catches up a follower, and serves as the full backup and for `quorate snapshot
-//! save`. It is described in `docs/internals/formats.md`.
+//! save`. It is described in `docs/internals/formats.md`. A large store's local snapshot is *shared*: it refers to value
+//! files instead of holding their values (`shared`), and is made self-contained when it leaves the node (`export`).
 //!
 //! - [`write()`] either leaves a complete, verified file under the given name, or leaves that name untouched.
 //! - A reader returns the last record only after it has verified the footer against the rest of the file.
@@ -13,8 +14,11 @@
 
 mod draft;
 mod error;
+mod export;
 mod format;
 mod reader;
+mod references;
+mod shared;
 mod totals;
 mod writer;
 
@@ -29,10 +33,14 @@ use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 pub use draft::Draft;
 pub use error::{SnapshotError, WriteError};
+pub(crate) use export::{export, export_bytes_max, export_summary};
 pub(super) use format::SHARED_BLOCK_BYTES_MAX;
 pub use format::{BLOCK_BYTES_MAX, BLOCK_TARGET_BYTES, FORMAT_VERSION, HEADER_BYTES_MAX};
 pub use reader::{SnapshotReader, inspect, verify, verify_stream};
+pub(crate) use references::{ValueFolder, folder_index};
+pub(crate) use shared::SharedWriter;
 pub use writer::write;
+pub(crate) use writer::write_temporary;
 
 /// `etcdctl snapshot save` accepts only a multiple of this many bytes, followed by their SHA-256.
 const ETCD_SECTOR_BYTES: u64 = 512;

@@ -12,10 +12,12 @@ use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Decompressor;
 
 use super::format::{
-    BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BlockHead, FLAG_SKIPPABLE, FLAG_ZSTD, FOOTER_BYTES, FORMAT_LEVELS, FORMAT_PLAIN,
-    FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, MAGIC, PREAMBLE_BYTES, RECORD_BYTES_MIN,
-    Records, SECTION_END, SECTION_INTERNAL, SECTION_PADDING, SECTION_RECORDS, decode_preamble, section_of,
+    BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BlockHead, FLAG_SKIPPABLE, FLAG_ZSTD, FOOTER_BYTES, FORMAT_INTERNAL,
+    FORMAT_LEVELS, FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, MAGIC,
+    PREAMBLE_BYTES, RECORD_BYTES_MIN, Records, SECTION_END, SECTION_INTERNAL, SECTION_PADDING, SECTION_RECORDS,
+    decode_preamble, section_of,
 };
+use super::references::{ValueFolder, resolve};
 use super::totals::{RecordOrder, RecordTotals};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
 use crate::codec::framed::{self, FrameError};
@@ -23,6 +25,8 @@ use crate::codec::sha256::Sha256;
 use crate::encryption::{DataFile, FILE_MAGIC, NotAuthentic};
 use crate::state::VersionedRecord;
 use crate::state::record::HashedRecord;
+use crate::state::rows::ShallowRecord;
+use crate::storage::{self, SharedValues};
 
 /// The size of the read buffer. It is smaller than a block of records, so that most of a block bypasses it, and no
 /// smaller than an encrypted block.
@@ -36,6 +40,11 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 pub struct SnapshotReader<R = BufReader<DataFile>> {
     source: Source<R>,
     meta: SnapshotMeta,
+    /// `None` if the snapshot is self-contained.
+    folder: Option<ValueFolder>,
+    /// The files in that folder, if the snapshot's path is known, and the bytes read from them.
+    values: Option<Box<SharedValues>>,
+    value_bytes_read: u64,
     decompressor: Decompressor<'static>,
     /// A reusable buffer for the compressed block.
     stored: Vec<u8>,
@@ -70,7 +79,9 @@ impl SnapshotReader {
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
         let file = DataFile::open(path)
             .map_err(|source| failed(format!("open the snapshot {}", path.display()), 0, source))?;
-        Self::from_stream(BufReader::with_capacity(READ_BUFFER_BYTES, file))
+        let mut reader = Self::from_stream(BufReader::with_capacity(READ_BUFFER_BYTES, file))?;
+        reader.values = reader.folder.map(|folder| Box::new(SharedValues::new(folder.path(path, &reader.meta))));
+        Ok(reader)
     }
 }
 
@@ -82,12 +93,15 @@ impl<R: Read> SnapshotReader<R> {
     /// [`SnapshotError`] if the stream fails or does not begin as a snapshot that this program reads.
     pub fn from_stream(stream: R) -> Result<Self, SnapshotError> {
         let mut source = Source { stream, at: 0, sha256: Some(Sha256::new()) };
-        let (meta, order, chain) = read_header(&mut source)?;
+        let (meta, folder, order, chain) = read_header(&mut source)?;
         let decompressor = Decompressor::new()
             .map_err(|source| SnapshotError::Io { action: "set up decompression".into(), source })?;
         Ok(Self {
             source,
             meta,
+            folder,
+            values: None,
+            value_bytes_read: 0,
             decompressor,
             stored: Vec::new(),
             block: OpenBlock::default(),
@@ -131,8 +145,23 @@ impl<R: Read> SnapshotReader<R> {
         &self.meta
     }
 
+    /// The folder of value files, if the snapshot is shared.
+    pub(crate) fn value_folder(&self) -> Option<ValueFolder> {
+        self.folder
+    }
+
+    /// Bytes of the file and of referenced values that were read so far.
+    pub(crate) fn total_bytes_read(&self) -> u64 {
+        self.source.at + self.value_bytes_read
+    }
+
+    /// Whether the blocks are valid in a new, self-contained file.
+    fn has_copyable_blocks(&self) -> bool {
+        self.totals.order() == RecordOrder::Revision && self.folder.is_none()
+    }
+
     /// Copies the records to a new file as they are read; [`Self::into_draft`] returns it. Nothing is copied from an
-    /// older format, which has another order. Call it before the first record.
+    /// older format, which has another order, or from a shared snapshot. Call it before the first record.
     pub fn copy_to(&mut self, draft: Draft) {
         self.draft = Some(draft);
     }
@@ -140,8 +169,9 @@ impl<R: Read> SnapshotReader<R> {
     /// The file that was passed to [`Self::copy_to`], once the whole snapshot was read and verified.
     #[must_use]
     pub fn into_draft(self) -> Option<Draft> {
+        let has_copied = self.has_copyable_blocks();
         let mut draft = self.draft.filter(|_| self.summary.is_some())?;
-        if self.totals.order() == RecordOrder::Revision {
+        if has_copied {
             draft.resume(self.totals);
         }
         Some(draft)
@@ -194,22 +224,43 @@ impl<R: Read> SnapshotReader<R> {
 
     /// The next record of the file, or `None` once the footer has been verified.
     fn read_record(&mut self) -> Result<Option<HashedRecord>, SnapshotError> {
+        let Some((shallow, hash)) = self.read_shallow()? else { return Ok(None) };
+        let Some(file_ref) = shallow.file_ref else { return Ok(Some((shallow.record, hash))) };
+        let Some(values) = &mut self.values else {
+            let why = "its values are in a folder beside it; give it by its path, or use 'quorate snapshot save'";
+            return Err(self.source.failed(io::Error::other(why)));
+        };
+        self.value_bytes_read += file_ref.location.stored_bytes();
+        match resolve(values, shallow) {
+            Ok(record) => Ok(Some((record, hash))),
+            Err(storage::Error::Io { action, source }) => Err(SnapshotError::Io { action, source }),
+            Err(error) => {
+                let what = format!("it needs the folder of value files beside it, which has {error}");
+                Err(SnapshotError::damaged(self.block.at_byte, what))
+            }
+        }
+    }
+
+    /// Like [`Self::read_record`], without reading a referenced value. Do not call it again after `None` or an error.
+    pub(super) fn read_shallow(&mut self) -> Result<Option<(ShallowRecord, u128)>, SnapshotError> {
         while self.block.left == 0 {
             if !self.next_block()? {
                 return Ok(None);
             }
         }
         let at_byte = self.block.at_byte;
-        let record = self
+        let shallow = self
             .block
             .records
             .take()
+            .filter(|shallow| shallow.file_ref.is_none() || self.folder.is_some())
             .ok_or_else(|| SnapshotError::damaged(at_byte, "a record of this block can't be decoded"))?;
+        let record = &shallow.record;
         self.block.left -= 1;
         if self.block.left == 0 && !self.block.records.is_at_end() {
             return Err(SnapshotError::damaged(at_byte, "trailing bytes after the records of this block"));
         }
-        if section_of(&record) != self.block.section {
+        if section_of(record) != self.block.section {
             return Err(SnapshotError::damaged(at_byte, "a record is in the wrong section"));
         }
         if !record.is_internal() && record.revision > self.meta.revision {
@@ -217,9 +268,11 @@ impl<R: Read> SnapshotReader<R> {
                 format!("a record has revision {}, the snapshot only revision {}", record.revision, self.meta.revision);
             return Err(SnapshotError::damaged(at_byte, what));
         }
-        let hash =
-            self.totals.add(&record).map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
-        Ok(Some((record, hash)))
+        let hash = self
+            .totals
+            .add_hashed(record, shallow.hash())
+            .map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
+        Ok(Some((shallow, hash)))
     }
 
     /// The head of the next block, its bytes, and where it begins.
@@ -270,7 +323,7 @@ impl<R: Read> SnapshotReader<R> {
         head_bytes: &[u8; BLOCK_HEAD_BYTES],
         body: &Bytes,
     ) -> Result<(), SnapshotError> {
-        let is_wanted = self.totals.order() == RecordOrder::Revision && head.section == SECTION_RECORDS;
+        let is_wanted = self.has_copyable_blocks() && head.section == SECTION_RECORDS;
         let Some(draft) = self.draft.as_mut().filter(|_| is_wanted) else {
             return Ok(());
         };
@@ -387,8 +440,11 @@ pub fn inspect(path: &Path) -> Result<SnapshotMeta, SnapshotError> {
     SnapshotReader::open(path).map(|reader| reader.meta)
 }
 
-/// Reads preamble and header frame. Returns the header, the order of the records, and the checksum of both parts.
-fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordOrder, u32), SnapshotError> {
+/// Reads preamble and header frame. Returns the header, the folder of a shared snapshot, the order of the records, and
+/// the checksum of both parts.
+fn read_header<R: Read>(
+    source: &mut Source<R>,
+) -> Result<(SnapshotMeta, Option<ValueFolder>, RecordOrder, u32), SnapshotError> {
     let mut magic = Vec::new();
     source.read_up_to(&mut magic, MAGIC.len())?;
     if magic == FILE_MAGIC {
@@ -420,6 +476,7 @@ fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordO
         FORMAT_PLAIN..=FORMAT_VERSION => RecordOrder::Revision,
         version => return Err(SnapshotError::damaged(at_byte, format!("there is no format version {version}"))),
     };
+    let mut folder = None;
     let decoded = postcard::take_from_bytes::<SnapshotMeta>(body).and_then(|(mut meta, rest)| {
         if version < FORMAT_TARGETS {
             return Ok((meta, rest));
@@ -433,10 +490,13 @@ fn read_header<R: Read>(source: &mut Source<R>) -> Result<(SnapshotMeta, RecordO
             let extended = &mut meta.targets.extended;
             ((extended.internal, extended.quotas), rest) = postcard::take_from_bytes(rest)?;
         }
+        if version > FORMAT_INTERNAL {
+            (folder, rest) = postcard::take_from_bytes(rest).map(|(folder, rest)| (Some(folder), rest))?;
+        }
         Ok((meta, rest))
     });
     match decoded {
-        Ok((meta, [])) => Ok((meta, order, crc32c::crc32c_append(crc32c::crc32c(&preamble), &frame))),
+        Ok((meta, [])) => Ok((meta, folder, order, crc32c::crc32c_append(crc32c::crc32c(&preamble), &frame))),
         Ok(_) => Err(SnapshotError::damaged(at_byte, "trailing bytes after the contents of the header")),
         Err(error) => Err(SnapshotError::damaged(at_byte, format!("the header can't be decoded: {error}"))),
     }
@@ -552,7 +612,7 @@ mod tests {
         crate::test_support::fuzz::run(
             [framed::open(HEADER_MAGIC, FORMAT_VERSION, header).unwrap().1, &block],
             |body| {
-                let frame = framed::seal(HEADER_MAGIC, FORMAT_VERSION, body);
+                let frame = framed::seal(HEADER_MAGIC, FORMAT_INTERNAL, body);
                 let file = [&super::super::format::encode_preamble(frame.len() as u32)[..], &frame].concat();
                 let mut records = Records::new(Bytes::copy_from_slice(body));
                 while records.take().is_some() {}

@@ -12,15 +12,18 @@ use zstd::bulk::Compressor;
 use zstd::zstd_safe;
 
 use super::format::{
-    BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BLOCK_TARGET_BYTES, BlockHead, FLAG_ZSTD, FOOTER_BYTES, FORMAT_LEVELS,
-    FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC, PREAMBLE_BYTES, SECTION_END,
-    SECTION_RECORDS, SHARED_BLOCK_BYTES_MAX, encode_preamble, put_record, record_bytes_max, section_of,
+    BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BLOCK_TARGET_BYTES, BlockHead, FLAG_ZSTD, FOOTER_BYTES, FORMAT_INTERNAL,
+    FORMAT_LEVELS, FORMAT_PLAIN, FORMAT_TARGETS, FORMAT_VERSION, Footer, HEADER_BYTES_MAX, HEADER_MAGIC,
+    PREAMBLE_BYTES, SECTION_END, SECTION_RECORDS, SHARED_BLOCK_BYTES_MAX, encode_preamble, put_shallow,
+    record_bytes_max, section_of,
 };
+use super::references::ValueFolder;
 use super::totals::{RecordOrder, RecordTotals};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::codec::framed;
 use crate::codec::sha256::Sha256;
 use crate::encryption::DataFile;
+use crate::state::rows::ShallowRecord;
 use crate::state::{Level, VersionedRecord};
 
 /// Bytes handed to the operating system at once.
@@ -66,23 +69,32 @@ pub fn write<E>(
 }
 
 /// Writes and fsyncs the temporary file, then verifies it by reading it back.
-fn write_temporary<E>(
+pub(crate) fn write_temporary<E>(
     temporary: &Path,
     meta: &SnapshotMeta,
     keys: u64,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<SnapshotSummary, WriteError<E>> {
+    write_verified(temporary, |out| encode(out, meta, keys, records))
+}
+
+/// Lets `encode` write a file, then fsyncs it and reads it back. Referenced values are not read.
+pub(super) fn write_verified<E>(
+    temporary: &Path,
+    encode: impl FnOnce(BufWriter<SyncingFile>) -> Result<(SnapshotSummary, BufWriter<SyncingFile>), WriteError<E>>,
+) -> Result<SnapshotSummary, WriteError<E>> {
     let file = DataFile::create(temporary).map_err(|source| failed("create", temporary, source))?;
     let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, SyncingFile::new(file, Some(SYNC_EVERY_BYTES)));
-    let (written, out) = encode(out, meta, keys, records).map_err(|error| match error {
+    let (written, out) = encode(out).map_err(|error| match error {
         WriteError::Io { source, .. } => failed("write", temporary, source),
         error => error,
     })?;
     let file = out.into_inner().map_err(|error| failed("write", temporary, error.into_error()))?.file;
     file.sync_all().map_err(|source| failed("sync", temporary, source))?;
     // Skip the slow SHA-256: checksums already cover each byte, and the state hash each record.
-    let found = SnapshotReader::open(temporary).and_then(|reader| reader.without_sha256().finish());
-    if (SnapshotSummary { sha256: written.sha256, ..found.map_err(WriteError::ReadBack)? }) != written {
+    let mut reader = SnapshotReader::open(temporary).map_err(WriteError::ReadBack)?.without_sha256();
+    while reader.read_shallow().map_err(WriteError::ReadBack)?.is_some() {}
+    if reader.summary() != Some(&SnapshotSummary { sha256: [0; 32], ..written.clone() }) {
         return Err(WriteError::ReadBackDiffers);
     }
     Ok(written)
@@ -105,53 +117,108 @@ pub(super) fn encode<W: Write, E>(
     keys: u64,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<(SnapshotSummary, W), WriteError<E>> {
-    let mut encoder = Encoder::new(out).map_err(stream_failed)?;
-    let header = encode_header(meta)?;
-    encoder.header(&header).map_err(stream_failed)?;
-
-    let mut totals = RecordTotals::new(RecordOrder::Revision);
-    let mut block = Vec::with_capacity(BLOCK_TARGET_BYTES + BLOCK_TARGET_BYTES / 4);
-    let (mut section, mut items) = (SECTION_RECORDS, 0);
+    let mut encoder = RecordEncoder::new(out, meta, None)?;
     for record in records {
-        let record = record.map_err(WriteError::Records)?;
-        totals.add(&record).map_err(|last| WriteError::Unsorted {
+        let shallow = ShallowRecord::from(record.map_err(WriteError::Records)?);
+        encoder.push(&shallow, shallow.hash())?;
+    }
+    encoder.finish(meta, keys)
+}
+
+/// Writes a snapshot record by record.
+pub(super) struct RecordEncoder<W> {
+    encoder: Encoder<W>,
+    totals: RecordTotals,
+    /// The records of the current block, their number, and their section.
+    block: Vec<u8>,
+    items: u32,
+    section: u16,
+}
+
+impl<W: Write> RecordEncoder<W> {
+    /// Writes the header. Only a shared snapshot has a `folder`.
+    pub(super) fn new<E>(out: W, meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Self, WriteError<E>> {
+        let mut encoder = Encoder::new(out).map_err(stream_failed)?;
+        encoder.header(&encode_header_with(meta, folder)?).map_err(stream_failed)?;
+        let block = Vec::with_capacity(BLOCK_TARGET_BYTES + BLOCK_TARGET_BYTES / 4);
+        Ok(Self {
+            encoder,
+            totals: RecordTotals::new(RecordOrder::Revision),
+            block,
+            items: 0,
+            section: SECTION_RECORDS,
+        })
+    }
+
+    /// Skips the SHA-256. The summary then has zeros for it.
+    pub(super) fn without_sha256(mut self) -> Self {
+        self.encoder.sha256 = None;
+        self
+    }
+
+    /// The stream, which has received all complete blocks.
+    pub(super) fn out(&mut self) -> &mut W {
+        &mut self.encoder.out
+    }
+
+    /// Appends a record. `hash` is that of the complete record.
+    pub(super) fn push<E>(&mut self, shallow: &ShallowRecord, hash: u128) -> Result<(), WriteError<E>> {
+        let record = &shallow.record;
+        self.totals.add_hashed(record, hash).map_err(|last| WriteError::Unsorted {
             last: last.key,
             last_revision: last.revision,
             next: record.key.clone(),
             next_revision: record.revision,
         })?;
-        let bytes = record_bytes_max(&record);
+        let bytes = record_bytes_max(record);
         if bytes > BLOCK_BYTES_MAX {
-            return Err(WriteError::RecordTooLarge { key: record.key, revision: record.revision, bytes });
+            return Err(WriteError::RecordTooLarge { key: record.key.clone(), revision: record.revision, bytes });
         }
-        let is_full = block.len() >= BLOCK_TARGET_BYTES || block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
-        if items > 0 && (is_full || section != section_of(&record)) {
-            encoder.block(section, 0, items, &block).map_err(stream_failed)?;
-            block.clear();
-            items = 0;
+        let is_full = self.block.len() >= BLOCK_TARGET_BYTES || self.block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
+        if is_full || self.section != section_of(record) {
+            self.close_block().map_err(stream_failed)?;
         }
-        section = section_of(&record);
-        put_record(&mut block, &record);
-        items += 1;
+        self.section = section_of(record);
+        put_shallow(&mut self.block, record, shallow.file_ref);
+        self.items += 1;
+        Ok(())
     }
-    if items > 0 {
-        encoder.block(section, 0, items, &block).map_err(stream_failed)?;
+
+    fn close_block(&mut self) -> io::Result<()> {
+        if self.items > 0 {
+            self.encoder.block(self.section, 0, std::mem::take(&mut self.items), &self.block)?;
+            self.block.clear();
+        }
+        Ok(())
     }
-    totals.check(meta).map_err(WriteError::Mismatch)?;
-    encoder.finish(meta, &totals, keys).map_err(stream_failed)
+
+    /// Checks the records against the header, and writes the footer. Returns the summary and the flushed stream.
+    pub(super) fn finish<E>(mut self, meta: &SnapshotMeta, keys: u64) -> Result<(SnapshotSummary, W), WriteError<E>> {
+        self.close_block().map_err(stream_failed)?;
+        self.totals.check(meta).map_err(WriteError::Mismatch)?;
+        self.encoder.finish(meta, &self.totals, keys).map_err(stream_failed)
+    }
 }
 
-/// The header frame.
+/// The header frame of a self-contained snapshot.
 pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteError<E>> {
+    encode_header_with(meta, None)
+}
+
+fn encode_header_with<E>(meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Vec<u8>, WriteError<E>> {
     // Writing to a `Vec` can't fail, and these types always serialize.
     let mismatch = |error: postcard::Error| WriteError::Mismatch(error.to_string());
     let mut body = postcard::to_stdvec(meta).map_err(mismatch)?;
     let mut version = FORMAT_PLAIN;
     let extended = &meta.targets.extended;
     if extended.level > Level::COMPACTION {
-        version = FORMAT_VERSION;
+        version = FORMAT_INTERNAL;
         body =
             postcard::to_io(&(&meta.targets, extended, extended.internal, &extended.quotas), body).map_err(mismatch)?;
+        if let Some(folder) = folder {
+            version = FORMAT_VERSION;
+            body = postcard::to_io(&folder, body).map_err(mismatch)?;
+        }
     } else if extended.level > Level::FIRST {
         version = FORMAT_LEVELS;
         body = postcard::to_io(&(&meta.targets, extended), body).map_err(mismatch)?;
@@ -170,7 +237,8 @@ pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteErro
 pub(super) struct Encoder<W> {
     out: W,
     at: u64,
-    sha256: Sha256,
+    /// `None` if the digest is not needed.
+    sha256: Option<Sha256>,
     compressor: Compressor<'static>,
     /// A reusable buffer for the compressed block.
     packed: Vec<u8>,
@@ -181,7 +249,7 @@ pub(super) struct Encoder<W> {
 impl<W: Write> Encoder<W> {
     pub(super) fn new(out: W) -> io::Result<Self> {
         let compressor = compressor()?;
-        Ok(Self { out, at: 0, sha256: Sha256::new(), compressor, packed: Vec::new(), blocks: 0, chain: 0 })
+        Ok(Self { out, at: 0, sha256: Some(Sha256::new()), compressor, packed: Vec::new(), blocks: 0, chain: 0 })
     }
 
     /// Writes preamble and header frame, which is at most [`HEADER_BYTES_MAX`] long.
@@ -241,7 +309,7 @@ impl<W: Write> Encoder<W> {
             records: totals.records,
             keys,
             file_bytes: self.at,
-            sha256: self.sha256.finalize(),
+            sha256: self.sha256.map(Sha256::finalize).unwrap_or_default(),
         };
         Ok((summary, self.out))
     }
@@ -249,7 +317,9 @@ impl<W: Write> Encoder<W> {
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
         self.at += bytes.len() as u64;
-        self.sha256.update(bytes);
+        if let Some(sha256) = &mut self.sha256 {
+            sha256.update(bytes);
+        }
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::super::*;
 use super::harness::{command, hash_of, key, operation, position, put, put_op};
 use crate::state::command::Operation;
-use crate::storage::{Engine, Error, MemoryEngine, Order, Scan, SledConfig, SledEngine, Values};
+use crate::storage::{self, Engine, Error, MemoryEngine, Order, Scan, SledConfig, Values};
 use crate::types::{KeyRange, Revision, Selector};
 
 /// The number of keys: more than fit in the cache, and fewer than revisions.
@@ -128,8 +128,8 @@ fn reads_from_the_memory_engine_stay_correct_during_writes_and_checkpoints() {
 #[test]
 fn reads_from_sled_stay_correct_during_writes_and_checkpoints() {
     let directory = tempfile::tempdir().unwrap();
-    let engine = SledEngine::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
-    readers_stay_exact(Arc::new(engine), 1_500);
+    let engine = storage::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
+    readers_stay_exact(Arc::from(engine), 1_500);
 }
 
 /// Revision `r` puts a key and deletes the key put at `r - 3`. The ranges of deleted keys therefore change while
@@ -351,8 +351,8 @@ fn long_values_stay_intact_in_memory_while_their_files_are_created_and_removed()
 #[test]
 fn long_values_stay_intact_on_sled_while_they_are_written_and_removed() {
     let directory = tempfile::tempdir().unwrap();
-    let engine = SledEngine::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
-    long_values_stay_intact(Arc::new(engine), 1_000);
+    let engine = storage::open(&directory.path().join("state"), &SledConfig::default()).unwrap();
+    long_values_stay_intact(Arc::from(engine), 1_000);
 }
 
 #[test]

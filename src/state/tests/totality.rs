@@ -16,7 +16,7 @@ use super::super::*;
 use super::harness::{Entry, Harness, command, operation, position, put, put_op, records};
 use crate::encryption::Keyring;
 use crate::state::command::{Command, Operation};
-use crate::storage::{EncryptedEngine, Engine, MemoryEngine, SledConfig, SledEngine};
+use crate::storage::{MemoryEngine, PagedEngine, SharedCache, SledConfig};
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{ClusterId, WallTime};
 
@@ -104,10 +104,8 @@ fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
         let (directory, keyring) = (tempfile::tempdir().unwrap(), Arc::new(Keyring::ephemeral()));
         let open = || {
             let path = directory.path().join("state");
-            let engine: Arc<dyn Engine> = match seed % 2 {
-                0 => Arc::new(SledEngine::open(&path, &config).unwrap()),
-                _ => Arc::new(EncryptedEngine::open(&path, &config, Arc::clone(&keyring)).unwrap()),
-            };
+            let keyring = (seed % 2 == 1).then(|| Arc::clone(&keyring));
+            let engine = Arc::new(PagedEngine::open(&path, &config, SharedCache::new(&config), keyring).unwrap());
             StateMachine::open(engine, StateConfig::default()).unwrap()
         };
         let (mut machine, mut generator) = (open(), Generator::new(seed, Level::NEWEST));

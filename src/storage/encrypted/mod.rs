@@ -1,4 +1,4 @@
-//! [`EncryptedEngine`]: sled with both keys and values encrypted.
+//! [`EncryptedEngine`]: the encrypted store of releases up to 0.2.0, on the row layout.
 //!
 //! sled sorts by key, so it cannot store encrypted keys. Rows are therefore grouped into sorted pages, which sled
 //! stores encrypted under page numbers. A page's *fence* is the lower bound of its keys. All fences are kept in memory.
@@ -27,10 +27,11 @@ use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
 
 use self::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN, Rows};
+use super::encrypted_values::EncryptedValues;
 use super::engine::{self, BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 use super::sled::{SledConfig, SledEngine};
 use super::values::{Location, ValueOwner, Values};
-use crate::encryption::{self, Keyring, OVERHEAD_BYTES};
+use crate::encryption::{Keyring, OVERHEAD_BYTES};
 
 const FENCE: u8 = b'f';
 const PAGE: u8 = b'p';
@@ -41,21 +42,11 @@ const PIECE_BYTES: usize = 960;
 /// The cache of decrypted pages gets `SledConfig::cache_bytes` divided by this.
 const CACHE_DIVISOR: usize = 2;
 
-/// Opens sled in a directory. The store is encrypted if it is inside an encrypted data directory.
-///
-/// # Errors
-/// As [`SledEngine::open`].
-pub fn open(path: &Path, config: &SledConfig) -> Result<Box<dyn Engine>, Error> {
-    Ok(match encryption::keyring_of(path) {
-        Some(keyring) => Box::new(EncryptedEngine::open(path, config, keyring)?),
-        None => Box::new(SledEngine::open(path, config)?),
-    })
-}
-
 /// An [`Engine`] that stores encrypted pages in sled.
 pub struct EncryptedEngine {
     sled: SledEngine,
     keyring: Arc<Keyring>,
+    values: EncryptedValues,
     /// Locked shared while a page is read. Locked exclusively only briefly, and never while sled writes.
     index: RwLock<PageIndex>,
     /// Decrypted pages by number.
@@ -135,7 +126,8 @@ impl EncryptedEngine {
         let sled =
             SledEngine::open(path, &SledConfig { cache_bytes: config.cache_bytes - own_bytes, ..config.clone() })?;
         let cache = Cache::new((own_bytes / PAGE_BYTES_MAX).max(1));
-        let mut engine = Self { sled, keyring, index: RwLock::default(), cache, writer: Mutex::default() };
+        let values = EncryptedValues::new(Arc::clone(&sled.store.values), Arc::clone(&keyring));
+        let mut engine = Self { sled, keyring, values, index: RwLock::default(), cache, writer: Mutex::default() };
         let pages = engine.fences()?;
         *engine.writer.get_mut() = pages.values().max().map_or(0, |last| last + 1);
         engine.index.get_mut().pages = pages;
@@ -270,10 +262,6 @@ impl EncryptedEngine {
             }
         }
     }
-
-    fn value_files(&self) -> &dyn Values {
-        self.sled.values().expect("sled has files of values")
-    }
 }
 
 impl Engine for EncryptedEngine {
@@ -345,44 +333,36 @@ impl Engine for EncryptedEngine {
     }
 
     fn values(&self) -> Option<&dyn Values> {
-        Some(self)
+        Some(&self.values)
     }
-}
-
-fn value_context(owner: &ValueOwner) -> Vec<u8> {
-    [b"v", &owner[..]].concat()
 }
 
 impl Values for EncryptedEngine {
     fn append(&self, values: &[(ValueOwner, Bytes)]) -> Result<Vec<Location>, Error> {
-        let encrypt =
-            |(owner, value): &(ValueOwner, Bytes)| (*owner, self.keyring.encrypt(&value_context(owner), value).into());
-        self.value_files().append(&values.iter().map(encrypt).collect::<Vec<_>>())
+        self.values.append(values)
     }
 
     fn begin_bulk_load(&self) {
-        self.value_files().begin_bulk_load();
+        self.values.begin_bulk_load();
     }
 
     fn read(&self, owner: &ValueOwner, at: Location) -> Result<Option<Bytes>, Error> {
-        let Some(stored) = self.value_files().read(owner, at)? else { return Ok(None) };
-        let corrupt = |error| Error::Damaged(format!("the value at {} in file {}: {error}", at.offset, at.file));
-        Ok(Some(self.keyring.decrypt(&value_context(owner), &stored).map_err(corrupt)?.into()))
+        self.values.read(owner, at)
     }
 
     fn overhead_bytes(&self) -> u32 {
-        OVERHEAD_BYTES as u32
+        self.values.overhead_bytes()
     }
 
     fn files(&self) -> Result<BTreeMap<u64, u64>, Error> {
-        self.value_files().files()
+        self.values.files()
     }
 
     fn list(&self, file: u64, from: u64, limit: usize) -> Result<Vec<(ValueOwner, Location)>, Error> {
-        self.value_files().list(file, from, limit)
+        self.values.list(file, from, limit)
     }
 
     fn remove(&self, file: u64) -> Result<(), Error> {
-        self.value_files().remove(file)
+        self.values.remove(file)
     }
 }

@@ -14,11 +14,20 @@ use std::ops::Bound;
 use ::sled::InlineArray;
 use bytes::Bytes;
 
-use super::{Db, copied};
 use crate::storage::engine::{Order, Scan};
 
+/// The fan-out of the row layout. It is part of the stored format.
+pub(super) const LEAF_FANOUT: usize = 64;
+
+pub(super) type Db = ::sled::Db<LEAF_FANOUT>;
+
 /// A scan checks for newly loaded leaves after this many pairs, which is the size of a leaf after a split.
-const REPORT_EVERY_PAIRS: usize = super::LEAF_FANOUT / 2;
+const REPORT_EVERY_PAIRS: usize = LEAF_FANOUT / 2;
+
+/// Copies out of sled: a reference would keep memory of an evicted leaf, and most values are small.
+pub(super) fn copied(array: &::sled::InlineArray) -> Bytes {
+    Bytes::copy_from_slice(array)
+}
 
 /// Runs a scan, and returns its pairs.
 pub(super) fn page(db: &Db, scan: &Scan<'_>) -> io::Result<Vec<(Bytes, Bytes)>> {
@@ -114,7 +123,7 @@ mod tests {
 
     /// Reads the whole store in short scans, and returns the number of leaves loaded.
     fn loads(engine: &SledEngine, order: Order, limit: usize) -> u64 {
-        let loaded = || engine.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
+        let loaded = || engine.store.call("count in", |db| Ok(cache_counters(db).0)).unwrap();
         let (before, mut last) = (loaded(), None::<Bytes>);
         loop {
             let after = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);

@@ -47,7 +47,7 @@ pub(super) fn heads_of(file: &Path) -> PathBuf {
 
 /// The offset of a value's slot, given its offset in the chunk. No two values share a slot, because each is at least
 /// [`LINKED_BYTES_MIN`] long.
-fn slot(offset: u64) -> u64 {
+pub(super) fn slot(offset: u64) -> u64 {
     (1 + offset / LINKED_BYTES_MIN as u64) * SLOT_BYTES as u64
 }
 
@@ -85,8 +85,15 @@ fn with_heads(directory: &Path) -> io::Result<Vec<(u64, Option<fs::Metadata>)>> 
 
 /// The linked files of a directory.
 pub(super) fn all(directory: &Path) -> io::Result<BTreeMap<u64, LinkedFile>> {
-    let linked = |file: fs::Metadata| LinkedFile { bytes: file.len(), is_shared: file.nlink() > 1 };
-    Ok(with_heads(directory)?.into_iter().filter_map(|(number, file)| Some((number, linked(file?)))).collect())
+    let mut all = BTreeMap::new();
+    for (number, file) in with_heads(directory)? {
+        let heads = none_if_missing(heads_of(&directory.join(number.to_string())).metadata())?;
+        if let Some((file, heads)) = file.zip(heads) {
+            // The store and each snapshot link both files. Only the log links the chunk alone.
+            all.insert(number, LinkedFile { bytes: file.len(), is_shared: file.nlink() > heads.nlink() });
+        }
+    }
+    Ok(all)
 }
 
 /// Removes heads files without a value file, which a crash may leave. Their numbers may be reused.

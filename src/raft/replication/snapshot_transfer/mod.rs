@@ -3,6 +3,7 @@
 //!
 //! - An interrupted transfer resumes after the last byte received, and so loses less than one part.
 //! - A transfer keeps its file when newer snapshots appear, as long as the log continues that file.
+//! - A shared snapshot is sent in its self-contained form, which is produced while it is sent.
 //! - All transfers of a node share one bandwidth limit.
 //! - Parts use their own channel, and are read, checksummed and written off the serving threads.
 //! - The receiver loads the file while it arrives (`store::preload`).

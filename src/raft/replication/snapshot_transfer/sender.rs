@@ -2,26 +2,24 @@
 //!
 //! An error about this file, from the member or from the disk, never ends another transfer.
 
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::AnyError;
 use openraft::error::{RPCError, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
+use parking_lot::Mutex;
 
 use super::OutgoingTransfers;
 use super::holds::Hold;
 use super::{PART_BYTES_MAX, PART_BYTES_MIN};
 use crate::clock::{self, Instant};
-use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::background;
 use crate::raft::replication::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::replication::network::{PeerClient, PeerError, unexpected};
-use crate::raft::store::snapshot_store::SnapshotHandle;
-use crate::raft::types::{Snapshot, TypeConfig, Vote};
+use crate::raft::store::snapshot_store::{ExportReader, SnapshotHandle};
+use crate::raft::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::transport::Channel;
 
 /// The timeout for one part, and for the announcement.
@@ -133,7 +131,7 @@ struct Transfer<'a> {
     peer: &'a PeerClient,
     outgoing: &'a OutgoingTransfers,
     offer: SnapshotOffer,
-    file: Arc<DataFile>,
+    file: Arc<Mutex<ExportReader>>,
     /// Retains the log that the member will need after the snapshot, from its first response on.
     hold: Option<Hold>,
     /// The offset up to which the file was sent, whether or not it arrived.
@@ -156,18 +154,25 @@ impl<'a> Transfer<'a> {
         snapshot: &Snapshot<SnapshotHandle>,
     ) -> Result<Self, SendError> {
         let handle = snapshot.snapshot.clone();
-        let file_bytes = handle.file_bytes();
-        let opened = move || {
-            // For a file from before a restart, this reads the whole file.
-            let sha256 = handle.sha256().map_err(std::io::Error::other)?;
-            std::io::Result::Ok((sha256, DataFile::open(handle.path())?))
+        let _hold = if handle.is_shared() {
+            // The digest reads every value, so first check that the member responds. It ignores an empty snapshot.
+            let empty = SnapshotOffer { vote, meta: SnapshotMeta::default(), file_bytes: 0, sha256: [0; 32] };
+            peer.call(Channel::Snapshot, &Request::SnapshotBegin(empty), PART_TIMEOUT).await?;
+            Some(outgoing.holds.hold(peer.target(), snapshot.meta.last_log_id.map_or(0, |id| id.index)))
+        } else {
+            None
         };
-        let (sha256, file) = background::run("snapshot-open", opened).await??;
+        let opened = move || {
+            // For a full snapshot from before a restart, this reads the whole file too.
+            let digest = handle.export_digest().map_err(std::io::Error::other)?;
+            std::io::Result::Ok((digest, ExportReader::open(handle)?))
+        };
+        let ((file_bytes, sha256), file) = background::run("snapshot-open", opened).await??;
         Ok(Self {
             peer,
             outgoing,
             offer: SnapshotOffer { vote, meta: snapshot.meta.clone(), file_bytes, sha256 },
-            file: Arc::new(file),
+            file: Arc::new(Mutex::new(file)),
             hold: None,
             sent_to: 0,
             progressed_at: clock::now(),
@@ -263,10 +268,9 @@ impl<'a> Transfer<'a> {
         let (file, sha256) = (Arc::clone(&self.file), self.offer.sha256);
         let rest = usize::try_from(self.offer.file_bytes - offset).unwrap_or(usize::MAX);
         let read = move || {
-            let mut bytes = vec![0; rest.min(part_bytes)];
-            file.read_exact_at(&mut bytes, offset)?;
+            let bytes = file.lock().part(offset, rest.min(part_bytes))?;
             let crc = crc32c::crc32c(&bytes);
-            std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes: Bytes::from(bytes) })
+            std::io::Result::Ok(SnapshotPart { sha256, offset, crc, bytes })
         };
         Ok(host::blocking(read).await.map_err(std::io::Error::from)??)
     }

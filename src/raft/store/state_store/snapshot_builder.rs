@@ -29,6 +29,9 @@ const FULL_DISK_PAUSE: Duration = if cfg!(test) { Duration::from_millis(50) } el
 /// The pause before retrying a snapshot whose records do not match the state hash, unless the state is replaced sooner.
 const MISMATCH_PAUSE: Duration = Duration::from_secs(600);
 
+/// The interval at which a shared snapshot checks whether its checkpoint is complete.
+const CHECKPOINT_POLL: Duration = Duration::from_millis(10);
+
 pub(super) fn as_openraft(snapshot: SnapshotHandle) -> Snapshot<SnapshotHandle> {
     Snapshot { meta: snapshot.raft_meta().clone(), snapshot }
 }
@@ -67,6 +70,13 @@ impl SnapshotGuard {
             && integrity.status().replacements == replacements
         {
             if tokio::time::timeout(SPACE_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
+                return Err(io::Error::other("the node is stopping"));
+            }
+        }
+        // A shared snapshot waits too. The checkpoint puts the newest values into files, and a restart must not have to
+        // load a large snapshot.
+        while snapshots.is_sharing() && !pinned.is_checkpointed() && integrity.status().replacements == replacements {
+            if tokio::time::timeout(CHECKPOINT_POLL, self.applied.wait_for(|_| false)).await.is_ok() {
                 return Err(io::Error::other("the node is stopping"));
             }
         }
@@ -130,6 +140,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         tracing::info!(
             file = %handle.path().display(),
             bytes = handle.file_bytes(),
+            shared = handle.is_shared(),
             revision = handle.meta().revision.get(),
             seconds = started.elapsed().as_secs_f64(),
             "snapshot written and verified"

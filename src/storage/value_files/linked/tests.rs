@@ -143,3 +143,21 @@ fn value_headers_orphaned_by_a_crash_are_not_used_for_the_next_value_file() {
     let at = files.append(&[([5; 12], "value".into())]).unwrap()[0];
     assert_eq!((at.file, files.read(&[5; 12], at).unwrap()), (1, Some("value".into())));
 }
+
+#[test]
+fn a_snapshots_link_is_not_mistaken_for_the_logs_and_outlives_the_stores_file() {
+    let (fixture, folder) = (Fixture::new().log(4 * MANY, 70, 3_000), tempfile::tempdir().unwrap());
+    let mut all = fixture.link(0);
+    fixture.files.share(1, folder.path()).unwrap();
+    let mut shared = super::super::SharedValues::new(folder.path().to_owned());
+    shared.read(&[0; 12], all[0]).unwrap();
+    let fixture = fixture.log(2, 5, 300_000).log(3, 5, 2_048);
+    all.extend(fixture.link(4 * MANY));
+    assert!(fixture.files.linked().unwrap()[&1].is_shared);
+    fs::remove_file(&fixture.chunk.path).unwrap();
+    assert!(!fixture.files.linked().unwrap()[&1].is_shared);
+    fixture.files.remove(1).unwrap();
+    for number in (0..all.len()).chain((0..all.len()).rev()) {
+        assert!(shared.read(&[number as u8; 12], all[number]).unwrap() == fixture.values[number].0);
+    }
+}

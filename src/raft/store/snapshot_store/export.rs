@@ -1,0 +1,83 @@
+//! Reads the self-contained form of a snapshot in parts, for a transfer to another member.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt as _;
+
+use bytes::Bytes;
+
+use super::SnapshotHandle;
+use crate::encryption::DataFile;
+use crate::state::snapshot::{self, SnapshotError};
+
+/// The parts that can be read again without restarting the export: the one in transit, and the one read ahead.
+const PARTS_KEPT: usize = 2;
+
+impl SnapshotHandle {
+    /// The length and SHA-256 of the self-contained form. For a shared snapshot, the first call reads all values.
+    pub(crate) fn export_digest(&self) -> Result<(u64, [u8; 32]), SnapshotError> {
+        let Some(folder) = &self.0.folder else { return Ok((self.file_bytes(), self.sha256()?)) };
+        // Locked throughout, so that concurrent transfers share one pass.
+        let mut digest = folder.export_digest.lock();
+        if let Some(digest) = *digest {
+            return Ok(digest);
+        }
+        let summary = snapshot::export_summary(self.path()).inspect_err(|error| {
+            if error.is_damage() {
+                self.mark_corrupt(error);
+            }
+        })?;
+        Ok(*digest.insert((summary.file_bytes, summary.sha256)))
+    }
+}
+
+/// Reads the self-contained form of a snapshot at any offset, and holds the snapshot. A shared snapshot's export is a
+/// stream, so going back further than [`PARTS_KEPT`] reads it again from its start.
+pub(crate) struct ExportReader {
+    snapshot: SnapshotHandle,
+    source: ExportSource,
+    /// The last parts of a stream, with their offsets.
+    recent: VecDeque<(u64, Bytes)>,
+}
+
+enum ExportSource {
+    File(DataFile),
+    /// The stream with its offset; `None` before the first read and after an error.
+    Stream(Option<(Box<dyn Read + Send>, u64)>),
+}
+
+impl ExportReader {
+    /// Blocks on the disk.
+    pub(crate) fn open(snapshot: SnapshotHandle) -> io::Result<Self> {
+        let source = match snapshot.is_shared() {
+            true => ExportSource::Stream(None),
+            false => ExportSource::File(DataFile::open(snapshot.path())?),
+        };
+        Ok(Self { snapshot, source, recent: VecDeque::new() })
+    }
+
+    /// Reads `len` bytes, which must exist. It may return fewer of a part that was read before. Blocks on the disk.
+    pub(crate) fn part(&mut self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let contains = |(start, part): &&(u64, Bytes)| (*start..*start + part.len() as u64).contains(&offset);
+        if let Some((start, part)) = self.recent.iter().find(contains) {
+            let from = (offset - start) as usize;
+            return Ok(part.slice(from..part.len().min(from + len)));
+        }
+        let mut part = vec![0; len];
+        let open = match &mut self.source {
+            ExportSource::File(file) => return file.read_exact_at(&mut part, offset).map(|()| part.into()),
+            ExportSource::Stream(open) => open,
+        };
+        let (mut stream, at) = match open.take().filter(|(_, at)| *at <= offset) {
+            Some(open) => open,
+            None => (snapshot::export(self.snapshot.path())?, 0),
+        };
+        io::copy(&mut stream.by_ref().take(offset - at), &mut io::sink())?;
+        stream.read_exact(&mut part)?;
+        *open = Some((stream, offset + len as u64));
+        let part = Bytes::from(part);
+        self.recent.truncate(PARTS_KEPT - 1);
+        self.recent.push_front((offset, part.clone()));
+        Ok(part)
+    }
+}

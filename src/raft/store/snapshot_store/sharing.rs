@@ -1,0 +1,231 @@
+//! Decides when snapshots share the state's value files, and manages their folders of hard links (ADR 27).
+//!
+//! A folder is durable before its snapshot has a name, and is removed after that name is gone. Startup removes the
+//! folders that a crash has left without a snapshot. A value file is *retained* if only snapshots still link it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use super::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+use crate::host;
+use crate::raft::store::retention::{self, Pressure};
+use crate::state::snapshot::{SharedWriter, SnapshotMeta, folder_index};
+use crate::state::{PinnedState, StateReader};
+use crate::types::LogIndex;
+
+/// Whether a store's snapshots are shared, and what they retain.
+#[derive(Debug, Default)]
+pub(super) struct Sharing {
+    /// The configured snapshot threshold; `None` if snapshots are never shared.
+    snapshot_log_bytes: Option<u64>,
+    /// Whether the next snapshot is expected to be shared.
+    is_expected: AtomicBool,
+    /// Whether the last attempt to link a value file failed.
+    has_failed: AtomicBool,
+    /// The size of the retained value files at the last review.
+    retained_bytes: AtomicU64,
+}
+
+/// The sizes of a snapshot that the retention policy uses, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::raft) struct SnapshotSizes {
+    /// What the next snapshot of the same state is assumed to write.
+    pub(in crate::raft) rewrite: u64,
+    /// What a transfer sends, at most.
+    pub(in crate::raft) data: u64,
+}
+
+/// The folder of a shared snapshot.
+#[derive(Debug)]
+pub(super) struct LinkedFolder {
+    path: PathBuf,
+    value_bytes: u64,
+    /// Whether its snapshot file is gone, so that the folder is removed with the last handle.
+    is_retired: AtomicBool,
+    /// The length and SHA-256 of the snapshot's export, once they are known.
+    pub(super) export_digest: Mutex<Option<(u64, [u8; 32])>>,
+}
+
+impl LinkedFolder {
+    pub(super) fn new(path: PathBuf, value_bytes: u64) -> Self {
+        Self { path, value_bytes, is_retired: AtomicBool::new(false), export_digest: Mutex::default() }
+    }
+}
+
+impl Drop for LinkedFolder {
+    fn drop(&mut self) {
+        if !*self.is_retired.get_mut() {
+            return;
+        }
+        // Sync first, or a power cut could bring the snapshot back without its values.
+        let synced = self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all());
+        if let Err(error) = synced.and_then(|()| fs::remove_dir_all(&self.path)) {
+            tracing::warn!(folder = %self.path.display(), %error, "can't remove the folder of an old snapshot");
+        }
+    }
+}
+
+impl SnapshotHandle {
+    /// Whether the file refers to value files.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.0.folder.is_some()
+    }
+
+    /// The folder of those value files.
+    pub(crate) fn folder(&self) -> Option<&Path> {
+        self.0.folder.as_ref().map(|folder| &*folder.path)
+    }
+
+    /// The size of the file and of the values that it refers to, in bytes.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.file_bytes().saturating_add(self.0.folder.as_ref().map_or(0, |folder| folder.value_bytes))
+    }
+
+    /// Schedules the folder for removal when the last handle is dropped.
+    pub(super) fn retire_folder(&self) {
+        if let Some(folder) = &self.0.folder {
+            folder.is_retired.store(true, Ordering::Release);
+        }
+    }
+
+    /// Creates the same folder of hard links in another directory.
+    pub(super) fn link_folder_into(&self, dir: &Path) -> io::Result<()> {
+        let Some(folder) = self.folder() else { return Ok(()) };
+        let copy = dir.join(folder.file_name().unwrap_or_default());
+        fs::create_dir_all(&copy)?;
+        fs::read_dir(folder)?
+            .try_for_each(|file| file.and_then(|file| fs::hard_link(file.path(), copy.join(file.file_name()))))
+    }
+}
+
+/// Removes the folders that belong neither to one of `files`, nor to an unreadable snapshot at a `skipped` index.
+pub(super) fn remove_orphaned_folders(dir: &Path, files: &[SnapshotHandle], skipped: &[LogIndex]) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let Some(index) = path.file_name().and_then(|name| folder_index(name.to_str()?)) else { continue };
+        if path.is_dir() && !skipped.contains(&index) && files.iter().all(|file| file.folder() != Some(&path)) {
+            tracing::warn!(folder = %path.display(), "removing a snapshot folder that has no snapshot file");
+            // A killed process may have replaced the folder's snapshot without an fsync.
+            File::open(dir)?.sync_all()?;
+            fs::remove_dir_all(&path)?;
+        }
+    }
+    Ok(())
+}
+
+impl SnapshotStore {
+    /// Lets snapshots share value files, given the configured snapshot threshold.
+    pub(in crate::raft) fn with_sharing(mut self, snapshot_log_bytes: u64) -> Self {
+        self.sharing.snapshot_log_bytes = Some(snapshot_log_bytes);
+        *self.sharing.is_expected.get_mut() = self.newest().is_some_and(|newest| newest.is_shared());
+        self
+    }
+
+    /// Whether the next snapshot is expected to be shared.
+    pub(in crate::raft) fn is_sharing(&self) -> bool {
+        self.sharing.is_expected.load(Ordering::Relaxed)
+    }
+
+    /// The size of the value files that only snapshots link, at the last [`Self::review`].
+    pub(in crate::raft) fn retained_value_bytes(&self) -> u64 {
+        self.sharing.retained_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::raft) fn sizes_of(&self, file: &SnapshotHandle) -> SnapshotSizes {
+        let data = file.data_bytes();
+        let Some(configured) = self.sharing.snapshot_log_bytes.filter(|_| self.is_sharing()) else {
+            // Without links, the next snapshot holds the values too.
+            let rewrite = if self.sharing.has_failed.load(Ordering::Relaxed) { data } else { file.file_bytes() };
+            return SnapshotSizes { rewrite, data };
+        };
+        // Assume the largest full snapshot too, because the state may shrink below the size for sharing.
+        let full = data.min(retention::shared_bytes_min(configured));
+        SnapshotSizes { rewrite: full.max(if file.is_shared() { file.file_bytes() } else { 0 }), data }
+    }
+
+    fn is_large(&self, shareable_bytes: u64) -> bool {
+        self.sharing
+            .snapshot_log_bytes
+            .is_some_and(|configured| shareable_bytes > retention::shared_bytes_min(configured))
+    }
+
+    /// Begins a shared snapshot; `None` if it must be a full one.
+    pub(super) fn begin_shared<'a>(
+        &self,
+        pinned: &'a PinnedState,
+        meta: &'a SnapshotMeta,
+        path: &'a Path,
+    ) -> Result<Option<SharedWriter<'a>>, SnapshotStoreError> {
+        let mut writer = None;
+        if self.is_large(pinned.shareable_bytes()) {
+            // Corruption in one snapshot may be in a file that all of them link. Every value is verified again then.
+            let previous = self.newest().filter(|_| !self.any_corrupt());
+            let begun = SharedWriter::begin(pinned, meta, path, previous.as_ref().map(SnapshotHandle::path));
+            match begun.map_err(|source| SnapshotStoreError::Dir { path: self.dir.display().to_string(), source }) {
+                Ok(begun) => writer = Some(begun),
+                Err(error) if error.is_full() => return Err(error),
+                Err(_) if self.sharing.has_failed.load(Ordering::Relaxed) => {}
+                Err(error) => tracing::info!(%error, "can't hard-link the state's files; writing full snapshots"),
+            }
+            self.sharing.has_failed.store(writer.is_none(), Ordering::Relaxed);
+        }
+        self.sharing.is_expected.store(writer.is_some(), Ordering::Relaxed);
+        Ok(writer)
+    }
+
+    /// Measures what the snapshots take beside the state's files, and removes older ones that take too much. Returns
+    /// whether the newest does, so that a new snapshot should replace it. Blocks on the disk.
+    pub(in crate::raft) fn review(&self, state: &StateReader, pressure: Pressure) -> bool {
+        let Some(configured) = self.sharing.snapshot_log_bytes else { return false };
+        let value_bytes = state.shareable_bytes();
+        if !self.is_large(value_bytes) {
+            self.sharing.is_expected.store(false, Ordering::Relaxed);
+        } else if !self.is_sharing() && !self.sharing.has_failed.load(Ordering::Relaxed) {
+            // Find out whether links work, and write nothing.
+            drop(self.begin_shared(&state.pin(), &SnapshotMeta::default(), &self.dir.join(super::FOREIGN)));
+        }
+        let retained = self.measure_retained();
+        let is_wasteful = |file: &SnapshotHandle| {
+            let duplicated = match file.folder() {
+                Some(folder) => retained.get(folder).copied().unwrap_or(0),
+                None if self.is_sharing() => file.file_bytes().min(value_bytes),
+                None => 0,
+            };
+            duplicated > retention::retained_bytes_max(configured, value_bytes, pressure)
+        };
+        let mut has_newer = false;
+        if self.remove_unused(|file| !file.is_corrupt() && std::mem::replace(&mut has_newer, true) && is_wasteful(file))
+        {
+            self.measure_retained();
+        }
+        self.newest().is_some_and(|newest| is_wasteful(&newest))
+    }
+
+    /// The size of the retained value files in each folder. Also records their total.
+    fn measure_retained(&self) -> BTreeMap<PathBuf, u64> {
+        // In a simulation, the files are copies.
+        if host::is_simulated() {
+            return BTreeMap::new();
+        }
+        let folders: Vec<PathBuf> = self.files.lock().iter().filter_map(|file| Some(file.folder()?.into())).collect();
+        let mut inodes = BTreeMap::new();
+        for folder in &folders {
+            for file in fs::read_dir(folder).into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok()) {
+                inodes.entry(file.ino()).or_insert((file, Vec::new())).1.push(folder);
+            }
+        }
+        let (mut by_folder, mut total) = (BTreeMap::new(), 0);
+        for (file, folders) in inodes.into_values().filter(|(file, folders)| file.nlink() <= folders.len() as u64) {
+            total += file.len();
+            folders.into_iter().for_each(|folder| *by_folder.entry(folder.clone()).or_default() += file.len());
+        }
+        self.sharing.retained_bytes.store(total, Ordering::Relaxed);
+        by_folder
+    }
+}

@@ -1,0 +1,189 @@
+//! Writes a shared snapshot: references instead of long values, and hard links to the store's value files.
+//!
+//! A reference is written only if it is verified. Either the previous snapshot has the same record and reference, and
+//! links the same file; or the value is read through the new link, and matches the record's hash. Any other value is
+//! read from the store and written into the snapshot. So the writer needs no lock: garbage collection may move values
+//! and remove files at any time, and records may still be in the overlay.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::references::{ValueFolder, resolve};
+use super::writer::{RecordEncoder, failed, write_verified};
+use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
+use crate::state::rows::{ExternalValue, ShallowRecord};
+use crate::state::store::Store;
+use crate::state::{Level, PinnedState, StateReader, history};
+use crate::storage::{Error, SharedValues, Values};
+
+fn shareable_bytes(store: &Store, level: Level) -> u64 {
+    if level >= Level::SHARED_SNAPSHOTS { store.compaction.lock().files.live_bytes() } else { 0 }
+}
+
+impl StateReader {
+    /// The bytes of values that a snapshot could refer to. May wait for a step of compaction.
+    pub(crate) fn shareable_bytes(&self) -> u64 {
+        shareable_bytes(&self.store, self.applied().level)
+    }
+}
+
+impl PinnedState {
+    /// See [`StateReader::shareable_bytes`].
+    pub(crate) fn shareable_bytes(&self) -> u64 {
+        shareable_bytes(&self.store, self.applied().level)
+    }
+}
+
+/// The writer of one shared snapshot. If it is dropped before it has succeeded, it removes its folder.
+pub(crate) struct SharedWriter<'a> {
+    pinned: &'a PinnedState,
+    meta: &'a SnapshotMeta,
+    path: &'a Path,
+    store_values: &'a dyn Values,
+    folder: ValueFolder,
+    linked_values: SharedValues,
+    files: BTreeMap<u64, LinkStatus>,
+    previous: Option<PreviousSnapshot>,
+    is_written: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkStatus {
+    Failed,
+    New,
+    /// The previous snapshot links the same file, which has this length.
+    Inherited(u64),
+}
+
+impl<'a> SharedWriter<'a> {
+    /// Creates the folder for a snapshot at `path`. `previous` is a verified snapshot whose references need not be
+    /// verified again. Fails if value files can't be linked there; `pinned` can then still be written in full.
+    pub(crate) fn begin(
+        pinned: &'a PinnedState,
+        meta: &'a SnapshotMeta,
+        path: &'a Path,
+        previous: Option<&Path>,
+    ) -> io::Result<Self> {
+        let store_values = pinned.store.engine.values().ok_or(io::ErrorKind::Unsupported)?;
+        let mut folder = ValueFolder { number: 1, value_bytes: pinned.shareable_bytes() };
+        while let Err(error) = fs::create_dir(folder.path(path, meta)) {
+            if error.kind() != io::ErrorKind::AlreadyExists {
+                return Err(error);
+            }
+            folder.number += 1;
+        }
+        let (linked_values, files) = (SharedValues::new(folder.path(path, meta)), BTreeMap::new());
+        let previous = previous.and_then(PreviousSnapshot::open);
+        let mut writer =
+            Self { pinned, meta, path, store_values, folder, linked_values, files, previous, is_written: false };
+        let live_files = pinned.store.compaction.lock().files.live_files();
+        for file in live_files {
+            match writer.link(file) {
+                // Garbage collection has just removed it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                linked => return linked.map(|_| writer),
+            }
+        }
+        Ok(writer)
+    }
+
+    /// Writes the file and reads it back. On return, its contents and the folder are durable. `before_record` gets the
+    /// size of each record, and may abort.
+    pub(crate) fn write(
+        mut self,
+        mut before_record: impl FnMut(usize) -> Result<(), Error>,
+    ) -> Result<(SnapshotSummary, ValueFolder), WriteError<Error>> {
+        let (keys, records) = self.pinned.shallow_records_once().map_err(WriteError::Records)?;
+        let summary = write_verified(self.path, |out| {
+            let mut encoder = RecordEncoder::new(out, self.meta, Some(self.folder))?;
+            for shallow in records {
+                let shallow = shallow.and_then(|shallow| self.verified(shallow)).map_err(WriteError::Records)?;
+                let reference_bytes = shallow.file_ref.as_ref().map_or(0, size_of_val);
+                before_record(shallow.record.payload_len() + reference_bytes).map_err(WriteError::Records)?;
+                encoder.push(&shallow, shallow.hash())?;
+            }
+            encoder.finish(self.meta, keys)
+        })?;
+        let folder = self.linked_values.folder();
+        sync_folder(folder).map_err(|source| failed("sync the folder", folder, source))?;
+        self.is_written = true;
+        Ok((summary, self.folder))
+    }
+
+    fn link(&mut self, file: u64) -> io::Result<LinkStatus> {
+        self.files.insert(file, LinkStatus::Failed);
+        self.store_values.share(file, self.linked_values.folder())?;
+        let metadata = |folder: &Path| folder.join(file.to_string()).metadata();
+        let new = metadata(self.linked_values.folder())?;
+        let old = self.previous.as_ref().and_then(|previous| metadata(&previous.folder).ok());
+        let is_same = old.is_some_and(|old| (old.dev(), old.ino()) == (new.dev(), new.ino()));
+        let status = if is_same { LinkStatus::Inherited(new.len()) } else { LinkStatus::New };
+        self.files.insert(file, status);
+        Ok(status)
+    }
+
+    /// The record with a verified reference, or else with its value.
+    fn verified(&mut self, shallow: ShallowRecord) -> Result<ShallowRecord, Error> {
+        let Some(file_ref) = shallow.file_ref else { return Ok(shallow) };
+        let at = file_ref.location;
+        let known = self.files.get(&at.file).copied();
+        let status = known.unwrap_or_else(|| self.link(at.file).unwrap_or(LinkStatus::Failed));
+        let is_inherited = matches!(status, LinkStatus::Inherited(len) if at.end() <= len)
+            && self.previous.as_mut().is_some_and(|previous| previous.contains(&shallow));
+        if is_inherited || status != LinkStatus::Failed && resolve(&mut self.linked_values, shallow.clone()).is_ok() {
+            return Ok(shallow);
+        }
+        // If the value or the row is corrupt, this read or the check of the state hash reports it.
+        let value = history::external_value(&*self.pinned.store.engine, shallow.id(), ExternalValue::File(file_ref))?;
+        Ok(shallow.with_value(value).into())
+    }
+}
+
+impl Drop for SharedWriter<'_> {
+    fn drop(&mut self) {
+        if !self.is_written {
+            // Best effort: startup removes a folder without a snapshot.
+            let _ = fs::remove_dir_all(self.linked_values.folder());
+        }
+    }
+}
+
+/// Fsyncs a folder, its name, and its files. Their link counts are new, and so may be values that were just moved.
+fn sync_folder(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        File::open(entry?.path())?.sync_all()?;
+    }
+    folder.ancestors().take(2).try_for_each(|folder| File::open(folder)?.sync_all())
+}
+
+/// The previous shared snapshot, which is read along with the state.
+struct PreviousSnapshot {
+    reader: SnapshotReader,
+    folder: PathBuf,
+    /// `None` at its end, or after an error.
+    next: Option<ShallowRecord>,
+}
+
+impl PreviousSnapshot {
+    fn open(path: &Path) -> Option<Self> {
+        let reader = SnapshotReader::open(path).ok()?.without_sha256();
+        let mut previous = Self { folder: reader.value_folder()?.path(path, reader.meta()), reader, next: None };
+        previous.advance();
+        Some(previous)
+    }
+
+    fn advance(&mut self) {
+        self.next = self.reader.read_shallow().ok().flatten().map(|(shallow, _)| shallow);
+    }
+
+    /// Records must be looked up in order.
+    fn contains(&mut self, shallow: &ShallowRecord) -> bool {
+        while self.next.as_ref().is_some_and(|next| next.id() < shallow.id()) {
+            self.advance();
+        }
+        self.next.as_ref() == Some(shallow)
+    }
+}

@@ -1,0 +1,165 @@
+//! [`PagedEngine`]: rows packed into pages, with one page in each leaf of sled (ADR 26).
+//!
+//! A write to a page first joins its *pending writes*, which are in memory and in a journal. The page is rewritten once
+//! they amount to about a quarter of it. A scattered write thus costs the same in a store of any size, as long as the
+//! pending writes fit in their memory.
+//!
+//! sled makes everything between two flushes durable as one unit, and no flush happens within a commit. So batches are
+//! atomic, and the journal always describes the stored pages.
+
+mod cache;
+mod index;
+mod journal;
+mod page;
+mod pending;
+mod pieces;
+mod reader;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+pub(crate) use self::cache::SharedCache;
+use self::cache::{EngineCache, PENDING_DIVISOR};
+use self::journal::Journal;
+use self::page::PAGE_BYTES_MAX;
+use self::pieces::PieceStore;
+use self::reader::PageReader;
+use self::writer::PageWriter;
+use super::encrypted_values::EncryptedValues;
+use super::engine::{self, Batch, Engine, Error, Scan};
+use super::sled::{SledConfig, SledStore};
+use super::spill::Spill;
+use super::values::Values;
+use crate::encryption::Keyring;
+
+/// A commit flushes once this much is unflushed. sled copies all of it during a flush, and the log's fsyncs wait for it.
+const UNFLUSHED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// An [`Engine`] that stores pages of rows in sled, encrypted if it has a keyring.
+pub(crate) struct PagedEngine {
+    pages: PageReader,
+    /// Held over a whole commit and a whole flush.
+    writer: Mutex<PageWriter>,
+    encrypted_values: Option<EncryptedValues>,
+    pinned_bytes_max: u64,
+}
+
+impl PagedEngine {
+    /// Opens the directory, creating it if it is missing, and reads the journal.
+    pub(crate) fn open(
+        path: &Path,
+        config: &SledConfig,
+        cache: SharedCache,
+        keyring: Option<Arc<Keyring>>,
+    ) -> Result<Self, Error> {
+        // Pages are cached here and not in sled, which loses its cache each time it is reopened.
+        let sled = SledStore::open(path, &SledConfig { cache_bytes: 0, ..config.clone() })?;
+        let encrypted_values = keyring.clone().map(|keyring| EncryptedValues::new(Arc::clone(&sled.values), keyring));
+        let store = PieceStore { sled, keyring };
+        let (journal, index) = Journal::open(&store)?;
+        let pending_bytes_max = config.cache_bytes / PENDING_DIVISOR;
+        let pages = PageReader { store, index: RwLock::new(index), cache: EngineCache::new(cache) };
+        let writer = Mutex::new(PageWriter::open(&pages, journal, pending_bytes_max)?);
+        Ok(Self { pages, writer, encrypted_values, pinned_bytes_max: config.pinned_bytes })
+    }
+
+    /// Runs `work` as the writer. An error or a panic breaks the engine, so that half a commit is never flushed.
+    fn write(&self, work: impl FnOnce(&mut PageWriter) -> Result<(), Error>) -> Result<(), Error> {
+        let (mut writer, sled) = (self.writer.lock(), &self.pages.store.sled);
+        sled.check()?;
+        let result = catch_unwind(AssertUnwindSafe(|| work(&mut writer)));
+        result
+            .unwrap_or_else(|_| Err(Error::Damaged("writing a page panicked; see the message above".into())))
+            .map_err(|error| sled.mark_broken(error))
+    }
+
+    /// Flushes, and reopens sled if it keeps `pinned_bytes_max` or more of written leaves in memory. Cached pages can
+    /// be read meanwhile.
+    fn flush_within(&self, writer: &mut PageWriter, pinned_bytes_max: u64) -> Result<(), Error> {
+        let PageReader { store, index, cache } = &self.pages;
+        writer.journal.write(store, &index.read())?;
+        let stats = store.sled.flush_checked()?;
+        writer.unflushed_bytes = 0;
+        let pinned_bytes = {
+            let index = index.read();
+            let copies = if store.keyring.is_some() { 2 } else { 1 };
+            let neighbours = writer.removed_pieces.min(index.page_count()) * PAGE_BYTES_MAX;
+            index.pinned_bytes * copies + neighbours + writer.journal.pinned_bytes
+        };
+        if (pinned_bytes as u64) < pinned_bytes_max {
+            return store.sled.finish_flush(&stats);
+        }
+        store.sled.reopen()?;
+        (writer.removed_pieces, writer.journal.pinned_bytes) = (0, 0);
+        let unpinned = index.write().unpin();
+        unpinned.into_iter().for_each(|(id, page)| cache.insert(id, page));
+        Ok(())
+    }
+}
+
+impl Drop for PagedEngine {
+    /// Completes the journal for the flush that closes sled. After a failure, sled is abandoned without a flush.
+    fn drop(&mut self) {
+        let _ = self.write(|writer| writer.journal.write(&self.pages.store, &self.pages.index.read()));
+    }
+}
+
+impl Engine for PagedEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.pages.store.sled.check()?;
+        self.pages.get(key)
+    }
+
+    fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        self.pages.store.sled.check()?;
+        self.pages.scan(scan)
+    }
+
+    fn commit(&self, batch: Batch) -> Result<(), Error> {
+        engine::check_batch(&batch)?;
+        self.write(|writer| {
+            writer.commit(&self.pages, &batch)?;
+            if writer.unflushed_bytes + writer.journal.buffered_bytes() < UNFLUSHED_BYTES_MAX {
+                return Ok(());
+            }
+            self.flush_within(writer, self.pinned_bytes_max)
+        })
+    }
+
+    fn flush(&self) -> Result<(), Error> {
+        self.write(|writer| self.flush_within(writer, self.pinned_bytes_max))
+    }
+
+    fn size_on_disk(&self) -> Result<u64, Error> {
+        self.pages.store.sled.bytes_below("")
+    }
+
+    /// Pending writes stay in memory, so their stored copy is verified here.
+    fn drop_caches(&self) -> Result<(), Error> {
+        self.write(|writer| {
+            self.flush_within(writer, 0)?;
+            self.pages.cache.clear();
+            self.pages.store.sled.evict_from_page_cache();
+            Journal::verify(&self.pages.store)
+        })
+    }
+
+    fn values(&self) -> Option<&dyn Values> {
+        match &self.encrypted_values {
+            Some(encrypted) => Some(encrypted),
+            None => Some(&*self.pages.store.sled.values),
+        }
+    }
+
+    fn spill(&self, bytes: u64) -> Option<Spill> {
+        let PieceStore { sled, keyring } = &self.pages.store;
+        if keyring.is_some() { None } else { Spill::new(&sled.path, bytes) }
+    }
+}

@@ -1,0 +1,108 @@
+//! Reads rows from pages and their pending writes.
+//!
+//! No lock is held while a page is loaded, so the writer may replace it meanwhile. The writer changes the index before
+//! it changes sled. A page that does not match its checksum is therefore either no longer in the index, or corrupt.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::cache::EngineCache;
+use super::index::{PageIndex, PageMeta, PageRef};
+use super::page::Page;
+use super::pieces::{PIECE_BYTES_MAX, PieceKey, PieceStore};
+use crate::storage::engine::{self, Error, Order, Scan};
+
+/// The state that readers share with the writer.
+pub(super) struct PageReader {
+    pub(super) store: PieceStore,
+    pub(super) index: RwLock<PageIndex>,
+    pub(super) cache: EngineCache,
+}
+
+impl PageReader {
+    /// Loads a page that can't be replaced meanwhile.
+    pub(super) fn load(&self, page: &PageRef) -> Result<Page, Error> {
+        if let Some(page) = page.pinned.clone().or_else(|| self.cache.get(page.id())) {
+            return Ok(page);
+        }
+        let PageMeta { number, bytes, checksum, .. } = page.meta;
+        let piece = |piece| self.store.get(PieceKey::Page { number, piece }).map(Option::unwrap_or_default);
+        let stored = match bytes.div_ceil(PIECE_BYTES_MAX) {
+            1 => piece(0)?,
+            pieces => (0..pieces).map(piece).collect::<Result<Vec<_>, _>>()?.concat().into(),
+        };
+        if xxh3_64(&stored) != checksum {
+            return Err(Error::Damaged(format!("page {number} of the store does not match its checksum")));
+        }
+        self.cache.insert(page.id(), Page(stored.clone()));
+        Ok(Page(stored))
+    }
+
+    /// Loads the page that held `key`; `None` if it was replaced, and must be looked up again.
+    fn try_load(&self, key: &[u8], page: &PageRef) -> Result<Option<Page>, Error> {
+        match self.load(page) {
+            Err(Error::Damaged(_)) if self.index.read().last_within(Included(key)).1.page.id() != page.id() => Ok(None),
+            loaded => loaded.map(Some),
+        }
+    }
+
+    /// Values are copied, because a caller that keeps one would otherwise keep its whole page.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        loop {
+            let index = self.index.read();
+            let (_, entry) = index.last_within(Included(key));
+            if let Some((_, value)) = entry.pending.last_of(key) {
+                return Ok(value.map(Bytes::copy_from_slice));
+            }
+            let page = entry.page.clone();
+            drop(index);
+            if let Some(page) = self.try_load(key, &page)? {
+                return Ok(page.get(key).map(Bytes::copy_from_slice));
+            }
+        }
+    }
+
+    pub(super) fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let (mut pairs, mut bytes) = (Vec::new(), 0_usize);
+        // Pages may be split or merged between two reads, so the position is kept as a key.
+        let mut edge: Option<Bytes> = None;
+        loop {
+            let (start, end) = match (edge.as_deref(), scan.order) {
+                (None, _) => (scan.start, scan.end),
+                (Some(edge), Order::Ascending) => (Included(edge), scan.end),
+                (Some(edge), Order::Descending) => (scan.start, Excluded(edge)),
+            };
+            let start = if start == Unbounded { Included(&[][..]) } else { start };
+            if scan.limit == 0 || engine::is_empty_range(start, end) {
+                return Ok(pairs);
+            }
+            let index = self.index.read();
+            let (fence, entry) = index.last_within(match (scan.order, start) {
+                (Order::Ascending, Included(key) | Excluded(key)) => Included(key),
+                _ => end,
+            });
+            let next = if scan.order == Order::Ascending { index.fence_after(fence) } else { Some(fence) };
+            let (fence, entry, next) = (fence.clone(), entry.clone(), next.cloned());
+            drop(index);
+            let Some(page) = self.try_load(&fence, &entry.page)? else { continue };
+            let mut rows = entry.pending.apply(&page, (start, end));
+            if scan.order == Order::Descending {
+                rows.reverse();
+            }
+            for (key, value) in rows {
+                bytes = bytes.saturating_add(key.len() + value.len());
+                pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                if pairs.len() == scan.limit || bytes > scan.bytes_max {
+                    return Ok(pairs);
+                }
+            }
+            if next.is_none() {
+                return Ok(pairs);
+            }
+            edge = next;
+        }
+    }
+}

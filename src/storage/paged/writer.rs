@@ -1,0 +1,182 @@
+//! Commits batches: adds them to the pending writes of their pages, and rewrites the pages that have enough of those.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use ::sled::InlineArray;
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::index::{IndexEntry, PageMeta, PageRef};
+use super::journal::{Journal, JournalRecord};
+use super::page::{self, ALL_KEYS, PAGE_BYTES_MAX, Page, Row};
+use super::pending::{PendingWrites, RowChange};
+use super::pieces::{PIECE_BYTES_MAX, PieceKey};
+use super::reader::PageReader;
+use crate::storage::engine::{Batch, Error, Write};
+
+/// A page below this size is merged into the page before it, if they fit together.
+const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
+
+/// The state of the one thread that commits or flushes.
+pub(super) struct PageWriter {
+    pub(super) journal: Journal,
+    next_number: u64,
+    pending_bytes_max: usize,
+    /// The fence of the page that was last rewritten to free memory.
+    drained: Bytes,
+    /// The size of the pages that were written since the last flush.
+    pub(super) unflushed_bytes: usize,
+    /// The number of pieces that were removed since sled was last opened. Each makes it write a neighbouring leaf.
+    pub(super) removed_pieces: usize,
+}
+
+/// Whether a page should be rewritten, given its further writes. The threshold is a quarter of the page on average. It
+/// varies, because uniform writes would otherwise make all pages due together.
+fn is_due(IndexEntry { page, pending }: &IndexEntry, writes: &PendingWrites) -> bool {
+    let PageMeta { bytes, rows, checksum, .. } = page.meta;
+    let percent = 15 + (checksum % 21) as usize;
+    (pending.encoded.len() + writes.encoded.len()) * 100 >= bytes.min(PAGE_BYTES_MAX) * percent
+        || (pending.count + writes.count) * 100 >= rows * percent
+}
+
+impl PageWriter {
+    /// Gives a new store its first page.
+    pub(super) fn open(pages: &PageReader, journal: Journal, pending_bytes_max: usize) -> Result<Self, Error> {
+        let last = pages.index.read().starting_at(Unbounded).map(|(_, entry)| entry.page.meta.number).max();
+        let (next_number, drained) = (last.map_or(0, |last| last + 1), Bytes::new());
+        let mut writer =
+            Self { journal, next_number, pending_bytes_max, drained, unflushed_bytes: 0, removed_pieces: 0 };
+        if last.is_none() {
+            writer.store(pages, Bytes::new(), None, &[])?;
+        }
+        Ok(writer)
+    }
+
+    pub(super) fn commit(&mut self, pages: &PageReader, batch: &Batch) -> Result<(), Error> {
+        let changes = batch.iter().map(|write| match write {
+            Write::Put(key, value) => (&key[..], Some(&value[..])),
+            Write::Delete(key) => (&key[..], None),
+        });
+        let mut changes: Vec<RowChange<'_>> = changes.collect();
+        // The sort is stable, so the last write of a key wins.
+        changes.sort_by_key(|change| change.0);
+        let mut rest = &changes[..];
+        while let Some((first, _)) = rest.first() {
+            let index = pages.index.read();
+            let ((fence, entry), end) = (index.last_within(Included(first)), index.fence_after(first));
+            let count = rest.iter().take_while(|(key, _)| end.is_none_or(|end| *key < &end[..])).count();
+            let writes = PendingWrites::of(&rest[..count]);
+            let (fence, number, is_due) = (fence.clone(), entry.page.meta.number, is_due(entry, &writes));
+            drop(index);
+            if is_due {
+                self.rewrite(pages, fence, &writes)?;
+            } else {
+                self.journal.append(&JournalRecord::writes(number, &writes));
+                pages.index.write().add_pending(&fence, &writes);
+                self.drain(pages)?;
+            }
+            rest = &rest[count..];
+        }
+        Ok(())
+    }
+
+    /// Rewrites one page if pending writes exceed their memory. Pages take turns, so each has collected about twice the
+    /// average by then.
+    fn drain(&mut self, pages: &PageReader) -> Result<(), Error> {
+        let index = pages.index.read();
+        if index.pending_bytes <= self.pending_bytes_max {
+            return Ok(());
+        }
+        let average = index.pending_bytes.div_ceil(index.page_count());
+        let next = index
+            .starting_at(Excluded(&self.drained))
+            .chain(index.starting_at(Unbounded))
+            .find(|(_, entry)| entry.pending.encoded.len() >= average);
+        self.drained = next.expect("not all pages are below the average").0.clone();
+        drop(index);
+        self.rewrite(pages, self.drained.clone(), &PendingWrites::default())
+    }
+
+    /// Stores a page again, with its pending writes and then `writes` applied.
+    fn rewrite(&mut self, pages: &PageReader, fence: Bytes, writes: &PendingWrites) -> Result<(), Error> {
+        let mut entry = pages.index.read().last_within(Included(&fence)).1.clone();
+        entry.pending.append(&writes.encoded, writes.count);
+        let page = pages.load(&entry.page)?;
+        let rows = entry.pending.apply(&page, ALL_KEYS);
+        let bytes = page::bytes_of(&rows);
+        if bytes >= PAGE_BYTES_MIN || fence.is_empty() {
+            return self.store(pages, fence, Some(&entry.page), &rows);
+        }
+        if !rows.is_empty() {
+            let index = pages.index.read();
+            let (previous_fence, previous) = index.last_within(Excluded(&fence));
+            let (previous_fence, previous) = (previous_fence.clone(), previous.clone());
+            drop(index);
+            let previous_page = pages.load(&previous.page)?;
+            let merged = [&previous.pending.apply(&previous_page, ALL_KEYS)[..], &rows].concat();
+            if page::bytes_of(&merged) > PAGE_BYTES_MAX {
+                return self.store(pages, fence, Some(&entry.page), &rows);
+            }
+            self.store(pages, previous_fence, Some(&previous.page), &merged)?;
+        }
+        pages.index.write().remove(&fence);
+        self.journal.append(&JournalRecord::Removed { number: entry.page.meta.number });
+        self.release(pages, &entry.page, 0)
+    }
+
+    /// Stores rows in as many pages as they need. The first keeps the fence and the number of the page that it replaces.
+    fn store(
+        &mut self,
+        pages: &PageReader,
+        fence: Bytes,
+        replaced: Option<&PageRef>,
+        rows: &[Row<'_>],
+    ) -> Result<(), Error> {
+        let (mut written, mut previous_key) = (Vec::new(), None);
+        for rows in page::split(rows) {
+            let fence = previous_key.map_or_else(|| fence.clone(), |key| page::fence_between(key, rows[0].0));
+            previous_key = rows.last().map(|row| row.0);
+            let (number, version) = match replaced {
+                Some(replaced) if written.is_empty() => (replaced.meta.number, replaced.version + 1),
+                _ => (self.next_number, 0),
+            };
+            self.next_number = self.next_number.max(number + 1);
+            let encoded = InlineArray::from(page::encode(rows));
+            let meta = PageMeta { number, bytes: encoded.len(), rows: rows.len(), checksum: xxh3_64(&encoded) };
+            self.journal.append(&JournalRecord::Page { meta, fence: &fence });
+            written.push((fence, meta, version, encoded));
+        }
+        let mut index = pages.index.write();
+        // A merged page must disappear in the same step, or a scan would return its rows twice.
+        if let Some(merged) = index.fence_after(&fence).filter(|next| Some(&next[..]) <= previous_key).cloned() {
+            index.remove(&merged);
+        }
+        for (fence, meta, version, encoded) in &written {
+            let page =
+                PageRef { meta: *meta, version: *version, pinned: Some(Page(Bytes::from_owner(encoded.clone()))) };
+            index.insert(fence.clone(), IndexEntry { page, pending: PendingWrites::default() });
+        }
+        drop(index);
+        if let Some(replaced) = replaced {
+            self.release(pages, replaced, written[0].1.bytes)?;
+        }
+        for (_, PageMeta { number, bytes, .. }, _, encoded) in written {
+            self.unflushed_bytes += bytes;
+            for (piece, part) in encoded.chunks(PIECE_BYTES_MAX).enumerate() {
+                let part = if part.len() == bytes { encoded.clone() } else { part.into() };
+                pages.store.put(PieceKey::Page { number, piece }, part)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees a page that has left the index, except for the pieces that its successor of `kept_bytes` overwrites.
+    fn release(&mut self, pages: &PageReader, old: &PageRef, kept_bytes: usize) -> Result<(), Error> {
+        pages.cache.remove(old.id());
+        for piece in kept_bytes.div_ceil(PIECE_BYTES_MAX)..old.meta.bytes.div_ceil(PIECE_BYTES_MAX) {
+            pages.store.remove(PieceKey::Page { number: old.meta.number, piece })?;
+            self.removed_pieces += 1;
+        }
+        Ok(())
+    }
+}

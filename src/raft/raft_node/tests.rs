@@ -14,6 +14,7 @@ mod quorum;
 mod reading;
 mod snapshots;
 mod transfers;
+mod write_buffer;
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};

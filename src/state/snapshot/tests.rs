@@ -346,8 +346,8 @@ fn a_newer_version_is_refused_with_both_versions_named() {
     let frame = framed::seal(HEADER_MAGIC, FORMAT_VERSION + 1, b"whatever it may hold");
     let bytes = [&encode_preamble(frame.len() as u32)[..], &frame].concat();
     let error = verify_stream(&bytes[..]).unwrap_err();
-    assert!(matches!(error, SnapshotError::Newer { found: 6, newest: 5 }), "{error}");
-    let message = "the snapshot has format version 6, the newest this program reads is 5; it needs a newer program";
+    assert!(matches!(error, SnapshotError::Newer { found: 7, newest: 6 }), "{error}");
+    let message = "the snapshot has format version 7, the newest this program reads is 6; it needs a newer program";
     assert_eq!(error.to_string(), message);
 }
 

@@ -440,11 +440,12 @@ async fn the_log_and_snapshots_shrink_after_a_compaction() {
         node.submit(put("k", value), soon(20_000)).await.unwrap().unwrap();
     }
     let large = 1 << 20;
-    until("a snapshot of all versions", || node.snapshot_bytes() > large && node.log_bytes() > large).await;
+    let data_bytes = || node.snapshot_files().iter().map(SnapshotHandle::data_bytes).sum::<u64>();
+    until("a snapshot of all versions", || data_bytes() > large && node.log_bytes() > large).await;
     write(Operation::Compact(node.reader().applied().revision)).await;
     // The compaction alone triggers the snapshot and the purge, without a further write.
     until("a small snapshot, and the old log is purged", || {
-        node.snapshot_bytes() < 100_000 && node.log_bytes() < large
+        data_bytes().max(node.snapshot_bytes()) < 100_000 && node.log_bytes() < large
     })
     .await;
     assert_eq!(cluster.value(1, "k").unwrap().len(), 8 << 10);

@@ -154,10 +154,11 @@ impl<'a> Transfer<'a> {
         snapshot: &Snapshot<SnapshotHandle>,
     ) -> Result<Self, SendError> {
         let handle = snapshot.snapshot.clone();
-        let _hold = if handle.is_shared() {
+        let hold = if handle.is_shared() {
             // The digest reads every value, so first check that the member responds. It ignores an empty snapshot.
             let empty = SnapshotOffer { vote, meta: SnapshotMeta::default(), file_bytes: 0, sha256: [0; 32] };
             peer.call(Channel::Snapshot, &Request::SnapshotBegin(empty), PART_TIMEOUT).await?;
+            outgoing.metrics.begun.inc();
             Some(outgoing.holds.hold(peer.target(), snapshot.meta.last_log_id.map_or(0, |id| id.index)))
         } else {
             None
@@ -173,7 +174,7 @@ impl<'a> Transfer<'a> {
             outgoing,
             offer: SnapshotOffer { vote, meta: snapshot.meta.clone(), file_bytes, sha256 },
             file: Arc::new(Mutex::new(file)),
-            hold: None,
+            hold,
             sent_to: 0,
             progressed_at: clock::now(),
             part_bytes_max: PART_BYTES_MAX,

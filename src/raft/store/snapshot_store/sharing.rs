@@ -229,3 +229,6 @@ impl SnapshotStore {
         by_folder
     }
 }
+
+#[cfg(test)]
+mod tests;
